@@ -202,7 +202,7 @@ impl Backend for AzureBackend {
                     if self.store.unsettled.confirms_rival(&self.store, &lock_of(attempt).blob).await
                         && let Some(environment) = self.store.environment()
                     {
-                        environment.events.contended_by_rival(attempt.id);
+                        environment.events.contended_by_rival(&attempt.spec.target.name, attempt.id);
                     }
                     Outcome::Contended { retry_after: None }
                 }

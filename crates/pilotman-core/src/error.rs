@@ -98,12 +98,20 @@ struct Inner {
     lock: Option<Arc<str>>,
     backend: Option<&'static str>,
     advice: Option<Cow<'static, str>>,
+    cause: Option<Cause>,
     retryable: bool,
     retry_after: Option<Duration>,
     no_effect: bool,
     loss: Option<LossReason>,
     votes: Option<Arc<Votes>>,
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
+}
+
+/// The causes that callers inside pilotman treat differently from others of the same kind.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    Unsettled,
+    Crowded,
 }
 
 impl Error {
@@ -123,6 +131,7 @@ impl Error {
             lock: None,
             backend: None,
             advice: None,
+            cause: None,
             retryable: matches!(kind, TimedOut | Unavailable | NoQuorum | Deadlock),
             no_effect: !matches!(kind, Unavailable | NoQuorum | Lost | Internal),
             retry_after: None,
@@ -162,24 +171,32 @@ impl Error {
     /// Creates the error for a refusal that proves no rival.
     pub(crate) fn unsettled() -> Self {
         Self::unavailable(UNSETTLED)
+            .with_cause(Cause::Unsettled)
             .with_advice("try again in a few seconds, and check the network and the server's load")
     }
 
     /// Returns whether the server refused the lock, perhaps because of this client's own request. That passes.
     #[doc(hidden)]
     pub fn is_unsettled(&self) -> bool {
-        self.0.message == UNSETTLED
+        self.0.cause == Some(Cause::Unsettled)
     }
 
     /// Creates the error for a call that found room on a lock, but no moment to take it.
     #[doc(hidden)]
     pub fn crowded() -> Self {
-        Self::unavailable(CROWDED).with_advice("wait longer, use a longer lease, or spread the work over more names")
+        Self::unavailable(CROWDED)
+            .with_cause(Cause::Crowded)
+            .with_advice("wait longer, use a longer lease, or spread the work over more names")
     }
 
     #[doc(hidden)]
     pub fn is_crowded(&self) -> bool {
-        self.0.message == CROWDED
+        self.0.cause == Some(Cause::Crowded)
+    }
+
+    fn with_cause(mut self, cause: Cause) -> Self {
+        self.inner_mut().cause = Some(cause);
+        self
     }
 
     fn inner_mut(&mut self) -> &mut Inner {

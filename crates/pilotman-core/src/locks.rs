@@ -521,7 +521,7 @@ impl Locks {
     /// Version 0.1.1 of the command calls this.
     #[doc(hidden)]
     pub fn unconfirmed_releases(&self) -> usize {
-        self.engine.ledger.unconfirmed(self.engine.clock.now()).len()
+        self.engine.registry.unconfirmed().len()
     }
 }
 

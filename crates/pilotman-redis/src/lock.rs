@@ -288,7 +288,7 @@ impl RedisLock {
                 self.turns.set_free(node.now(), *free);
             }
             Reply::Contended { holder, .. } if *holder == HolderKind::OtherClient || holder.is_foreign() => {
-                node.environment()?.events.contended_by_rival(attempt.id);
+                node.environment()?.events.contended_by_rival(&attempt.spec.target.name, attempt.id);
             }
             _ => {}
         }

@@ -97,7 +97,7 @@ pub(crate) struct SessionDropGuard<S: Session> {
     pub(crate) environment: Environment,
     heartbeat: Duration,
     /// The engine's ids for the locks that the server may keep for this session. Set when the session breaks.
-    unsettled: OnceLock<Vec<AttemptId>>,
+    unsettled: OnceLock<Vec<(Name, AttemptId)>>,
 }
 
 impl<S: Session> SessionDropGuard<S> {
@@ -112,13 +112,14 @@ impl<S: Session> SessionDropGuard<S> {
 
     /// Stops a broken session from accepting commands, and reports its locks as unsettled: the server's end may outlive
     /// this one. Call it before any caller learns of the failure. Returns the engine's ids for those locks.
-    pub(crate) fn mark_broken(&self) -> &[AttemptId] {
+    pub(crate) fn mark_broken(&self) -> &[(Name, AttemptId)] {
         self.unsettled.get_or_init(|| {
             let Some(registry) = self.registry.upgrade() else { return Vec::new() };
             let own = |sent: &SentAttempt<S>| Arc::ptr_eq(&sent.handle, &self.handle).then(|| sent.name.clone());
             let names: Vec<_> = registry.attempts().values().filter_map(own).collect();
-            let report = |name| self.environment.events.unsettled(name, self.heartbeat.saturating_mul(2));
-            let unsettled = names.iter().filter_map(report).collect();
+            let (events, limit) = (&self.environment.events, self.heartbeat.saturating_mul(2));
+            let unsettled =
+                names.iter().filter_map(|name| Some((name.clone(), events.unsettled(name, limit)?))).collect();
             self.state().close();
             unsettled
         })

@@ -69,7 +69,7 @@ pub(crate) enum Look<V> {
 impl<'a, S: Store> Contender<'a, S> {
     pub(crate) fn new(lock: &'a Lock<S>, attempt: &'a Attempt, waits: bool) -> Self {
         let claim = Claim::new(attempt.id.to_string(), attempt.spec.target.primitive);
-        locked(&lock.claims).insert(attempt.id, claim.clone());
+        locked(&lock.claims).insert(attempt.id, (attempt.spec.clone(), claim.clone()));
         let lease = attempt.spec.lease.unwrap_or(S::DEFAULT_LEASE);
         *locked(&lock.lease) = lease;
         Self {
@@ -157,7 +157,7 @@ impl<'a, S: Store> Contender<'a, S> {
         }
         if self.claim.ticket == LAST {
             self.claim.ticket = record.new_ticket(draft.store_time);
-            locked(&self.lock.claims).insert(self.attempt.id, self.claim.clone());
+            locked(&self.lock.claims).insert(self.attempt.id, (self.attempt.spec.clone(), self.claim.clone()));
         }
         if is_deleted {
             self.deleted_holds.extend(self.last_holds.drain(..).filter(|hold| draft.now < hold.expires));

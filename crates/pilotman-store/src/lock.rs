@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, Budget, within};
+use pilotman_core::backend::{AttemptId, Budget, Spec, within};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::retry::Backoff;
 use pilotman_core::{Error, Result};
@@ -43,7 +43,7 @@ pub(crate) struct Lock<S: Store> {
     /// The last token that a read has shown on a hold of those two sets.
     own_token: AtomicU64,
     /// The attempts that are running.
-    pub(crate) claims: Mutex<BTreeMap<AttemptId, Claim>>,
+    pub(crate) claims: Mutex<BTreeMap<AttemptId, (Arc<Spec>, Claim)>>,
     /// The lease of the latest attempt.
     pub(crate) lease: Mutex<Duration>,
     pub(crate) attempt_began: Notify,
@@ -374,9 +374,9 @@ impl<S: Store> Lock<S> {
             rivals.holds.extend(record.holds.iter().filter(|hold| hold.attempt().is_some_and(is_in_use)).cloned());
         }
         rivals.remove_expired(self.requests.now());
-        for (id, claim) in claims {
+        for (id, (spec, claim)) in claims {
             if was_overtaken && claim.limit == 1 || !rivals.admits(&claim) {
-                self.requests.environment().events.contended_by_rival(id);
+                self.requests.environment().events.contended_by_rival(&spec.target.name, id);
             }
         }
     }

@@ -37,9 +37,10 @@ pub(crate) trait Sink: Send + Sync {
     fn at_risk(&self, id: AttemptId);
     fn extended(&self, id: AttemptId, valid_from: Time);
     fn report(&self, id: AttemptId, report: Report);
+    fn rival_shown(&self, name: &Name, id: AttemptId);
     fn wait_ends(&self, id: AttemptId) -> Option<Time>;
     fn unsettled(&self, name: &Name, at_most: Duration) -> AttemptId;
-    fn settled(&self, id: AttemptId);
+    fn settled(&self, name: &Name, id: AttemptId);
     fn exit_delay(self: Arc<Self>) -> Option<ExitDelay>;
     fn reconnected(&self);
 }
@@ -96,8 +97,10 @@ impl Events {
     /// Like [`contended`](Self::contended), if the backend knows that no unfinished attempt of its own is the cause.
     /// The report then counts even while such attempts have no answer. It also applies to attempts that don't wait.
     #[doc(hidden)]
-    pub fn contended_by_rival(&self, id: AttemptId) {
-        self.report(id, Report::RivalShown);
+    pub fn contended_by_rival(&self, name: &Name, id: AttemptId) {
+        if let Some(sink) = self.sink.upgrade() {
+            sink.rival_shown(name, id);
+        }
     }
 
     /// Reports that the request announced by [`asking`](Self::asking) has failed, and that the wait goes on.
@@ -132,9 +135,9 @@ impl Events {
     }
 
     #[doc(hidden)]
-    pub fn settled(&self, id: AttemptId) {
+    pub fn settled(&self, name: &Name, id: AttemptId) {
         if let Some(sink) = self.sink.upgrade() {
-            sink.settled(id);
+            sink.settled(name, id);
         }
     }
 

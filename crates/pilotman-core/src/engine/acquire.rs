@@ -13,6 +13,7 @@ use super::adapter::{Route, catch_panic};
 use super::admission::AttemptSlot;
 use super::attempt::AttemptGuard;
 use super::budget::{Call, CallKind, no_answer};
+use super::contention::Refusal;
 use super::lock_queue::Waiter;
 use super::queue::Queue;
 use super::request::Answer;
@@ -203,12 +204,12 @@ impl LockQueue {
             engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
         }
         // A system call overlaps no other request, so only an older stray can explain its refusal.
-        let has_stray = wait == Wait::No && !engine.ledger.is_empty() && self.has_stray(engine.clock.now());
+        let has_stray = wait == Wait::No && !self.contention.state().is_empty() && self.has_stray(engine.clock.now());
         let refusal = |reserved_ticket| {
             if has_stray && !self.is_held_here() {
                 return Ok(FirstAttempt::Doubtful(None));
             }
-            self.note_rival(Time::NEVER);
+            self.note_rival();
             Ok(FirstAttempt::Missed(reserved_ticket, Evidence::Contended))
         };
         let is_yielding = wait != Wait::No && self.yields_until(&*engine.clock).is_some();
@@ -289,7 +290,7 @@ impl LockQueue {
                 Answer::Received(mut attempt_guard, Ok(outcome)) => {
                     attempt_guard.refused();
                     Ok(match outcome.map(|_| self.judge_refusal(Some(attempt.id), started)) {
-                        Some(Some(true)) => FirstAttempt::Missed(reserved_ticket, Evidence::Contended),
+                        Some(Refusal::Rival) => FirstAttempt::Missed(reserved_ticket, Evidence::Contended),
                         Some(_) if wait == Wait::No => FirstAttempt::Doubtful(Some(attempt_guard)),
                         _ => FirstAttempt::Missed(reserved_ticket, Evidence::Nothing),
                     })

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::admission::AttemptSlot;
 use super::attempt::AttemptGuard;
 use super::budget::{Call, CallKind, Queueing};
-use super::contention::WaitState;
+use super::contention::Refusal;
 use super::lock_queue::Waiter;
 use super::ownership::send_grant;
 use super::queue::{Queue, TaskAction, Ticketed};
@@ -88,7 +88,7 @@ impl AcquireTask {
         loop {
             if !self.lock_queue.queue().needs_task() {
                 self.ended = true;
-                return self.lock_queue.engine.ledger.changed.notify_waiters();
+                return self.lock_queue.contention.changed.notify_waiters();
             }
             if let Some(until) = self.lock_queue.yields_until(&*clock) {
                 slot = None;
@@ -171,7 +171,7 @@ impl AcquireTask {
             }
             match lock_queue.ask(AttemptGuard::new(lock_queue, false), None, None).await {
                 Ok(Step::Refused(attempt)) => {
-                    if lock_queue.judge_refusal(attempt.as_ref().map(AttemptGuard::id), began) != Some(true)
+                    if lock_queue.judge_refusal(attempt.as_ref().map(AttemptGuard::id), began) != Refusal::Rival
                         && std::mem::take(&mut may_probe)
                     {
                         lock_queue.probe_in_background();
@@ -227,7 +227,7 @@ impl AcquireTask {
         // A backend can go on waiting without a report, as for a free session or the end of a quarantine.
         let mut slot_lapses = if slot.is_some() { call.deadline() } else { Time::NEVER };
         let _slot = call.occupy(slot);
-        let _reports = engine.report_contention_to(lock_queue, attempt.id, &call);
+        let _wait = lock_queue.begin_wait(attempt.id, &call);
         let sent = engine.clock.now();
         let mut granted = pin!(self.while_needed(call.scope(engine.backend.enqueue(attempt))));
         let interval = engine.capabilities.wait_probe_interval.unwrap_or(Duration::MAX);
@@ -249,16 +249,12 @@ impl AcquireTask {
         };
         call.free_slot(matches!(granted, Some(Ok(_))));
         let Some(grant) = granted.transpose()? else {
-            return Ok(if self.is_suspected() { Round::Suspected } else { Round::Unwanted });
+            return Ok(if lock_queue.is_wait_suspected() { Round::Suspected } else { Round::Unwanted });
         };
         if !lock_queue.was_contended_since(sent) {
             call.measure();
         }
         Ok(Round::Granted(grant, sent))
-    }
-
-    fn is_suspected(&self) -> bool {
-        self.lock_queue.wait_state() == WaitState::Suspected
     }
 
     /// Runs `work` until no grant is needed any more, or the wait is suspected.
@@ -267,7 +263,7 @@ impl AcquireTask {
         loop {
             match either(work.as_mut(), pin!(self.lock_queue.changed.notified())).await {
                 Either::First(done) => return Some(done),
-                Either::Second(()) if self.needs_grant() && !self.is_suspected() => {}
+                Either::Second(()) if self.needs_grant() && !self.lock_queue.is_wait_suspected() => {}
                 Either::Second(()) => return None,
             }
         }

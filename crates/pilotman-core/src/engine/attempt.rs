@@ -84,13 +84,13 @@ impl AttemptGuard {
     /// Records a refusal. Only an attempt that waits may have left something at the backend.
     pub(super) fn refused(&mut self) {
         self.is_armed = self.attempt.waits;
-        self.lock_queue.engine.ledger.answer(self.id(), self.lock_queue.name(), false);
+        self.lock_queue.contention.record(|state| state.refused(self.id()));
     }
 
     /// Disarms the guard of a failed attempt that is known to have left nothing. Returns its queue ticket, if any.
     pub(super) fn disarm(mut self) -> Option<u64> {
         self.is_armed = false;
-        self.lock_queue.engine.ledger.answer(self.id(), self.lock_queue.name(), true);
+        self.lock_queue.contention.record(|state| state.failed(self.id()));
         self.reserved_ticket()
     }
 
@@ -103,7 +103,7 @@ impl AttemptGuard {
 
     /// Records that a request is being sent, which may take the lock even if no reply arrives.
     pub(super) fn begin_request(&self, is_for_wait: bool) {
-        self.lock_queue.engine.ledger.ask(self.id(), self.lock_queue.name(), is_for_wait, self.sent);
+        self.lock_queue.contention.record(|state| state.sent(self.id(), is_for_wait, self.sent));
     }
 
     /// Restarts the operation timeout after a reply from the backend.
@@ -196,21 +196,20 @@ impl AttemptGuard {
     pub(super) fn abandon_in_background(mut self, error: &Error) {
         self.may_be_granted = !error.has_no_effect();
         if !self.may_be_granted {
-            self.lock_queue.engine.ledger.answer(self.id(), self.lock_queue.name(), true);
+            self.lock_queue.contention.record(|state| state.failed(self.id()));
         }
     }
 }
 
 impl Drop for AttemptGuard {
     fn drop(&mut self) {
-        let LockQueue { engine, metrics, .. } = &*self.lock_queue;
-        if engine.is_forked() {
+        if self.lock_queue.engine.is_forked() {
             // The attempt and its resources belong to the parent process.
             return std::mem::forget(self.lock_queue.clone());
         }
         match self.is_armed {
-            true => engine.abandon(self.attempt.clone(), *metrics, self.may_be_granted),
-            false => engine.ledger.settle(self.id()),
+            true => self.lock_queue.abandon(self.attempt.clone(), self.may_be_granted),
+            false => self.lock_queue.contention.record(|state| state.settled(self.id())),
         }
         self.unreserve();
     }

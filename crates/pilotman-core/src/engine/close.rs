@@ -22,7 +22,7 @@ impl Engine {
         if self.pace.while_cleaning_up(patience, closed).await.is_none() {
             self.give_up();
         }
-        self.ledger.unconfirmed(self.clock.now())
+        self.registry.unconfirmed()
     }
 
     async fn close_with(self: &Arc<Self>, patience: Duration) {
@@ -72,7 +72,7 @@ impl Engine {
     fn has_holds(&self) -> bool {
         // Check the releases first: searching the registry after each of many releases would take quadratic time.
         self.releaser.running.load(Ordering::Acquire) > 0
-            || self.registry.in_use(|_| true).iter().any(|lock_queue| lock_queue.queue().hold_count() > 0)
+            || self.registry.in_use().iter().any(|lock_queue| lock_queue.queue().hold_count() > 0)
     }
 
     /// Closes the backend if `close` has been called and no hold remains. Attempts that are being abandoned finish

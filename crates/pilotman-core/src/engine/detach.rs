@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::wait_group::Pending;
-use super::{Engine, ExitDelay, LockQueue, Ownership};
+use super::releaser::Delay;
+use super::{LockQueue, Ownership};
 use crate::backend::{Attempt, AttemptId, BoxFuture, Holding, Released, SHORT_OUTAGE};
 use crate::clock::Sleep;
 use crate::error::spell_duration;
@@ -18,16 +18,15 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Releases the long lease unless the caller has received its id.
 struct LeaseGuard {
-    engine: Arc<Engine>,
+    lock_queue: Arc<LockQueue>,
     lease: Option<Arc<Holding>>,
-    /// Makes `close` and the exit wait.
-    _pending: (Pending, Option<ExitDelay>),
+    _delay: Delay,
 }
 
 impl Drop for LeaseGuard {
     fn drop(&mut self) {
         if let Some(lease) = self.lease.take() {
-            self.engine.clean_up(lease);
+            self.lock_queue.clean_up(lease);
         }
     }
 }
@@ -41,8 +40,8 @@ impl Ownership {
         hold.disable_hand_off();
         engine.renewer.forget(&hold);
         let id = AttemptId(u128::from(engine.random.next()) << 64 | u128::from(engine.random.next()));
-        let _pending = (engine.releaser.begin(), engine.delay_exit());
-        let guard = LeaseGuard { engine: engine.clone(), lease: Some(lock_queue.holding_of(id)), _pending };
+        let _delay = engine.delay(engine.delay_exit());
+        let guard = LeaseGuard { lock_queue: lock_queue.clone(), lease: Some(lock_queue.holding_of(id)), _delay };
         let detach = async move {
             let request = || hold.engine().backend.detach(hold.holding(), id, duration);
             let error = match lock_queue.repeat_in_outage(request).await {

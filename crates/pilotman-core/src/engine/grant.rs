@@ -28,14 +28,14 @@ impl LockQueue {
         let holding = Holding { attempt, state: grant.state };
         if lease.is_some() && engine.clock.now() >= deadline {
             // No caller has held the lock, so this is neither a loss nor a reason to call a wait contended.
-            engine.clean_up(Arc::new(holding));
+            self.clean_up(Arc::new(holding));
             self.update(Queue::returned);
             engine.close_backend_if_unused();
             let error = Error::unavailable("the lease ran out before the backend's grant arrived");
             return Err(self.add_context(error.with_advice("use a longer lease")));
         }
         let hold = Arc::new(Hold::new(self.clone(), holding, deadline, needs_token));
-        self.hold_began();
+        self.with_state(|lock| lock.holds += 1);
         if engine.adapter.always_sends_events {
             engine.subscribe(&hold);
         }

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
-use super::contention::Contention;
+use super::contention::{Contention, LockId};
 use super::queue::Queue;
 use super::{Engine, Ownership};
 use crate::backend::Spec;
 use crate::clock::{Clock, Time};
 use crate::metrics::LockMetrics;
-use crate::{Error, Name, Result, Waiting};
+use crate::sync::lock;
+use crate::{Error, Result, Waiting};
 
 /// A task that is waiting for the lock.
 pub(super) struct Waiter {
@@ -54,7 +55,9 @@ pub(crate) struct LockQueue {
     pub(crate) spec: Arc<Spec>,
     pub(crate) metrics: LockMetrics,
     queue: Mutex<Queue<Waiter>>,
-    pub(super) contention: Contention,
+    /// What this client knows about the name, and this lock's place in that.
+    pub(super) contention: Arc<Contention>,
+    pub(super) id: LockId,
     /// The [`Time`] until which this process yields to waiters in other processes, or zero if it isn't yielding.
     yield_until: AtomicU64,
     /// Tells the acquire task that the queue has changed. That task waits at the backend on the first waiter's behalf.
@@ -65,12 +68,14 @@ pub(crate) struct LockQueue {
 }
 
 impl LockQueue {
-    pub(super) fn new(spec: Arc<Spec>, engine: &Arc<Engine>) -> Self {
+    pub(super) fn new(spec: Arc<Spec>, contention: Arc<Contention>, engine: &Arc<Engine>) -> Self {
+        let id = contention.state().open(spec.target.primitive);
         Self {
             metrics: LockMetrics::new(engine.kind, &spec),
             queue: Mutex::new(Queue::new(spec.target.primitive.limit(), engine.capabilities.waiting == Waiting::Queue)),
             spec,
-            contention: Contention::default(),
+            contention,
+            id,
             yield_until: AtomicU64::new(0),
             changed: Notify::new(),
             emptied: Notify::new(),
@@ -79,12 +84,30 @@ impl LockQueue {
     }
 
     pub(super) fn queue(&self) -> MutexGuard<'_, Queue<Waiter>> {
-        // The queue's methods never panic midway, so poisoning can be ignored.
-        self.queue.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+        lock(&self.queue)
     }
 
-    pub(super) fn name(&self) -> &Name {
-        &self.spec.target.name
+    /// Returns whether the options ask waiters to retry after this error until their timeout.
+    pub(crate) fn should_retry(&self, error: &Error) -> bool {
+        self.spec.options.retry_unreachable && error.is_outage()
+    }
+
+    /// Logs the first waiter's wait, unless it has been logged. The others were logged when they joined the queue.
+    pub(super) fn log_first_waiter(&self) {
+        let is_new = self.queue().first_waiter().is_some_and(|waiter| !waiter.is_logged.replace(true));
+        if is_new {
+            self.log_waiting();
+        }
+    }
+
+    pub(super) fn log_waiting(&self) {
+        tracing::debug!(
+            lock.name = self.spec.target.name.as_str(),
+            lock.backend = self.engine.kind,
+            lock.primitive = self.spec.target.primitive.as_str(),
+            lock.queue = self.queue().len(),
+            "waiting"
+        );
     }
 
     /// Delays the next acquire so that waiters in other processes get a turn.
@@ -163,6 +186,7 @@ impl LockQueue {
 impl Drop for LockQueue {
     fn drop(&mut self) {
         let engine = &self.engine;
+        self.with_state(std::mem::take);
         let keep_spec = !engine.is_closed() && !engine.is_forked();
         engine.registry.remove(self, keep_spec);
     }

@@ -15,7 +15,8 @@
 //! 4. [`LockQueue::grant`] creates the hold, and registers it with the [deadlines] and the [renewer].
 //!
 //! If the caller drops its future, [`attempt::AttemptGuard`] passes the attempt to the [releaser], which abandons it.
-//! Until then it stays in the [ledger], and [`LockQueue::judge_refusal`] takes no refusal for a rival.
+//! Until then it is a *stray* in the name's [contention] state, and [`LockQueue::judge_refusal`] takes no refusal for a
+//! rival.
 //!
 //! # A wait
 //!
@@ -79,7 +80,6 @@ mod grant;
 mod hold;
 mod io;
 mod lease_state;
-mod ledger;
 mod lock_queue;
 mod ownership;
 pub(crate) mod queue;
@@ -97,7 +97,7 @@ mod wait_group;
 
 pub(crate) use acquire::{Entry, Wait};
 pub use budget::Budget;
-pub(crate) use budget::{Call, CallKind, Queueing, no_answer};
+pub(crate) use budget::{Call, CallKind, Pace, Queueing, no_answer};
 pub(crate) use exit::ExitDelay;
 pub(crate) use hold::Hold;
 pub(crate) use lock_queue::LockQueue;
@@ -105,9 +105,6 @@ pub(crate) use ownership::Ownership;
 pub(crate) use releaser::Gathering;
 pub use slots::{SlotPermit, Slots};
 pub(crate) use time_limit::GRACE;
-
-/// The lock queue of a waiting attempt, and the call that waits.
-type Enqueued = (Weak<LockQueue>, Arc<Call>);
 
 /// The state shared by a `Locks` and all of its locks and guards.
 pub(crate) struct Engine {
@@ -120,11 +117,11 @@ pub(crate) struct Engine {
     /// The labels that identify this program as a holder.
     pub(crate) labels: Labels,
     pub(crate) adapter: adapter::Adapter,
-    registry: Arc<registry::Registry>,
+    pub(crate) registry: Arc<registry::Registry>,
     /// The holds that are subscribed to backend events, by id.
     subscribed_holds: Mutex<HashMap<AttemptId, Weak<Hold>>>,
     /// Attempts that wait in the backend's queue, and the lock queues that receive their contention reports.
-    enqueued: Mutex<HashMap<AttemptId, Enqueued>>,
+    enqueued: Mutex<HashMap<AttemptId, Weak<LockQueue>>>,
     /// Lease deadlines.
     deadlines: Arc<deadlines::Deadlines>,
     /// Deadlines of requests that run in callers' futures.
@@ -132,10 +129,11 @@ pub(crate) struct Engine {
     admission: Option<Arc<admission::Admission>>,
     renewer: Arc<renewer::Renewer>,
     releaser: releaser::Releaser,
-    pub(crate) ledger: ledger::Ledger,
+    /// See [`Self::unanswered`].
+    unanswered: AtomicU64,
     /// The builder's setting, for locks that have none of their own.
     operation_timeout: Option<Duration>,
-    pub(crate) pace: Arc<budget::Pace>,
+    pub(crate) pace: Arc<Pace>,
     closed: AtomicBool,
     /// Whether `close` has stopped waiting for the pending work.
     has_given_up: AtomicBool,
@@ -170,7 +168,7 @@ impl Engine {
             renewer: renewer::Renewer::new(this.clone()),
             releaser: releaser::Releaser::default(),
             registry: registry::Registry::new(clock.clone()),
-            pace: budget::Pace::new(clock.clone()),
+            pace: Pace::new(clock.clone()),
             operation_timeout,
             clock,
             random,
@@ -178,7 +176,7 @@ impl Engine {
             labels,
             subscribed_holds: Mutex::default(),
             enqueued: Mutex::default(),
-            ledger: ledger::Ledger::default(),
+            unanswered: AtomicU64::new(0),
             closed: AtomicBool::new(false),
             has_given_up: AtomicBool::new(false),
             backend_closed: OnceCell::new(),
@@ -308,6 +306,10 @@ impl Engine {
         lock(&self.subscribed_holds).insert(hold.id(), Arc::downgrade(hold));
     }
 
+    fn waiting_queue(&self, id: AttemptId) -> Option<Arc<LockQueue>> {
+        lock(&self.enqueued).get(&id)?.upgrade()
+    }
+
     fn subscribed_hold(&self, id: AttemptId) -> Option<Arc<Hold>> {
         lock(&self.subscribed_holds).get(&id)?.upgrade()
     }
@@ -337,22 +339,28 @@ impl crate::backend::Sink for Engine {
     }
 
     fn report(&self, id: AttemptId, report: Report) {
-        self.request_reported(id, report);
+        self.waiting_queue(id).inspect(|lock_queue| lock_queue.wait_reported(id, report));
+    }
+
+    fn rival_shown(&self, name: &Name, id: AttemptId) {
+        match self.waiting_queue(id) {
+            Some(lock_queue) => lock_queue.wait_reported(id, Report::RivalShown),
+            None => self.registry.contention(name).state().rival_shown(id),
+        }
     }
 
     fn wait_ends(&self, id: AttemptId) -> Option<Time> {
-        let lock_queue = lock(&self.enqueued).get(&id)?.0.upgrade()?;
-        lock_queue.queue().waiters().map(|waiter| waiter.ends).min()
+        self.waiting_queue(id)?.queue().waiters().map(|waiter| waiter.ends).min()
     }
 
     fn unsettled(&self, name: &Name, at_most: Duration) -> AttemptId {
-        let (id, now) = (self.new_id(), self.clock.now());
-        self.ledger.add_stray(id, name, ledger::Stray::lapsing(now.after(at_most)), now);
+        let (id, stray) = (self.new_id(), contention::Stray::lapsing(self.clock.now().after(at_most)));
+        self.add_stray(&self.registry.contention(name), id, stray);
         id
     }
 
-    fn settled(&self, id: AttemptId) {
-        self.ledger.settle(id);
+    fn settled(&self, name: &Name, id: AttemptId) {
+        self.registry.contention(name).record(|state| state.settled(id));
     }
 
     fn exit_delay(self: Arc<Self>) -> Option<ExitDelay> {

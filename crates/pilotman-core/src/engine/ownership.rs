@@ -11,7 +11,6 @@ use super::{Hold, LockQueue};
 use crate::clock::Time;
 use crate::metrics::Stopwatch;
 use crate::primitives::Release;
-use crate::sync::lock;
 use crate::{Error, ErrorKind, LossReason, Result};
 
 /// The right to a hold. Dropping it hands off or releases the hold.
@@ -150,7 +149,7 @@ impl Ownership {
                 if !was_released && reason != LossReason::HoldLimit {
                     // Remove whatever is left of the hold at the backend. This is safe because a release only ever
                     // removes its own hold.
-                    lock_queue.engine.clean_up(hold.holding().clone());
+                    lock_queue.clean_up(hold.holding().clone());
                 }
                 return ReleaseProgress::Done(Ok(Release::AlreadyLost(reason)));
             }
@@ -244,8 +243,8 @@ fn hand_off(ownership: Ownership, next: Ticketed<Waiter>) {
     }
     // Make `close` and the exit wait: if the waiter leaves in the meantime, the hold still has to be released.
     let exit_delay = if hold.engine().adapter.releases_inline { None } else { hold.engine().delay_exit() };
-    let pending = (hold.engine().releaser.begin(), exit_delay);
-    lock(&hold.lock_queue().contention.hand_offs).push((next.0, Arc::downgrade(&hold)));
+    let pending = hold.engine().delay(exit_delay);
+    hold.lock_queue().with_state(|lock| lock.hand_offs.push((next.0, Arc::downgrade(&hold))));
     let finish = |token| {
         finish_hand_off(ownership, next, token);
         drop(pending);
@@ -280,7 +279,7 @@ pub(super) fn send_grant(
 /// Sends the hold and its new token to the waiter. If creating the token failed, requeues the waiter and releases the
 /// hold.
 fn finish_hand_off(mut ownership: Ownership, next: Ticketed<Waiter>, token: Result<u64>) {
-    lock(&ownership.hold().lock_queue().contention.hand_offs).retain(|(ticket, _)| *ticket != next.0);
+    ownership.hold().lock_queue().with_state(|lock| lock.hand_offs.retain(|(ticket, _)| *ticket != next.0));
     // The lease may have run out while the token was on its way.
     let loss = ownership.hold().lease.status().loss.clone();
     let error = match loss.map_or(token, |reason| Err(Error::lost(reason))) {

@@ -3,20 +3,20 @@
 //! When the last handle of a lock is dropped, the registry keeps the lock's spec: what the backend prepared, such
 //! as an open file. So asking for a lock by name each time costs little more than keeping a handle.
 
-use std::collections::hash_map;
-use std::hash::BuildHasher;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Wake, Waker};
 use std::time::Duration;
 
 use foldhash::HashMap;
 
+use super::contention::Contention;
 use super::spec_key::{LockKey, SpecKey};
 use super::{Engine, LockQueue};
+use crate::Name;
 use crate::backend::Spec;
-use crate::clock::Clock;
+use crate::clock::{Clock, Time};
 use crate::sync::lock;
-use crate::{Name, Target};
 
 /// The interval between *sweeps*, which drop the idle locks: those that no longer have a handle.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(2);
@@ -25,7 +25,7 @@ const MAX_IDLE: usize = 256;
 
 /// The lock queues of one engine. Never drop a lock queue or a spec while holding the mutex: dropping a queue would
 /// lock the mutex again, and dropping a spec runs backend code.
-pub(super) struct Registry {
+pub(crate) struct Registry {
     clock: Arc<dyn Clock>,
     state: Mutex<State>,
 }
@@ -33,37 +33,41 @@ pub(super) struct Registry {
 #[derive(Default)]
 struct State {
     entries: HashMap<SpecKey, Entry>,
-    /// How many entries have a name with this hash. Nearly always one, which spares a search.
-    namesakes: HashMap<u64, u32>,
+    /// A stray outlives the handles of its lock, so these stay until they are pruned.
+    names: HashMap<Name, Arc<Contention>>,
     idle_count: usize,
     is_sweep_scheduled: bool,
 }
 
 enum Entry {
     InUse(Weak<LockQueue>),
-    Idle(Arc<Spec>),
+    Idle(Arc<Spec>, Arc<Contention>),
 }
 
 impl State {
-    fn hash(&self, name: &Name) -> u64 {
-        self.namesakes.hasher().hash_one(name)
+    fn contention(&mut self, name: &Name, clock: &dyn Clock) -> Arc<Contention> {
+        if let Some(contention) = self.names.get(name) {
+            return contention.clone();
+        }
+        // Pruning only before the map grows keeps the cost constant.
+        if self.names.len() == self.names.capacity() {
+            self.prune_names(clock.now());
+            self.names.reserve(self.names.len());
+        }
+        self.names.entry(name.clone()).or_default().clone()
     }
 
-    fn forget_name(&mut self, name: &Name) {
-        if let hash_map::Entry::Occupied(mut count) = self.namesakes.entry(self.hash(name)) {
-            *count.get_mut() -= 1;
-            if *count.get() == 0 {
-                count.remove();
-            }
-        }
+    /// Forgets the names that have neither a lock queue nor a stray.
+    fn prune_names(&mut self, now: Time) {
+        self.names.retain(|_, contention| Arc::strong_count(contention) > 1 || contention.state().prune(now));
     }
 
     fn get(&mut self, engine: &Arc<Engine>, key: &dyn LockKey) -> Option<Arc<LockQueue>> {
         let entry = self.entries.get_mut(key)?;
         match entry {
             Entry::InUse(queue) => queue.upgrade(),
-            Entry::Idle(spec) => {
-                let queue = Arc::new(LockQueue::new(spec.clone(), engine));
+            Entry::Idle(spec, contention) => {
+                let queue = Arc::new(LockQueue::new(spec.clone(), contention.clone(), engine));
                 *entry = Entry::InUse(Arc::downgrade(&queue));
                 self.idle_count -= 1;
                 Some(queue)
@@ -89,11 +93,9 @@ impl Registry {
         if let Some(queue) = state.get(engine, &**spec) {
             return queue;
         }
-        let queue = Arc::new(LockQueue::new(spec.clone(), engine));
+        let queue = Arc::new(LockQueue::new(spec.clone(), state.contention(&spec.target.name, &*self.clock), engine));
         // Replace the key too: an entry left by a queue that is being dropped still holds the old spec.
         let replaced = state.entries.remove_entry(&key);
-        let hash = state.hash(&spec.target.name);
-        *state.namesakes.entry(hash).or_default() += u32::from(replaced.is_none());
         state.entries.insert(key, Entry::InUse(Arc::downgrade(&queue)));
         drop((state, replaced));
         queue
@@ -111,9 +113,9 @@ impl Registry {
         }
         if !(keep_spec && has_room) {
             state.entries.remove(key);
-            return state.forget_name(queue.name());
+            return;
         }
-        *entry = Entry::Idle(queue.spec.clone());
+        *entry = Entry::Idle(queue.spec.clone(), queue.contention.clone());
         state.idle_count += 1;
         if !std::mem::replace(&mut state.is_sweep_scheduled, true) {
             drop(state);
@@ -121,24 +123,26 @@ impl Registry {
         }
     }
 
-    /// Returns whether there may be several locks of this name, with different primitives or options.
-    pub(super) fn has_namesakes(&self, name: &Name) -> bool {
-        let state = lock(&self.state);
-        state.namesakes.get(&state.hash(name)).is_some_and(|count| *count > 1)
+    /// Returns the state that the locks of this name share.
+    pub(super) fn contention(&self, name: &Name) -> Arc<Contention> {
+        lock(&self.state).contention(name, &*self.clock)
     }
 
-    /// Returns the queues in use whose targets match.
-    pub(super) fn in_use(&self, matches: impl Fn(&Target) -> bool) -> Vec<Arc<LockQueue>> {
-        let queue = |(key, entry): (&SpecKey, &Entry)| match entry {
-            Entry::InUse(queue) if matches(&key.0.target) => queue.upgrade(),
-            _ => None,
-        };
-        lock(&self.state).entries.iter().filter_map(queue).collect()
+    /// Returns the sorted names of the locks that may still be held, because a release or an undo is not confirmed.
+    pub(crate) fn unconfirmed(&self) -> Vec<String> {
+        let (now, state) = (self.clock.now(), lock(&self.state));
+        let names = state.names.iter().filter(|(_, contention)| contention.state().is_unconfirmed(now));
+        BTreeSet::from_iter(names.map(|(name, _)| name.as_str().to_owned())).into_iter().collect()
+    }
+
+    pub(super) fn in_use(&self) -> Vec<Arc<LockQueue>> {
+        let queue = |entry: &Entry| if let Entry::InUse(queue) = entry { queue.upgrade() } else { None };
+        lock(&self.state).entries.values().filter_map(queue).collect()
     }
 
     /// Returns all queues in use, in a repeatable order.
     pub(super) fn in_use_sorted(&self) -> Vec<Arc<LockQueue>> {
-        let mut queues = self.in_use(|_| true);
+        let mut queues = self.in_use();
         // Primitives and options have no order of their own.
         let key = |Spec { target, options, .. }: &Spec| {
             format!("{} {:?} {options:?}", target.name.as_str(), target.primitive)
@@ -156,9 +160,9 @@ impl Wake for Sweep {
     fn wake(self: Arc<Self>) {
         let Some(registry) = self.0.upgrade() else { return };
         let mut state = lock(&registry.state);
-        let idle: Vec<_> = state.entries.extract_if(|_, entry| matches!(entry, Entry::Idle(_))).collect();
-        idle.iter().for_each(|(key, _)| state.forget_name(&key.0.target.name));
+        let idle: Vec<_> = state.entries.extract_if(|_, entry| matches!(entry, Entry::Idle(..))).collect();
         (state.idle_count, state.is_sweep_scheduled) = (0, false);
         drop((state, idle));
+        lock(&registry.state).prune_names(registry.clock.now());
     }
 }

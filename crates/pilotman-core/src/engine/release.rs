@@ -7,13 +7,12 @@ use tokio::sync::oneshot;
 
 use super::adapter::Route;
 use super::budget::{Call, CallKind, no_answer};
-use super::ledger::Stray;
+use super::contention::{Proof, Stray};
 use super::queue::Queue;
-use super::releaser::ReleaseJob;
+use super::releaser::{Delay, Work};
 use super::request::Answer;
-use super::wait_group::Pending;
-use super::{ExitDelay, Hold, LockQueue};
-use crate::backend::{Holding, Released, Spec};
+use super::{Hold, LockQueue};
+use crate::backend::Released;
 use crate::primitives::Release;
 use crate::{Error, ErrorKind, LossReason, Result, Waiting};
 
@@ -35,11 +34,14 @@ impl LockQueue {
         }
     }
 
-    pub(super) fn note_release(&self, hold: &Hold, had_holder: bool) {
-        let now = self.engine.clock.now();
-        let stray = Stray::undoing(self.engine.lapse(&hold.holding().attempt, now));
-        let stray = if had_holder { Stray { since: now, ..stray } } else { stray };
-        self.engine.ledger.add_stray(hold.id(), self.name(), stray, now);
+    fn note_release(&self, hold: &Hold, had_holder: bool) {
+        self.engine.add_stray(&self.contention, hold.id(), self.release_stray(hold, had_holder));
+    }
+
+    /// Returns the stray of a hold whose release begins now.
+    pub(super) fn release_stray(&self, hold: &Hold, had_holder: bool) -> Stray {
+        let proof = if had_holder { Proof::Until(self.engine.clock.now()) } else { Proof::Nothing };
+        Stray { proof, ..Stray::undoing(self.engine.lapse(&hold.holding().attempt)) }
     }
 
     /// Applies the backend's reply to a release, and returns the result for the caller.
@@ -52,12 +54,12 @@ impl LockQueue {
         let (engine, attempt) = (&self.engine, &hold.holding().attempt);
         match reply {
             Ok(_) if engine.adapter.releases_inline => {}
-            Ok(_) => engine.ledger.settle(attempt.id),
+            Ok(_) => self.contention.record(|state| state.settled(attempt.id)),
             Err(_) => {
                 if engine.adapter.releases_inline {
                     self.note_release(hold, true);
                 }
-                engine.ledger.fail(attempt.id, engine.lapse(attempt, engine.clock.now()));
+                self.contention.state().undo_failed(attempt.id, engine.lapse(attempt));
             }
         }
         if !engine.adapter.releases_inline {
@@ -98,7 +100,7 @@ impl LockQueue {
             return wake_holder();
         }
         // Make `close` and the exit wait. Otherwise the woken holder could exit before the release has started.
-        let _pending = (self.engine.releaser.begin(), self.engine.delay_exit());
+        let _pending = self.engine.delay(self.engine.delay_exit());
         let had_holder = self.hold_ended(hold, true);
         wake_holder();
         if *reason == LossReason::HoldLimit {
@@ -140,16 +142,13 @@ impl ReleaseProgress {
 pub(crate) struct DeferredRelease {
     hold: Option<Arc<Hold>>,
     reply: Option<oneshot::Sender<Result<Release>>>,
-    /// Makes `close` wait for the release.
-    _pending: Pending,
-    exit_delay: Option<ExitDelay>,
+    delay: Option<Delay>,
 }
 
 impl DeferredRelease {
     fn new(hold: Arc<Hold>) -> Self {
         hold.engine().releaser.running.fetch_add(1, Ordering::AcqRel);
-        let _pending = hold.engine().releaser.begin();
-        Self { exit_delay: hold.engine().delay_exit(), hold: Some(hold), reply: None, _pending }
+        Self { delay: Some(hold.engine().delay(hold.engine().delay_exit())), hold: Some(hold), reply: None }
     }
 
     async fn release(mut self) -> Result<Release> {
@@ -201,69 +200,12 @@ impl Drop for DeferredRelease {
                 std::mem::forget(hold);
                 return;
             }
-            hold.engine().release_in_background(Box::new(BackgroundRelease {
-                hold: hold.clone(),
-                reply: self.reply.take(),
-                is_retried: false,
-                is_complete: false,
-                _pending: hold.engine().releaser.begin(),
-                _exit_delay: self.exit_delay.take(),
-            }));
+            let work = Work::Release { hold: hold.clone(), reply: self.reply.take(), is_retried: false };
+            hold.lock_queue().in_background(work, self.delay.take());
         }
     }
 }
 
-/// A release that the releaser sends. It updates the lock queue even if the releaser's task never runs.
-struct BackgroundRelease {
-    hold: Arc<Hold>,
-    reply: Option<oneshot::Sender<Result<Release>>>,
-    /// Set at the first failure, when the lock queue stops counting the hold.
-    is_retried: bool,
-    is_complete: bool,
-    _pending: Pending,
-    _exit_delay: Option<ExitDelay>,
-}
-
-impl BackgroundRelease {
-    fn answer_caller(&mut self, answer: Result<Release>) {
-        if let Some(reply) = self.reply.take() {
-            // The caller may have dropped the release future.
-            let _ = reply.send(answer);
-        }
-    }
-}
-
-impl ReleaseJob for BackgroundRelease {
-    fn spec(&self) -> &Spec {
-        &self.hold.lock_queue().spec
-    }
-
-    fn begin_request(&self) -> Arc<Holding> {
-        self.hold.begin_release_request().clone()
-    }
-
-    fn will_retry(&mut self, error: Error) {
-        if !std::mem::replace(&mut self.is_retried, true) {
-            // Let the waiters ask the backend themselves, so that they notice an outage like any other waiter.
-            self.hold.lock_queue().update(Queue::returned);
-        }
-        self.answer_caller(Err(self.hold.lock_queue().add_context(error)));
-    }
-
-    fn complete(&mut self, reply: Result<Released>) {
-        self.is_complete = true;
-        self.answer_caller(self.hold.lock_queue().after_release(&self.hold, reply, self.is_retried));
-    }
-}
-
-impl Drop for BackgroundRelease {
-    fn drop(&mut self) {
-        if !self.is_complete {
-            self.complete(Err(runtime_ended().may_have_taken_effect()));
-        }
-    }
-}
-
-fn runtime_ended() -> Error {
+pub(super) fn runtime_ended() -> Error {
     Error::new(ErrorKind::Closed, "the runtime shut down before the lock was released")
 }

@@ -7,18 +7,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tracing::Instrument;
 
 use super::batches::Batches;
 use super::budget::CallKind;
-use super::ledger::Stray;
+use super::contention::Stray;
+use super::queue::Queue;
+use super::release::runtime_ended;
 use super::wait_group::{Pending, WaitGroup};
-use super::{Engine, ExitDelay};
-use crate::backend::{Attempt, Holding, Released, Spec};
+use super::{Engine, ExitDelay, Hold, LockQueue};
+use crate::backend::{Attempt, Holding, Released};
 use crate::clock::{Sleep, Time};
-use crate::metrics::LockMetrics;
 use crate::sync::lock;
-use crate::{Error, Result};
+use crate::{Error, Release, Result};
 
 /// How long to retry the release of a hold that has no lease.
 const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(10);
@@ -41,42 +43,102 @@ pub(super) struct Releaser {
 
 #[derive(Default)]
 struct Jobs {
-    releases: Vec<Box<dyn ReleaseJob>>,
-    /// Lost holds whose leftovers must be removed from the backend. Their lock queues no longer count them.
-    clean_ups: Vec<CleanUp>,
-    abandons: Vec<Abandon>,
+    jobs: Vec<Job>,
     is_flush_scheduled: bool,
 }
 
-/// Makes `close` and the exit wait for a job.
-type Delays = (Pending, Option<ExitDelay>);
-type CleanUp = (Arc<Holding>, Delays);
+/// Makes `close` wait until it is dropped, and perhaps a normal exit too.
+pub(super) struct Delay {
+    _close: Pending,
+    _exit: Option<ExitDelay>,
+}
 
-impl Jobs {
-    fn len(&self) -> usize {
-        self.releases.len() + self.clean_ups.len() + self.abandons.len()
+/// What a job undoes.
+pub(super) enum Work {
+    /// `is_retried` is set at the first failure, when the lock queue stops counting the hold.
+    Release { hold: Arc<Hold>, reply: Option<oneshot::Sender<Result<Release>>>, is_retried: bool },
+    /// What is left of a lost hold. Its lock queue no longer counts it.
+    CleanUp(Arc<Holding>),
+    /// A cancelled or failed attempt that the backend may have granted.
+    Abandon(Attempt),
+}
+
+struct Job {
+    lock_queue: Arc<LockQueue>,
+    work: Work,
+    is_complete: bool,
+    delay: Option<Delay>,
+}
+
+impl Job {
+    fn operation(&self) -> Operation {
+        match self.work {
+            Work::Release { .. } => Operation::Release,
+            Work::CleanUp(_) => Operation::CleanUp,
+            Work::Abandon(_) => Operation::Abandon,
+        }
+    }
+
+    /// Returns what to pass to the backend. Called once for each request.
+    fn begin_request(&self) -> Arc<Holding> {
+        match &self.work {
+            Work::Release { hold, .. } => hold.begin_release_request().clone(),
+            Work::CleanUp(holding) => holding.clone(),
+            Work::Abandon(attempt) => Arc::new(Holding { attempt: attempt.clone(), state: None }),
+        }
+    }
+
+    /// Called when a request has failed and will be repeated.
+    fn will_retry(&mut self, error: Error) {
+        let lock_queue = &self.lock_queue;
+        match &mut self.work {
+            Work::Release { reply, is_retried, .. } => {
+                if !std::mem::replace(is_retried, true) {
+                    // Let the waiters ask the backend themselves, so that they notice an outage like any other waiter.
+                    lock_queue.update(Queue::returned);
+                }
+                // The caller may have dropped the release future.
+                let _ = reply.take().map(|reply| reply.send(Err(lock_queue.add_context(error))));
+            }
+            // A lost hold expires anyway, so `close` and the exit wait only for the first try.
+            Work::CleanUp(_) => self.delay = None,
+            Work::Abandon(attempt) => lock_queue.contention.state().undo_failed(attempt.id, Time::NEVER),
+        }
+    }
+
+    /// Called once, with the last reply.
+    fn complete(&mut self, answer: Result<Released>) {
+        self.is_complete = true;
+        let LockQueue { engine, contention, metrics, .. } = &*self.lock_queue;
+        match (&mut self.work, answer) {
+            (Work::Release { hold, reply, is_retried }, answer) => {
+                let answer = self.lock_queue.after_release(hold, answer, *is_retried);
+                let _ = reply.take().map(|reply| reply.send(answer));
+            }
+            (Work::CleanUp(holding), Ok(_)) => contention.record(|state| state.settled(holding.attempt.id)),
+            (Work::CleanUp(_), Err(error)) => tracing::debug!(%error, "a lost hold could not be cleaned up"),
+            (Work::Abandon(attempt), Ok(_)) => contention.record(|state| state.settled(attempt.id)),
+            (Work::Abandon(attempt), Err(error)) => {
+                contention.state().undo_failed(attempt.id, engine.lapse(attempt));
+                metrics.background_error("abandon");
+                tracing::warn!(
+                    %error,
+                    lock.name = attempt.spec.target.name.as_str(),
+                    lock.backend = engine.kind,
+                    "an abandoned attempt could not be released; leaving it to the backend to free the lock"
+                );
+            }
+        }
     }
 }
 
-/// A cancelled or failed attempt that the backend may have granted.
-struct Abandon {
-    attempt: Attempt,
-    metrics: LockMetrics,
-    _delays: Delays,
-}
-
-/// What the releaser needs from the owner of a release. Dropping the job before `complete` must count as a failure.
-pub(super) trait ReleaseJob: Send {
-    fn spec(&self) -> &Spec;
-
-    /// Returns the hold to pass to the backend. Called once per request.
-    fn begin_request(&self) -> Arc<Holding>;
-
-    /// Called when a request has failed and will be repeated.
-    fn will_retry(&mut self, error: Error);
-
-    /// Called once, with the last reply.
-    fn complete(&mut self, reply: Result<Released>);
+/// A release updates its lock queue even if the releaser's task never runs.
+impl Drop for Job {
+    fn drop(&mut self) {
+        if !self.is_complete && self.operation() == Operation::Release {
+            self.complete(Err(runtime_ended().may_have_taken_effect()));
+        }
+    }
 }
 
 impl Releaser {
@@ -100,38 +162,40 @@ impl Releaser {
     }
 }
 
-impl Engine {
-    /// Returns when the backend has freed, at the latest, the lock of an attempt that is given up `now`.
-    pub(super) fn lapse(&self, attempt: &Attempt, now: Time) -> Time {
-        now.after(attempt.spec.lease.unwrap_or(MAX_RETRY_PERIOD)).after(self.capabilities.frees_dead_holder_within)
-    }
-
-    pub(super) fn release_in_background(self: &Arc<Self>, job: Box<dyn ReleaseJob>) {
-        self.push_job(|jobs| jobs.releases.push(job));
-    }
-
+impl LockQueue {
     /// Removes what is left of a hold that is lost, or whose grant came too late.
     pub(super) fn clean_up(self: &Arc<Self>, holding: Arc<Holding>) {
-        let (attempt, now) = (&holding.attempt, self.clock.now());
-        self.ledger.add_stray(attempt.id, &attempt.spec.target.name, Stray::lapsing(self.lapse(attempt, now)), now);
-        let job = (holding, (self.releaser.begin(), self.delay_exit()));
-        self.push_job(|jobs| jobs.clean_ups.push(job));
+        let engine = &self.engine;
+        engine.add_stray(&self.contention, holding.attempt.id, Stray::lapsing(engine.lapse(&holding.attempt)));
+        self.in_background(Work::CleanUp(holding), Some(engine.delay(engine.delay_exit())));
     }
 
-    pub(super) fn abandon(self: &Arc<Self>, attempt: Attempt, metrics: LockMetrics, delays_exit: bool) {
-        let now = self.clock.now();
-        let stray =
-            Stray { spares_waits: !self.ledger.is_asking(attempt.id), ..Stray::undoing(self.lapse(&attempt, now)) };
-        self.ledger.add_stray(attempt.id, &attempt.spec.target.name, stray, now);
-        let _delays = (self.releaser.begin(), if delays_exit { self.delay_exit_for_cleanup() } else { None });
-        self.push_job(|jobs| jobs.abandons.push(Abandon { attempt, metrics, _delays }));
+    pub(super) fn abandon(self: &Arc<Self>, attempt: Attempt, delays_exit: bool) {
+        let (engine, spares_waits) = (&self.engine, !self.contention.state().is_asking(attempt.id));
+        let stray = Stray { spares_waits, ..Stray::undoing(engine.lapse(&attempt)) };
+        engine.add_stray(&self.contention, attempt.id, stray);
+        let exit = if delays_exit { engine.delay_exit_for_cleanup() } else { None };
+        self.in_background(Work::Abandon(attempt), Some(engine.delay(exit)));
     }
 
-    fn push_job(self: &Arc<Self>, add: impl FnOnce(&mut Jobs)) {
-        add(&mut lock(&self.releaser.queued));
-        if !self.releaser.is_gathering() {
-            self.schedule_flush();
+    pub(super) fn in_background(self: &Arc<Self>, work: Work, delay: Option<Delay>) {
+        let releaser = &self.engine.releaser;
+        lock(&releaser.queued).jobs.push(Job { lock_queue: self.clone(), work, is_complete: false, delay });
+        if !releaser.is_gathering() {
+            self.engine.schedule_flush();
         }
+    }
+}
+
+impl Engine {
+    /// Returns when the backend has freed, at the latest, the lock of an attempt that is given up now.
+    pub(super) fn lapse(&self, attempt: &Attempt) -> Time {
+        let lease = attempt.spec.lease.unwrap_or(MAX_RETRY_PERIOD);
+        self.clock.now().after(lease).after(self.capabilities.frees_dead_holder_within)
+    }
+
+    pub(super) fn delay(&self, exit: Option<ExitDelay>) -> Delay {
+        Delay { _close: self.releaser.begin(), _exit: exit }
     }
 
     /// Holds back releases until the returned value is dropped, so that they go out as full batches. Sent one by one,
@@ -144,12 +208,15 @@ impl Engine {
     fn schedule_flush(self: &Arc<Self>) {
         {
             let mut queued = lock(&self.releaser.queued);
-            if queued.len() == 0 || std::mem::replace(&mut queued.is_flush_scheduled, true) {
+            if queued.jobs.is_empty() || std::mem::replace(&mut queued.is_flush_scheduled, true) {
                 return;
             }
         }
-        let flush = Flush { engine: self.clone(), ran: false };
-        if let Err(error) = self.spawn(flush.run()) {
+        self.spawn_or_warn(Flush { engine: self.clone(), ran: false }.run());
+    }
+
+    fn spawn_or_warn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Err(error) = self.spawn(task) {
             tracing::warn!(%error, lock.backend = self.kind, "can't release locks in the background");
         }
     }
@@ -179,25 +246,18 @@ impl Flush {
     async fn run(mut self) {
         self.ran = true;
         let engine = self.engine.clone();
-        let Jobs { releases, clean_ups, abandons, .. } = std::mem::take(&mut *lock(&engine.releaser.queued));
+        let Jobs { jobs, .. } = std::mem::take(&mut *lock(&engine.releaser.queued));
         drop(self);
-        let engine = &engine;
         // Fast path: a single release needs no task of its own.
-        if releases.len() == 1 && clean_ups.is_empty() && abandons.is_empty() {
-            let limits = Limits::of(releases[0].spec());
-            let span =
-                tracing::debug_span!("give_back", lock.backend = engine.kind, lock.count = 1, operation = "release");
-            return release_all(engine.clone(), limits, releases).instrument(span).await;
+        if let [job] = &jobs[..]
+            && job.operation() == Operation::Release
+        {
+            return Group::of(job).send(engine, jobs).await;
         }
-        // Group by kind and time limits, so that each group runs independently and with its own timeout.
-        for (limits, jobs) in group_by_limits(releases, |job| job.spec()) {
-            spawn(engine, "release", jobs.len(), release_all(engine.clone(), limits, jobs));
-        }
-        for (limits, jobs) in group_by_limits(clean_ups, |(hold, _)| &hold.attempt.spec) {
-            spawn(engine, "clean_up", jobs.len(), clean_up_all(engine.clone(), limits, jobs));
-        }
-        for (limits, jobs) in group_by_limits(abandons, |job| &job.attempt.spec) {
-            spawn(engine, "abandon", jobs.len(), abandon_all(engine.clone(), limits, jobs));
+        let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        jobs.into_iter().for_each(|job| groups.entry(Group::of(&job)).or_default().push(job));
+        for (group, jobs) in groups {
+            engine.spawn_or_warn(group.send(engine.clone(), jobs));
         }
     }
 }
@@ -211,159 +271,75 @@ impl Drop for Flush {
     }
 }
 
-/// The time limits of a job.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Limits {
+enum Operation {
+    Release,
+    CleanUp,
+    Abandon,
+}
+
+/// Jobs of one kind with the same time limits. Each group runs independently, and with its own timeout.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Group {
+    operation: Operation,
     /// How long to retry without any success.
     retry_period: Duration,
     timeout: Duration,
 }
 
-impl Limits {
-    fn of(spec: &Spec) -> Self {
+impl Group {
+    fn of(job: &Job) -> Self {
+        let spec = &job.lock_queue.spec;
         let retry_period = spec.lease.unwrap_or(DEFAULT_RETRY_PERIOD).min(MAX_RETRY_PERIOD);
-        Self { retry_period, timeout: spec.operation_timeout() }
+        Self { operation: job.operation(), retry_period, timeout: spec.operation_timeout() }
     }
 
-    fn batches<J>(self, engine: &Engine, jobs: Vec<J>) -> Batches<'_, J> {
-        Batches::new(engine, CallKind::Cleanup, self.timeout, self.retry_period, jobs)
+    fn send(self, engine: Arc<Engine>, jobs: Vec<Job>) -> impl Future<Output = ()> + Send {
+        let operation = ["release", "clean_up", "abandon"][self.operation as usize];
+        let span = tracing::debug_span!("give_back", lock.backend = engine.kind, lock.count = jobs.len(), operation);
+        self.send_with_retries(engine, jobs).instrument(span)
     }
-}
 
-fn group_by_limits<T>(jobs: Vec<T>, spec: impl Fn(&T) -> &Spec) -> BTreeMap<Limits, Vec<T>> {
-    let mut groups: BTreeMap<_, Vec<T>> = BTreeMap::new();
-    for job in jobs {
-        groups.entry(Limits::of(spec(&job))).or_default().push(job);
-    }
-    groups
-}
-
-fn spawn(engine: &Arc<Engine>, operation: &'static str, count: usize, task: impl Future<Output = ()> + Send + 'static) {
-    let span = tracing::debug_span!("give_back", lock.backend = engine.kind, lock.count = count, operation);
-    if let Err(error) = engine.spawn(task.instrument(span)) {
-        tracing::warn!(%error, lock.backend = engine.kind, "can't release locks in the background");
-    }
-}
-
-fn is_freed(released: &Released) -> bool {
-    matches!(released, Released::Free { .. })
-}
-
-async fn release_all(engine: Arc<Engine>, limits: Limits, mut jobs: Vec<Box<dyn ReleaseJob>>) {
-    let mut retries = Retries::new(&engine, limits);
-    loop {
-        let mut batches = limits.batches(&engine, std::mem::take(&mut jobs));
-        while let Some(batch) = batches.next_batch() {
-            let holdings: Vec<_> = batch.iter().map(|job| job.begin_request()).collect();
-            let answers = batches.send(batch.len(), is_freed, || engine.backend.release(&holdings)).await;
-            retries.note(&answers);
-            for (mut job, answer) in batch.into_iter().zip(answers) {
-                match answer {
-                    Err(error) if retries.allow(&error) => {
-                        job.will_retry(error);
-                        jobs.push(job);
-                    }
-                    answer => job.complete(answer),
+    async fn send_with_retries(self, engine: Arc<Engine>, mut jobs: Vec<Job>) {
+        let (clock, is_clean_up) = (&engine.clock, self.operation == Operation::CleanUp);
+        if is_clean_up {
+            jobs.retain_mut(|job| engine.release_if_local(&job.begin_request()).map(|it| job.complete(it)).is_none());
+        }
+        let (mut until, mut pause) = (clock.now().after(self.retry_period), INITIAL_PAUSE);
+        loop {
+            let unsent = std::mem::take(&mut jobs);
+            let mut batches = Batches::new(&engine, CallKind::Cleanup, self.timeout, self.retry_period, unsent);
+            while let Some(batch) = batches.next_batch() {
+                let answers = self.send_batch(&engine, &mut batches, &batch).await;
+                if answers.iter().any(Result::is_ok) {
+                    (until, pause) = (clock.now().after(self.retry_period), INITIAL_PAUSE);
                 }
-            }
-        }
-        if jobs.is_empty() {
-            return;
-        }
-        retries.pause().await;
-    }
-}
-
-/// Removes the remains of lost holds. They expire anyway, so `close` and the exit wait only for the first try.
-async fn clean_up_all(engine: Arc<Engine>, limits: Limits, jobs: Vec<CleanUp>) {
-    let (mut holds, mut delays): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
-    let mut retries = Retries::new(&engine, limits);
-    let finish = |hold: &Holding, reply: Result<Released>| match reply {
-        Ok(_) => engine.ledger.settle(hold.attempt.id),
-        Err(error) => tracing::debug!(%error, "a lost hold could not be cleaned up"),
-    };
-    holds.retain(|hold| engine.release_if_local(hold).map(|reply| finish(hold, reply)).is_none());
-    loop {
-        let mut batches = limits.batches(&engine, std::mem::take(&mut holds));
-        while let Some(batch) = batches.next_batch() {
-            let replies = batches.send(batch.len(), is_freed, || engine.backend.release(&batch)).await;
-            for (hold, reply) in batch.into_iter().zip(replies) {
-                match reply {
-                    Err(error) if retries.allow(&error) => holds.push(hold),
-                    reply => finish(&hold, reply),
-                }
-            }
-        }
-        if holds.is_empty() || engine.is_closed() {
-            return;
-        }
-        delays.clear();
-        retries.pause().await;
-    }
-}
-
-async fn abandon_all(engine: Arc<Engine>, limits: Limits, mut jobs: Vec<Abandon>) {
-    let mut retries = Retries::new(&engine, limits);
-    loop {
-        let mut batches = limits.batches(&engine, std::mem::take(&mut jobs));
-        while let Some(batch) = batches.next_batch() {
-            let attempts: Vec<_> = batch.iter().map(|job| job.attempt.clone()).collect();
-            let answers = batches.send(batch.len(), |()| false, || engine.backend.abandon(&attempts)).await;
-            retries.note(&answers);
-            for (job, answer) in batch.into_iter().zip(answers) {
-                match answer {
-                    Ok(()) => engine.ledger.settle(job.attempt.id),
-                    Err(error) if retries.allow(&error) => {
-                        engine.ledger.fail(job.attempt.id, Time::NEVER);
-                        jobs.push(job);
-                    }
-                    Err(error) => {
-                        engine.ledger.fail(job.attempt.id, engine.lapse(&job.attempt, engine.clock.now()));
-                        job.metrics.background_error("abandon");
-                        tracing::warn!(
-                            %error,
-                            lock.name = job.attempt.spec.target.name.as_str(),
-                            lock.backend = engine.kind,
-                            "an abandoned attempt could not be released; leaving it to the backend to free the lock"
-                        );
+                for (mut job, answer) in batch.into_iter().zip(answers) {
+                    match answer {
+                        Err(error) if error.is_retryable() && clock.now() < until => {
+                            job.will_retry(error);
+                            jobs.push(job);
+                        }
+                        answer => job.complete(answer),
                     }
                 }
             }
-        }
-        if jobs.is_empty() {
-            return;
-        }
-        retries.pause().await;
-    }
-}
-
-/// The deadline and backoff of a retry loop.
-struct Retries<'a> {
-    engine: &'a Engine,
-    period: Duration,
-    until: Time,
-    pause: Duration,
-}
-
-impl<'a> Retries<'a> {
-    fn new(engine: &'a Engine, limits: Limits) -> Self {
-        let period = limits.retry_period;
-        Self { engine, period, until: engine.clock.now().after(period), pause: INITIAL_PAUSE }
-    }
-
-    /// Starts over if any job has succeeded.
-    fn note<T>(&mut self, answers: &[Result<T>]) {
-        if answers.iter().any(Result::is_ok) {
-            (self.until, self.pause) = (self.engine.clock.now().after(self.period), INITIAL_PAUSE);
+            if jobs.is_empty() || is_clean_up && engine.is_closed() {
+                return;
+            }
+            Sleep::new(clock.clone(), pause).await;
+            pause = (pause * 2).min(MAX_PAUSE);
         }
     }
 
-    fn allow(&self, error: &Error) -> bool {
-        error.is_retryable() && self.engine.clock.now() < self.until
-    }
-
-    async fn pause(&mut self) {
-        Sleep::new(self.engine.clock.clone(), self.pause).await;
-        self.pause = (self.pause * 2).min(MAX_PAUSE);
+    async fn send_batch(self, engine: &Engine, batches: &mut Batches<'_, Job>, batch: &[Job]) -> Vec<Result<Released>> {
+        let holdings: Vec<_> = batch.iter().map(Job::begin_request).collect();
+        if self.operation != Operation::Abandon {
+            let is_freed = |released: &Released| matches!(released, Released::Free { .. });
+            return batches.send(batch.len(), is_freed, || engine.backend.release(&holdings)).await;
+        }
+        let attempts: Vec<_> = holdings.iter().map(|holding| holding.attempt.clone()).collect();
+        let answers = batches.send(batch.len(), |()| false, || engine.backend.abandon(&attempts)).await;
+        answers.into_iter().map(|answer| answer.map(|()| Released::Free { others_wait: false })).collect()
     }
 }

@@ -1,11 +1,11 @@
 //! Attempts on the I/O thread that don't wait: those of a caller, and *probes*, which are made for the waiters.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::admission::AttemptSlot;
 use super::attempt::AttemptGuard;
+use super::contention::Refusal;
 use super::lock_queue::Waiter;
 use super::ownership::send_grant;
 use super::select::within;
@@ -48,10 +48,11 @@ impl LockQueue {
             let deadline = *deadline.get_or_insert(engine.clock.now().after(self.spec.operation_timeout()));
             let has_rival = async {
                 loop {
-                    let changed = engine.ledger.changed.notified();
+                    let changed = self.contention.changed.notified();
                     match self.judge_refusal(refused.as_ref().map(AttemptGuard::id), since) {
-                        Some(has_rival) if has_rival || !self.has_stray(since) => return has_rival,
-                        _ => changed.await,
+                        Refusal::Rival => return true,
+                        Refusal::AskAgain if !self.has_stray(since) => return false,
+                        Refusal::AskAgain | Refusal::NotYetKnown => changed.await,
                     }
                 }
             };
@@ -63,7 +64,7 @@ impl LockQueue {
             let error = self.add_context(Error::unsettled());
             match caller {
                 Some(_) if engine.clock.now() >= deadline => return Err(error),
-                None if !self.has_failed_since(since) => self.note_failure(error),
+                None if self.failure_since(since).is_none() => self.note_failure(error),
                 _ => {}
             }
             step = Step::Ask(AttemptGuard::new(self, false));
@@ -114,7 +115,7 @@ impl LockQueue {
 
     /// Finds out whether the waiters have a rival. Does nothing if a probe is in flight.
     pub(super) fn probe_in_background(self: &Arc<Self>) {
-        if self.contention.is_probing.swap(true, Ordering::AcqRel) {
+        if self.with_state(|lock| std::mem::replace(&mut lock.is_probing, true)) {
             return;
         }
         let probe = ProbeGuard(self.clone());
@@ -135,6 +136,6 @@ struct ProbeGuard(Arc<LockQueue>);
 
 impl Drop for ProbeGuard {
     fn drop(&mut self) {
-        self.0.contention.is_probing.store(false, Ordering::Release);
+        self.0.with_state(|lock| lock.is_probing = false);
     }
 }

@@ -63,7 +63,9 @@ impl TimeLimit {
         loop {
             std::task::ready!(Pin::new(&mut self.timer).poll(cx));
             let now = clock.now();
-            if lock_queue.is_contended_since(self.since) && !lock_queue.is_stuck_in_line() {
+            // The last refusal says nothing if the waiters' attempt has been unable to ask for long.
+            let is_stuck = || lock_queue.wait().is_some_and(|wait| wait.call.is_stuck_in_line());
+            if lock_queue.is_contended_since(self.since) && !is_stuck() {
                 self.evidence = Evidence::Contended;
             } else if self.evidence == Evidence::Contended {
                 // The wait at the backend has failed since, and the holder may be long gone.

@@ -351,7 +351,7 @@ impl AcquireAll {
         let clock = &self.engine.clock;
         let began = clock.now();
         loop {
-            let names = self.engine.ledger.unconfirmed(clock.now());
+            let names = self.engine.registry.unconfirmed();
             let is_unconfirmed = |lock: &&Lock| names.binary_search_by(|name| name.as_str().cmp(lock.name())).is_ok();
             let Some(lock) = self.locks[start..].iter().find(is_unconfirmed) else { return Ok(()) };
             let error = Error::unavailable("the backend did not confirm the release that must precede a wait")

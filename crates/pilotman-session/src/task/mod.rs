@@ -440,7 +440,7 @@ impl<S: Session> Task<S> {
         if let Some(remote_termination) = remote_termination
             && remote_termination.await
         {
-            unsettled.iter().for_each(|id| self.drop_guard.environment.events.settled(*id));
+            unsettled.iter().for_each(|(name, id)| self.drop_guard.environment.events.settled(name, *id));
         }
     }
 }

@@ -289,8 +289,7 @@ impl JobClaim {
     }
 
     fn has_unsettled(&self) -> bool {
-        let mutex = &self.job.mutex;
-        mutex.lock_queue().is_ok_and(|queue| mutex.engine().ledger.has_unsettled(&queue.spec.target.name, self.arrival))
+        self.job.mutex.lock_queue().is_ok_and(|queue| queue.has_unsettled(self.arrival))
     }
 
     /// Returns the pause before the next attempt, or the error if it is final.

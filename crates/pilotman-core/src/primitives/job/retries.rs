@@ -22,7 +22,7 @@ pub(super) struct StartRetries {
     engine: Arc<Engine>,
     /// An error from this time on is final. Set by the first error that may have cost a grant.
     deadline: Option<Time>,
-    /// The ledger's count before the first attempt. An error tells only of the last request of its call.
+    /// The engine's count before the first attempt. An error tells only of the last request of its call.
     unanswered: u64,
     has_failed: bool,
     has_won: bool,
@@ -34,7 +34,7 @@ impl StartRetries {
         Self {
             engine: engine.clone(),
             deadline: None,
-            unanswered: engine.ledger.unanswered(),
+            unanswered: engine.unanswered(),
             has_failed: false,
             has_won: false,
             has_lost: false,
@@ -64,7 +64,7 @@ impl StartRetries {
             self.deadline = None;
         }
         let is_first = !std::mem::replace(&mut self.has_failed, true);
-        let has_unanswered = self.engine.ledger.unanswered() > self.unanswered;
+        let has_unanswered = self.engine.unanswered() > self.unanswered;
         if self.deadline.is_none() && !self.has_won && !may_have_won(error, has_unanswered) {
             // Nobody has skipped for this job. If the login has failed, the server is down. Otherwise one more attempt
             // tells a bad reply from an outage.

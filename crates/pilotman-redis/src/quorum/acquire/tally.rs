@@ -100,7 +100,7 @@ impl QuorumAcquire<'_> {
             && self.nodes.iter().filter(names_other).count() >= self.lock.needed
             && let Ok(environment) = self.quorum.environment()
         {
-            environment.events.contended_by_rival(self.attempt.id);
+            environment.events.contended_by_rival(&self.attempt.spec.target.name, self.attempt.id);
         }
     }
 
