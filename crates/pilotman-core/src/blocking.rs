@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use crate::backend::{Finding, Holder, Inspection, Leftover, Page};
 use crate::clock::Time;
-use crate::engine::select::{Either, either, within};
+use crate::select::{Either, either, within};
 use crate::{Capabilities, Error, ErrorKind, Held, HoldState, LockOptions, LossReason, Primitive, Release, Result};
 
 /// Generates setters that delegate to the `async` type in the `inner` field.

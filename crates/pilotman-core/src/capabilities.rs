@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use crate::{Primitive, Target};
 
+/// The default of [`Capabilities::batch_size`].
+pub(crate) const DEFAULT_BATCH_SIZE: usize = 1000;
+
 /// When a backend issues fencing tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
@@ -151,6 +154,10 @@ pub struct Capabilities {
 }
 
 impl Capabilities {
+    pub(crate) fn batch_limit(&self) -> usize {
+        self.batch_size.unwrap_or(DEFAULT_BATCH_SIZE).max(1)
+    }
+
     /// Returns whether the backend has this primitive.
     pub fn supports(&self, primitive: Primitive) -> bool {
         match primitive {

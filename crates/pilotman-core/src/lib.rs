@@ -31,14 +31,17 @@
 
 #[cfg(feature = "url")]
 pub mod address;
+mod attempt_id;
 pub mod backend;
 pub mod blocking;
+mod calls;
 mod capabilities;
 pub mod clock;
 mod engine;
 mod error;
 mod fence;
 mod fork;
+mod hold_state;
 mod labels;
 mod locks;
 mod loss;
@@ -53,6 +56,7 @@ mod redact;
 pub mod retry;
 #[cfg(feature = "schedule")]
 mod schedule;
+mod select;
 mod sync;
 mod target;
 pub mod testing;
@@ -61,6 +65,7 @@ mod votes;
 pub use capabilities::{Capabilities, Fencing, LeaseBounds, Waiting};
 pub use error::{Error, ErrorKind, Result};
 pub use fence::{Fence, FenceGate};
+pub use hold_state::{HoldState, Release};
 pub use labels::Labels;
 pub use locks::{Locks, LocksBuilder};
 pub use loss::LossReason;
@@ -70,9 +75,9 @@ pub use primitives::JobClaim;
 #[cfg(feature = "schedule")]
 pub use primitives::ScheduledRun;
 pub use primitives::{
-    Candidate, Election, Fenced, FencedGuard, Guard, Held, HoldState, Job, JobOutcome, JobReturn, JobRun, JobStart,
-    JobState, JobStatus, LastRun, Leader, LeaderStatus, Leadership, LeaseId, Lock, Lost, MultiGuard, Mutex, Observer,
-    Release, RwLock, Semaphore, Term, UpgradeableGuard,
+    Candidate, Election, Fenced, FencedGuard, Guard, Held, Job, JobOutcome, JobReturn, JobRun, JobStart, JobState,
+    JobStatus, LastRun, Leader, LeaderStatus, Leadership, LeaseId, Lock, Lost, MultiGuard, Mutex, Observer, RwLock,
+    Semaphore, Term, UpgradeableGuard,
 };
 pub use provider::LockProvider;
 #[cfg(feature = "schedule")]

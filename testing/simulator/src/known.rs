@@ -13,7 +13,7 @@ pub struct KnownFailure {
     pub cause: &'static str,
     /// The only checker that these seeds fail.
     pub checker: Checker,
-    /// The seeds that show it.
+    /// The seeds that show it. Changes of timing move them, so a cause that remains may have none.
     pub seeds: &'static [u64],
 }
 
@@ -22,23 +22,22 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "a rival with faults keeps the lock for more than 5 s, so a healthy caller reports its tick as missed",
         checker: Checker::Served,
-        seeds: &[4217, 508_717, 704_197, 711_557],
+        seeds: &[4217, 704_197, 711_557],
     },
     KnownFailure {
         cause: "a later tick records a start whose reply was lost as a crash, so its caller fails instead of running",
         checker: Checker::Retries,
-        // No seed shows this at present, but the cause remains.
         seeds: &[],
     },
     KnownFailure {
         cause: "after a lost record, a run's late write starts the interval, which then covers the next tick",
         checker: Checker::Ticks,
-        seeds: &[108_072, 258_291],
+        seeds: &[258_291],
     },
     KnownFailure {
         cause: "a wait is refused because of its process's previous wait, which is still leaving the server",
         checker: Checker::Contention,
-        seeds: &[143_716, 158_820, 163_450, 171_678, 191_538],
+        seeds: &[158_820, 163_450, 171_678, 191_538],
     },
     KnownFailure {
         cause: "an attempt is refused because of a grant that another caller in its process never takes",
@@ -48,12 +47,12 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "the releases and failed waits of its own process keep a distant attempt in doubt until its timeout",
         checker: Checker::Served,
-        seeds: &[547_256, 604_028],
+        seeds: &[547_256],
     },
     KnownFailure {
         cause: "two lost messages end a lease that a hand-off or lost races have left short",
         checker: Checker::Losses,
-        seeds: &[545_116],
+        seeds: &[],
     },
     KnownFailure {
         cause: "`close` takes more than two operation timeouts if sessions fall silent one after another",

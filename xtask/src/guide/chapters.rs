@@ -73,8 +73,9 @@ fn link_in_book(source: &Path, link: &str, page_names: &BTreeMap<PathBuf, String
         return Some(page_for_docs_rs_link(link, page_names).unwrap_or(link).to_owned());
     }
     // mdBook copies the pictures in `docs` into the book, so links to them stay valid.
-    if link.ends_with(".svg") && !link.contains('/') {
-        return Some(link.to_owned());
+    if let Some(picture) = Some(link.trim_start_matches("docs/")).filter(|it| it.ends_with(".svg") && !it.contains('/'))
+    {
+        return Some(picture.to_owned());
     }
     let (file, anchor) =
         link.split_once('#').map_or((link, String::new()), |(file, anchor)| (file, format!("#{anchor}")));
@@ -167,6 +168,7 @@ mod tests {
         assert_eq!(relinked("a.md", "[x](https://docs.rs/x), [b](https://docs.rs/pilotman-b)"), "[x](x.md), [b](b.md)");
         assert_ne!(page("kubernetes.md").1, page("../crates/pilotman-kubernetes/kubernetes.md").1);
         assert_eq!(relinked("a.md", "![x](x.svg)"), "![x](x.svg)");
+        assert_eq!(relinked("../ARCHITECTURE.md", "![x](docs/x.svg)"), "![x](x.svg)");
         assert_eq!(relinked("a.md", "[b](https://docs.rs/x/latest/x/b)"), "[b](b.md)");
         assert_eq!(relinked("a.md", "`[x](y)`\n```\n[x](y)\n```\n"), "`[x](y)`\n```\n[x](y)\n```\n");
     }

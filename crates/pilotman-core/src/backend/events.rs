@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use super::AttemptId;
 use crate::clock::Time;
-use crate::engine::ExitDelay;
 use crate::{LossReason, Name};
 
 /// A handle through which a backend reports on its holds. Cheap to clone. No method blocks, but [`Self::lost`] calls a
@@ -41,7 +40,7 @@ pub(crate) trait Sink: Send + Sync {
     fn wait_ends(&self, id: AttemptId) -> Option<Time>;
     fn unsettled(&self, name: &Name, at_most: Duration) -> AttemptId;
     fn settled(&self, name: &Name, id: AttemptId);
-    fn exit_delay(self: Arc<Self>) -> Option<ExitDelay>;
+    fn exit_delay(self: Arc<Self>) -> Option<Box<dyn Send + Sync>>;
     fn reconnected(&self);
 }
 

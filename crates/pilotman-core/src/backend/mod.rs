@@ -43,10 +43,11 @@ mod listing;
 mod records;
 mod text;
 mod timing;
-pub use crate::engine::Budget;
-pub use crate::engine::select::within;
+pub use crate::attempt_id::AttemptId;
+pub use crate::calls::budget::Budget;
 #[doc(hidden)]
-pub use crate::engine::{SlotPermit, Slots};
+pub use crate::calls::slots::{SlotPermit, Slots};
+pub use crate::select::within;
 pub use diagnosis::{Finding, Severity};
 pub use events::Events;
 pub(crate) use events::{Report, Sink};
@@ -71,30 +72,6 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// What [`Backend::prepare`] derives from one target (a name and a primitive) and its options, for example the physical
 /// name.
 pub type Prepared = Arc<dyn Any + Send + Sync>;
-
-/// The identity of one attempt and of the hold that it leads to.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct AttemptId(pub u128);
-
-impl fmt::Display for AttemptId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:032x}", self.0)
-    }
-}
-
-impl AttemptId {
-    /// Returns an id that is safe to log. The full id is secret, because it is enough to release the hold.
-    pub fn public(self) -> String {
-        // Other versions compute the same id from a stored hold, so the algorithm must not change.
-        format!("{:012x}", siphasher::sip::SipHasher13::new().hash(&self.0.to_le_bytes()) >> 16)
-    }
-}
-
-impl fmt::Debug for AttemptId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.public())
-    }
-}
 
 /// A target with its options, checked and prepared.
 #[derive(Clone)]

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use super::{Environment, Spec, within};
 use crate::Result;
-use crate::engine::no_answer;
+use crate::calls::budget::no_answer;
 
 /// The default operation timeout, unless the lease is short.
 pub const OPERATION_LIMIT: Duration = Duration::from_secs(2);

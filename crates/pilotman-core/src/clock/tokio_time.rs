@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::{Alarm, Alarms, Calendar, Clock, Time};
-use crate::engine::select::either;
+use crate::select::either;
 use crate::sync::lock;
 
 #[derive(Debug)]

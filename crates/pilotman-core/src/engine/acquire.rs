@@ -9,22 +9,28 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tracing::Instrument;
 
-use super::adapter::{Route, catch_panic};
-use super::admission::AttemptSlot;
-use super::attempt::AttemptGuard;
-use super::budget::{Call, CallKind, no_answer};
 use super::contention::Refusal;
 use super::lock_queue::Waiter;
 use super::queue::Queue;
-use super::request::Answer;
-use super::select::within;
-use super::single_attempt::Step;
-use super::time_limit::{Evidence, GRACE, TimeLimit};
 use super::{LockQueue, Ownership, closed_during_wait};
 use crate::backend::{DirectBackend, LocalBackend, Outcome};
+use crate::calls::admission::AttemptSlot;
+use crate::calls::budget::{Call, CallKind, no_answer};
 use crate::clock::Time;
+use crate::engine::route::adapter::{Route, catch_panic};
+use crate::engine::route::request::Answer;
 use crate::metrics::Stopwatch;
+use crate::select::within;
 use crate::{Error, ErrorKind, Result, Verdict};
+use attempt::AttemptGuard;
+use single_attempt::Step;
+use time_limit::{Evidence, GRACE, TimeLimit};
+
+pub(super) mod admit;
+pub(super) mod attempt;
+pub(super) mod single_attempt;
+pub(super) mod task;
+pub(super) mod time_limit;
 
 /// How long an acquire waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

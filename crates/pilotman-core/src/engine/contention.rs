@@ -9,15 +9,16 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::{Call, Engine, Hold, LockQueue};
+use super::{Engine, Hold, LockQueue};
 use crate::Error;
 use crate::backend::{AttemptId, Report};
+use crate::calls::budget::Call;
 use crate::clock::Time;
 use crate::sync::lock;
 
 mod state;
 
-pub(super) use state::{LockId, LockState, NameState, Proof, Refusal, Stray, Wait, WaitState};
+pub(super) use state::{LockState, NameState, Proof, Refusal, Stray, Wait, WaitState};
 
 /// The state of one name, which all its lock queues share.
 #[derive(Default)]
@@ -42,39 +43,34 @@ impl Contention {
 impl LockQueue {
     /// Gives access to this lock's part of the state.
     pub(super) fn with_state<T>(&self, access: impl FnOnce(&mut LockState) -> T) -> T {
-        access(&mut self.contention.state()[self.id])
+        access(&mut self.contention.state().locks[self.place])
     }
 
     /// Decides what the refusal of an attempt means to a call that began at `since`, and to the waiters.
     pub(super) fn judge_refusal(&self, id: Option<AttemptId>, since: Time) -> Refusal {
         // Once the waiters have left, their attempt is about to become a stray.
         let id = id.filter(|_| !self.queue().has_task_without_waiters());
-        let (now, mut state) = (self.engine.clock.now(), self.contention.state());
-        let was_doubtful = state[self.id].is_wait(WaitState::Doubtful);
-        let refusal = state.judge(self.id, id, since, now);
-        let is_suspected = state[self.id].is_wait(WaitState::Suspected);
-        drop(state);
-        if was_doubtful && is_suspected {
+        let was_suspected = self.is_wait_suspected();
+        let refusal = self.contention.state().judge(self.place, id, since, self.engine.clock.now());
+        if !was_suspected && self.is_wait_suspected() {
             self.changed.notify_one();
         }
         refusal
     }
 
     pub(super) fn is_wait_suspected(&self) -> bool {
-        self.with_state(|lock| lock.is_wait(WaitState::Suspected))
+        self.with_state(|lock| lock.wait_state() == Some(WaitState::Suspected))
     }
 
     /// Records that the lock has a holder now.
     pub(super) fn note_rival(&self) {
-        let now = self.engine.clock.now();
-        self.with_state(|lock| lock.see(Proof::Certain, now));
+        self.with_state(|lock| lock.see(Proof::Certain, self.engine.clock.now()));
     }
 
     /// Returns whether this client's own strays could keep out a call that began at `since`.
     pub(super) fn has_stray(&self, since: Time) -> bool {
-        let now = self.engine.clock.now();
         let is_leaving = self.is_wait_suspected() || self.queue().has_task_without_waiters();
-        is_leaving || !self.contention.state().proof_at(now, false).covers(since)
+        is_leaving || !self.contention.state().proof_at(self.engine.clock.now(), false).covers(since)
     }
 
     /// Returns whether a stray that counted at `since` or later is still not undone, even if it has lapsed.
@@ -103,10 +99,10 @@ impl LockQueue {
     pub(super) fn disown_hand_off(&self, ticket: u64) {
         // Keep the mutex, so that the release comes after this.
         let mut state = self.contention.state();
-        let hand_off = state[self.id].hand_offs.iter().find(|(waiter, _)| *waiter == ticket);
+        let hand_off = state.locks[self.place].hand_offs.iter().find(|(waiter, _)| *waiter == ticket);
         let Some(hold) = hand_off.and_then(|(_, hold)| hold.upgrade()) else { return };
         hold.disable_hand_off();
-        if self.end_hold(&mut state[self.id], &hold, true) {
+        if self.end_hold(&mut state.locks[self.place], &hold, true) {
             state.given_up(hold.id(), self.release_stray(&hold, true), self.engine.clock.now());
         }
         drop(state);
@@ -125,17 +121,15 @@ impl LockQueue {
 
     /// Returns whether the lock has been seen taken at or after `since`, or is held by this process now.
     pub(super) fn is_contended_since(&self, since: Time) -> bool {
-        let was_contended = self.was_contended_since(since);
-        if !was_contended && self.is_held_here() {
+        if !self.was_contended_since(since) && self.is_held_here() {
             self.note_rival();
-            return true;
         }
-        was_contended
+        self.was_contended_since(since)
     }
 
     /// Returns whether this process's own holds keep a new caller from acquiring the lock.
     pub(super) fn is_held_here(&self) -> bool {
-        self.contention.state().is_held_here(self.id)
+        self.contention.state().is_held_here(self.place)
     }
 
     /// Returns the attempt that waits in the backend's queue.
@@ -163,8 +157,7 @@ impl LockQueue {
     }
 
     pub(super) fn note_failure(&self, error: Error) {
-        let now = self.engine.clock.now();
-        self.with_state(|lock| lock.failure.replace((now, error)));
+        self.with_state(|lock| lock.failure.replace((self.engine.clock.now(), error)));
     }
 
     /// Returns the error of the last attempt, if that has failed at or after `since`.
@@ -193,7 +186,7 @@ impl LockQueue {
         lock(&self.engine.enqueued).insert(id, Arc::downgrade(self));
         let now = self.engine.clock.now();
         self.contention.record(|state| {
-            state[self.id].wait = Some(Wait { id, call: call.clone(), state: WaitState::Unreported });
+            state.locks[self.place].wait = Some(Wait { id, call: call.clone(), state: WaitState::Unreported });
             // A backend need not report its requests. Then any stray since the wait began may have overlapped them.
             state.sent(id, true, now);
             state.refused(id);

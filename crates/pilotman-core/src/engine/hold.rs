@@ -5,14 +5,19 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use super::deadlines::Timed;
-use super::lease_state::LeaseState;
 use super::{Engine, LockQueue};
-use crate::LossReason;
 use crate::backend::{AttemptId, Holding, drift};
+use crate::calls::deadlines::Timed;
 use crate::clock::Time;
-use crate::primitives::HoldState;
 use crate::sync::wake_all;
+use crate::{HoldState, LossReason};
+use lease_state::LeaseState;
+
+pub(super) mod detach;
+pub(super) mod grant;
+pub(super) mod lease_state;
+pub(super) mod ownership;
+pub(super) mod renewer;
 
 /// A hold of this process. Each local hand-off passes it to a new *owner*: the next task that acquires the lock.
 pub(crate) struct Hold {

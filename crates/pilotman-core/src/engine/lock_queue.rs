@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
-use super::contention::{Contention, LockId};
+use super::contention::Contention;
 use super::queue::Queue;
 use super::{Engine, Ownership};
 use crate::backend::Spec;
@@ -17,7 +17,7 @@ use crate::sync::lock;
 use crate::{Error, Result, Waiting};
 
 /// A task that is waiting for the lock.
-pub(super) struct Waiter {
+pub(crate) struct Waiter {
     pub(super) answer: oneshot::Sender<Result<Option<Ownership>>>,
     /// When the call began.
     pub(super) since: Time,
@@ -57,7 +57,7 @@ pub(crate) struct LockQueue {
     queue: Mutex<Queue<Waiter>>,
     /// What this client knows about the name, and this lock's place in that.
     pub(super) contention: Arc<Contention>,
-    pub(super) id: LockId,
+    pub(super) place: usize,
     /// The [`Time`] until which this process yields to waiters in other processes, or zero if it isn't yielding.
     yield_until: AtomicU64,
     /// Tells the acquire task that the queue has changed. That task waits at the backend on the first waiter's behalf.
@@ -69,13 +69,13 @@ pub(crate) struct LockQueue {
 
 impl LockQueue {
     pub(super) fn new(spec: Arc<Spec>, contention: Arc<Contention>, engine: &Arc<Engine>) -> Self {
-        let id = contention.state().open(spec.target.primitive);
+        let place = contention.state().open(spec.target.primitive);
         Self {
             metrics: LockMetrics::new(engine.kind, &spec),
             queue: Mutex::new(Queue::new(spec.target.primitive.limit(), engine.capabilities.waiting == Waiting::Queue)),
             spec,
             contention,
-            id,
+            place,
             yield_until: AtomicU64::new(0),
             changed: Notify::new(),
             emptied: Notify::new(),

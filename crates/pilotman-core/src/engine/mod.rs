@@ -1,8 +1,11 @@
 //! The engine: everything about holding a lock that does not depend on the backend.
 //!
 //! A [`LockQueue`] decides which task of this process gets a lock next. A [`Hold`] is one grant. Its
-//! [lease state](lease_state) has the deadline, and says whether it is at risk or lost. An [`Ownership`] is one
+//! [lease state](hold::lease_state) has the deadline, and says whether it is at risk or lost. An [`Ownership`] is one
 //! caller's right to a hold; guards wrap it.
+//!
+//! The folders follow the life of a lock: [acquire], [hold] and [release]. [contention] decides what a refusal means,
+//! and [route] carries requests to the backend.
 //!
 //! # An acquire
 //!
@@ -10,21 +13,21 @@
 //! 2. [`LockQueue::acquire`] takes a slot from the [admission], and reserves the right to ask the backend if no other
 //!    task is ahead ([`queue::Queue::reserve`]).
 //! 3. The caller makes one attempt, on the route that the [adapter] chooses: a system call (`attempt_locally`), a
-//!    [request] that the caller's future polls (`attempt_directly`), or a task on the [I/O thread](io)
+//!    [request](route::request) that the caller's future polls (`attempt_directly`), or a task on the [I/O thread](io)
 //!    (`attempt_on_io_thread`).
 //! 4. [`LockQueue::grant`] creates the hold, and registers it with the [deadlines] and the [renewer].
 //!
-//! If the caller drops its future, [`attempt::AttemptGuard`] passes the attempt to the [releaser], which abandons it.
-//! Until then it is a *stray* in the name's [contention] state, and [`LockQueue::judge_refusal`] takes no refusal for a
-//! rival.
+//! If the caller drops its future, [`acquire::attempt::AttemptGuard`] passes the attempt to the [releaser], which
+//! abandons it. Until then it is a *stray* in the name's [contention] state, and [`LockQueue::judge_refusal`] takes no
+//! refusal for a rival.
 //!
 //! # A wait
 //!
 //! 1. If the lock is taken, the caller joins the queue (`acquire::QueuedWait`).
-//! 2. [`LockQueue::apply`] starts one [acquire task](acquire_task) for the lock. That task waits at the backend.
+//! 2. [`LockQueue::apply`] starts one [acquire task](acquire::task) for the lock. That task waits at the backend.
 //! 3. The task passes a grant to the waiter that is first at that moment (`AcquireTask::deliver`).
-//! 4. At the timeout, [`time_limit::TimeLimit`] ends the wait. It reports [contention] only if the lock was known to be
-//!    taken: the backend said so, or this process held it. Otherwise it reports an outage.
+//! 4. At the timeout, [`acquire::time_limit::TimeLimit`] ends the wait. It reports [contention] only if the
+//!    lock was known to be taken: the backend said so, or this process held it. Otherwise it reports an outage.
 //!
 //! # A hand-off
 //!
@@ -39,8 +42,9 @@
 //!    [releaser] takes over if the caller has dropped the guard or the request has failed.
 //! 3. [`LockQueue::after_release`] lets the next waiter of this process ask the backend.
 //!
-//! A normal [exit] of the process waits for the releases that have started, and so does [close]. Each call to the
-//! backend has a [budget], and many releases go out in [batches].
+//! A normal [exit](release::exit) of the process waits for the releases that have started, and so does
+//! [close](release::close). Each call to the backend has a [budget](crate::calls::budget), and many releases go out in
+//! [batches](route::batches).
 //!
 //! # A loss
 //!
@@ -59,52 +63,33 @@ use tokio::runtime::Handle;
 use tokio::sync::OnceCell;
 
 use crate::backend::{Attempt, AttemptId, Backend, Environment, Events, Report, Spec, operation_timeout};
+use crate::calls::budget::Pace;
+use crate::calls::{admission, deadlines};
 use crate::clock::{Clock, Time};
 use crate::random::Random;
 use crate::sync::lock;
 use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, LossReason, Name, Result, Target};
 
 mod acquire;
-mod acquire_task;
-mod adapter;
-mod admission;
-mod attempt;
-mod batches;
-mod budget;
-mod close;
 mod contention;
-mod deadlines;
-mod detach;
-mod exit;
-mod grant;
 mod hold;
-mod io;
-mod lease_state;
 mod lock_queue;
-mod ownership;
 pub(crate) mod queue;
 mod registry;
 mod release;
-mod releaser;
-mod renewer;
-mod request;
-pub(crate) mod select;
-mod single_attempt;
-mod slots;
+mod route;
 mod spec_key;
-mod time_limit;
-mod wait_group;
 
+pub(crate) use acquire::time_limit::GRACE;
 pub(crate) use acquire::{Entry, Wait};
-pub use budget::Budget;
-pub(crate) use budget::{Call, CallKind, Pace, Queueing, no_answer};
-pub(crate) use exit::ExitDelay;
 pub(crate) use hold::Hold;
+pub(crate) use hold::ownership::Ownership;
+use hold::renewer;
 pub(crate) use lock_queue::LockQueue;
-pub(crate) use ownership::Ownership;
-pub(crate) use releaser::Gathering;
-pub use slots::{SlotPermit, Slots};
-pub(crate) use time_limit::GRACE;
+use release::exit::ExitDelay;
+use release::releaser;
+pub(crate) use release::releaser::Gathering;
+use route::{adapter, io};
 
 /// The state shared by a `Locks` and all of its locks and guards.
 pub(crate) struct Engine {
@@ -363,8 +348,8 @@ impl crate::backend::Sink for Engine {
         self.registry.contention(name).record(|state| state.settled(id));
     }
 
-    fn exit_delay(self: Arc<Self>) -> Option<ExitDelay> {
-        self.delay_exit_for_cleanup()
+    fn exit_delay(self: Arc<Self>) -> Option<Box<dyn Send + Sync>> {
+        Some(Box::new(self.delay_exit_for_cleanup()?))
     }
 
     fn reconnected(&self) {

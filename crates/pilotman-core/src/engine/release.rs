@@ -5,16 +5,20 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::oneshot;
 
-use super::adapter::Route;
-use super::budget::{Call, CallKind, no_answer};
 use super::contention::{Proof, Stray};
 use super::queue::Queue;
-use super::releaser::{Delay, Work};
-use super::request::Answer;
 use super::{Hold, LockQueue};
 use crate::backend::Released;
-use crate::primitives::Release;
-use crate::{Error, ErrorKind, LossReason, Result, Waiting};
+use crate::calls::budget::{Call, CallKind, no_answer};
+use crate::engine::route::adapter::Route;
+use crate::engine::route::request::Answer;
+use crate::{Error, ErrorKind, LossReason, Release, Result, Waiting};
+use releaser::{Delay, Work};
+
+pub(super) mod close;
+pub(super) mod exit;
+pub(super) mod releaser;
+pub(super) mod wait_group;
 
 impl LockQueue {
     /// Releases a hold at the backend. `is_queue_updated` means that the queue's hold count has already been lowered.

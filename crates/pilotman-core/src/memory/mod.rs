@@ -12,8 +12,8 @@ use crate::backend::{
     Outcome, Prepared, RecordStore, Released, Renewal,
 };
 use crate::clock::{Sleep, SystemClock};
-use crate::engine::select::{Either, either};
 use crate::random::SystemRandom;
+use crate::select::{Either, either};
 use crate::sync::lock;
 use crate::testing::Failures;
 use crate::{Capabilities, Error, ErrorKind, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};

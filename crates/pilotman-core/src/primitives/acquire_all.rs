@@ -18,8 +18,8 @@ use super::guard::Guard;
 use super::lock::Lock;
 use crate::backend::SHORT_OUTAGE;
 use crate::clock::{Sleep, Time};
-use crate::engine::select::within;
 use crate::engine::{Engine, Entry, Ownership, Wait};
+use crate::select::within;
 use crate::{Error, ErrorKind, Locks, Primitive, Release, Result};
 
 /// How far an attempt or a rollback (releasing the locks acquired so far) may overrun the timeout.

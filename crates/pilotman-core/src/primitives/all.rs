@@ -5,9 +5,9 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use super::guard::{Guard, HoldState, Release};
+use super::guard::Guard;
 use crate::engine::Gathering;
-use crate::{ErrorKind, LossReason, Result};
+use crate::{ErrorKind, HoldState, LossReason, Release, Result};
 
 /// With more guards than this, the releases go out in batches.
 const MAX_SINGLE_RELEASES: usize = 16;

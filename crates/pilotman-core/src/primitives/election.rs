@@ -15,9 +15,9 @@ use super::records::{Records, mutex_holders};
 use super::shutdown::Shutdown;
 use super::{FencedGuard, Held, Mutex};
 use crate::backend::{NewRecord, RecordKind, RecordVersion};
+use crate::calls::budget::Queueing;
 use crate::clock::{Clock, Sleep};
-use crate::engine::Queueing;
-use crate::engine::select::{Either, either, within};
+use crate::select::{Either, either, within};
 use crate::{Error, ErrorKind, Result};
 
 mod candidate;

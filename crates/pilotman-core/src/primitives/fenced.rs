@@ -4,9 +4,9 @@ use std::future::Future;
 use std::ops::Deref;
 use std::time::Duration;
 
-use super::guard::{Guard, Held, Release};
+use super::guard::{Guard, Held};
 use super::{Lock, run};
-use crate::{Fence, Result};
+use crate::{Fence, Release, Result};
 
 /// A lock whose guards always have a fencing token: a number that increases with each holder.
 ///

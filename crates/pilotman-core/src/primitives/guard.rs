@@ -8,43 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use crate::engine::{Hold, Ownership};
-use crate::{Error, Fence, LossReason, Result, Votes};
-
-/// The state of a hold.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum HoldState {
-    /// The lock is held.
-    Held,
-    /// The lock is held, but a renewal failed. Unless a later renewal succeeds, the lock is lost when its lease ends.
-    AtRisk,
-    /// The lock was lost. This is final.
-    Lost,
-    /// The lock was released.
-    Released,
-}
-
-impl HoldState {
-    /// Returns the stable lower-case name used in logs.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Held => "held",
-            Self::AtRisk => "at_risk",
-            Self::Lost => "lost",
-            Self::Released => "released",
-        }
-    }
-}
-
-/// The result of a release.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[doc(alias = "ReleaseOutcome")]
-pub enum Release {
-    /// The lock was held until now, and is released.
-    Released,
-    /// The lock had been lost before the release. Others may have held it since.
-    AlreadyLost(LossReason),
-}
+use crate::{Error, Fence, HoldState, LossReason, Release, Result, Votes};
 
 /// A held lock. Dropping the guard releases the lock in the background, and a normal exit of the process waits for
 /// that. [`finish`](Self::finish) waits for the release, and fails if the lock was lost while the guard lived.
@@ -193,16 +157,6 @@ impl Guard {
     /// One round trip. Nothing is sent if a waiter of this process gets the lock, or if the backend is local.
     pub async fn release(self) -> Result<Release> {
         self.0.end().answer().await
-    }
-}
-
-impl Release {
-    /// Converts `AlreadyLost` into an error.
-    pub(crate) fn finished(self, name: &str, backend: &'static str) -> Result<()> {
-        match self {
-            Self::Released => Ok(()),
-            Self::AlreadyLost(reason) => Err(Error::lost(reason).with_lock(name).with_backend(backend)),
-        }
     }
 }
 

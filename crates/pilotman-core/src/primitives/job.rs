@@ -11,7 +11,7 @@ use super::records::{Records, mutex_holders};
 use super::{FencedGuard, Guard, Held, Mutex};
 use crate::backend::{Holder, RecordKind};
 use crate::clock::{Sleep, Time};
-use crate::engine::select::{Either, either};
+use crate::select::{Either, either};
 use crate::{Error, ErrorKind, Result};
 
 mod claim;

@@ -4,9 +4,9 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::{FencedGuard, Guard, Mutex, Release};
+use super::{FencedGuard, Guard, Mutex};
 use crate::backend::AttemptId;
-use crate::{Error, Result};
+use crate::{Error, Release, Result};
 
 /// Names the format, so that a later release can add another.
 const PREFIX: &str = "pm1-";

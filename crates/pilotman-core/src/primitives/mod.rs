@@ -19,7 +19,7 @@ pub(crate) use acquire_all::acquire_all;
 pub use all::MultiGuard;
 pub use election::{Candidate, Election, LeaderStatus, Leadership, Term};
 pub use fenced::{Fenced, FencedGuard};
-pub use guard::{Guard, Held, HoldState, Lost, Release};
+pub use guard::{Guard, Held, Lost};
 pub(crate) use job::BeginOutcome;
 #[cfg(feature = "schedule")]
 pub use job::ScheduledRun;

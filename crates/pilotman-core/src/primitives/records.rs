@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use super::Lock;
 use crate::backend::{Holder, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
+use crate::calls::budget::{Call, CallKind, Queueing};
 use crate::clock::{Sleep, Time};
-use crate::engine::select::within;
-use crate::engine::{Call, CallKind, Engine, Queueing};
+use crate::engine::Engine;
+use crate::select::within;
 use crate::{Error, Primitive, Result};
 
 /// Reads and writes one record, with a timeout on each request.

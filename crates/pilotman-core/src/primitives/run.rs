@@ -3,10 +3,10 @@
 use std::future::Future;
 use std::pin::pin;
 
-use super::guard::{Guard, Held, HoldState};
+use super::guard::{Guard, Held};
 use crate::clock::Sleep;
-use crate::engine::select::{Either, either};
-use crate::{Error, ErrorKind, LossReason, Result};
+use crate::select::{Either, either};
+use crate::{Error, ErrorKind, HoldState, LossReason, Result};
 
 pub(super) async fn run<F, Fut, T>(guard: Guard, work: F) -> Result<T>
 where

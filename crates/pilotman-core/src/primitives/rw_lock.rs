@@ -6,12 +6,13 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::guard::{Guard, HoldState, Release};
+use super::guard::Guard;
 use super::lock::Lock;
+use crate::calls::budget::{Call, CallKind};
 use crate::clock::Sleep;
-use crate::engine::select::{Either, either};
-use crate::engine::{Call, CallKind, Engine, GRACE, Hold, Wait};
-use crate::{Error, ErrorKind, LockOptions, Name, Primitive, Result};
+use crate::engine::{Engine, GRACE, Hold, Wait};
+use crate::select::{Either, either};
+use crate::{Error, ErrorKind, HoldState, LockOptions, Name, Primitive, Release, Result};
 
 /// A reader-writer lock: many readers or one writer. A waiting writer keeps new readers out.
 ///

@@ -15,15 +15,15 @@
 //! 4. What a lock has [seen](LockState::seen) grows with each such refusal, and ends when its wait fails, because the
 //!    rival may then leave unnoticed.
 
-use std::ops::{Index, IndexMut};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use foldhash::HashMap;
 
 use crate::backend::AttemptId;
+use crate::calls::budget::Call;
 use crate::clock::Time;
-use crate::engine::{Call, Hold};
+use crate::engine::Hold;
 use crate::{Error, Primitive};
 
 /// How long a stray is remembered after it has lapsed. It outlasts the retries of a job.
@@ -116,10 +116,6 @@ pub(crate) enum WaitState {
     Suspected,
 }
 
-/// Identifies a lock among those of its name.
-#[derive(Clone, Copy)]
-pub(crate) struct LockId(usize);
-
 /// The part of the state that belongs to one primitive with one set of options.
 #[derive(Default)]
 pub(crate) struct LockState {
@@ -155,8 +151,8 @@ impl LockState {
         self.primitive.and_then(Primitive::limit).is_some_and(|limit| self.holds >= limit)
     }
 
-    pub(crate) fn is_wait(&self, state: WaitState) -> bool {
-        self.wait.as_ref().is_some_and(|wait| wait.state == state)
+    pub(crate) fn wait_state(&self) -> Option<WaitState> {
+        self.wait.as_ref().map(|wait| wait.state)
     }
 
     pub(crate) fn set_wait(&mut self, state: WaitState) {
@@ -171,20 +167,18 @@ pub(crate) struct NameState {
     strays: HashMap<AttemptId, Stray>,
     /// Orders requests and replies.
     sequence: u64,
-    locks: Vec<LockState>,
+    pub(crate) locks: Vec<LockState>,
 }
 
 impl NameState {
-    /// Adds a lock. Replacing its [`LockState`] with the default closes it.
-    pub(crate) fn open(&mut self, primitive: Primitive) -> LockId {
-        let free = self.locks.iter().position(|lock| lock.primitive.is_none()).unwrap_or(self.locks.len());
-        if free == self.locks.len() {
-            // Nearly every name has one lock.
-            self.locks.reserve_exact(1);
-            self.locks.push(LockState::default());
-        }
-        self.locks[free].primitive = Some(primitive);
-        LockId(free)
+    /// Adds a lock, and returns its place in `locks`. Replacing its [`LockState`] with the default closes it.
+    pub(crate) fn open(&mut self, primitive: Primitive) -> usize {
+        let place = self.locks.iter().position(|lock| lock.primitive.is_none()).unwrap_or(self.locks.len());
+        // Nearly every name has one lock, so don't reserve room for more.
+        self.locks.reserve_exact(usize::from(place == self.locks.len()));
+        self.locks.resize_with(self.locks.len().max(place + 1), LockState::default);
+        self.locks[place].primitive = Some(primitive);
+        place
     }
 
     /// Records a request that may be granted.
@@ -243,19 +237,16 @@ impl NameState {
 
     /// Decides what the refusal of the request `id` means to a call that began at `since`, and lets `lock` see the
     /// rival. Without an `id`, only this client's holds count.
-    pub(crate) fn judge(&mut self, lock: LockId, id: Option<AttemptId>, since: Time, now: Time) -> Refusal {
-        let is_suspected = self[lock].is_wait(WaitState::Suspected);
-        let proof = id.filter(|_| !is_suspected).map_or(Some(Proof::Nothing), |id| self.proof_of(id));
-        let Some(mut proof) = proof else { return Refusal::NotYetKnown };
-        if self.is_held_here(lock) {
-            proof = Proof::Certain;
-        } else if self[lock].is_wait(WaitState::Doubtful) {
-            if proof.covers(since) {
-                self[lock].set_wait(WaitState::Suspected);
-            }
-            proof = Proof::Nothing;
+    pub(crate) fn judge(&mut self, lock: usize, id: Option<AttemptId>, since: Time, now: Time) -> Refusal {
+        let (is_held_here, wait) = (self.is_held_here(lock), self.locks[lock].wait_state());
+        let id = id.filter(|_| wait != Some(WaitState::Suspected));
+        let Some(proof) = id.map_or(Some(Proof::Nothing), |id| self.proof_of(id)) else { return Refusal::NotYetKnown };
+        let (lock, proof) = (&mut self.locks[lock], if is_held_here { Proof::Certain } else { proof });
+        if !is_held_here && wait == Some(WaitState::Doubtful) {
+            lock.set_wait(if proof.covers(since) { WaitState::Suspected } else { WaitState::Doubtful });
+            return Refusal::AskAgain;
         }
-        self[lock].see(proof, now);
+        lock.see(proof, now);
         if proof.covers(since) { Refusal::Rival } else { Refusal::AskAgain }
     }
 
@@ -276,8 +267,8 @@ impl NameState {
     }
 
     /// Returns whether this client's own holds keep a new caller from acquiring `lock`, whatever their options.
-    pub(crate) fn is_held_here(&self, lock: LockId) -> bool {
-        let Some(wanted) = self[lock].primitive else { return false };
+    pub(crate) fn is_held_here(&self, lock: usize) -> bool {
+        let Some(wanted) = self.locks[lock].primitive else { return false };
         let blocking = self.locks.iter().filter(|lock| lock.primitive.is_some_and(|held| excludes(held, wanted)));
         blocking.map(|lock| lock.holds).sum::<u32>() >= wanted.limit().unwrap_or(1)
     }
@@ -302,20 +293,6 @@ impl NameState {
     }
 }
 
-impl Index<LockId> for NameState {
-    type Output = LockState;
-
-    fn index(&self, lock: LockId) -> &LockState {
-        &self.locks[lock.0]
-    }
-}
-
-impl IndexMut<LockId> for NameState {
-    fn index_mut(&mut self, lock: LockId) -> &mut LockState {
-        &mut self.locks[lock.0]
-    }
-}
-
 /// Returns whether a hold of `held` can block an acquire of `wanted` under the same name.
 fn excludes(held: Primitive, wanted: Primitive) -> bool {
     use Primitive::{Mutex, Permit, Read, UpgradeableRead, Write};
@@ -331,8 +308,8 @@ fn excludes(held: Primitive, wanted: Primitive) -> bool {
 mod tests {
     use super::Refusal::{AskAgain, NotYetKnown, Rival};
     use super::*;
+    use crate::calls::budget::{CallKind, Pace};
     use crate::clock::ManualClock;
-    use crate::engine::{CallKind, Pace};
 
     const OWN: AttemptId = AttemptId(1);
     const OTHER: AttemptId = AttemptId(2);
@@ -341,14 +318,14 @@ mod tests {
         Time::ZERO.after(Duration::from_secs(second))
     }
 
-    fn mutex() -> (NameState, LockId) {
+    fn mutex() -> (NameState, usize) {
         let mut state = NameState::default();
         let lock = state.open(Primitive::Mutex);
         (state, lock)
     }
 
     /// Sends a request at second 10, and judges its refusal for a call that began at `since`.
-    fn refusal(state: &mut NameState, lock: LockId, is_for_wait: bool, since: u64) -> Refusal {
+    fn refusal(state: &mut NameState, lock: usize, is_for_wait: bool, since: u64) -> Refusal {
         state.sent(OWN, is_for_wait, at(10));
         state.refused(OWN);
         state.judge(lock, Some(OWN), at(since), at(10))
@@ -358,8 +335,8 @@ mod tests {
     fn refusal_without_a_stray_shows_a_rival_until_the_wait_fails() {
         let (mut state, lock) = mutex();
         assert_eq!(refusal(&mut state, lock, false, 10), Rival);
-        assert_eq!([10, 11].map(|since| state[lock].seen.covers(at(since))), [true, false]);
-        assert!(state[lock].forget_rivals() && !state[lock].seen.covers(at(0)));
+        assert_eq!([10, 11].map(|since| state.locks[lock].seen.covers(at(since))), [true, false]);
+        assert!(state.locks[lock].forget_rivals() && !state.locks[lock].seen.covers(at(0)));
     }
 
     #[test]
@@ -412,7 +389,7 @@ mod tests {
     fn own_hold_is_a_rival_to_each_lock_that_it_excludes() {
         let mut state = NameState::default();
         let [read, write, mutex] = [Primitive::Read, Primitive::Write, Primitive::Mutex].map(|it| state.open(it));
-        state[read].holds += 1;
+        state.locks[read].holds += 1;
         state.given_up(OTHER, Stray::undoing(at(30)), at(5));
         assert_eq!([read, write, mutex].map(|lock| refusal(&mut state, lock, false, 10)), [AskAgain, Rival, AskAgain]);
     }
@@ -421,9 +398,9 @@ mod tests {
     fn refusal_beside_a_doubtful_wait_makes_it_suspected() {
         let (mut state, lock) = mutex();
         let call = Call::new(&Pace::new(ManualClock::new()), CallKind::Unlimited, Duration::MAX);
-        state[lock].wait = Some(Wait { id: OTHER, call, state: WaitState::Doubtful });
+        state.locks[lock].wait = Some(Wait { id: OTHER, call, state: WaitState::Doubtful });
         assert_eq!(refusal(&mut state, lock, false, 10), AskAgain);
-        assert!(state[lock].is_wait(WaitState::Suspected) && !state[lock].seen.covers(at(0)));
+        assert!(state.locks[lock].wait_state() == Some(WaitState::Suspected) && !state.locks[lock].seen.covers(at(0)));
     }
 
     #[test]

@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::status::{CurrentTerm, StatusGuard};
 use super::{Election, HEALTH_INTERVAL, LeaderStatus, Leadership};
 use crate::clock::{Sleep, Time};
-use crate::engine::select::{Either, either};
 use crate::primitives::retries::LoopRetries;
 use crate::primitives::shutdown::Shutdown;
+use crate::select::{Either, either};
 use crate::{Error, Result};
 
 /// The maximum factor by which consecutive short terms lengthen the pause.

@@ -7,7 +7,7 @@ use std::pin::pin;
 use tokio::sync::watch;
 
 use crate::Held;
-use crate::engine::select::{Either, either};
+use crate::select::{Either, either};
 
 /// The hold of a candidate's current term.
 pub(super) type CurrentTerm = watch::Sender<Option<Held>>;

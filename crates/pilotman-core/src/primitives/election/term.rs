@@ -11,9 +11,9 @@ use std::time::Duration;
 use super::Election;
 use super::status::StatusGuard;
 use crate::backend::{NewRecord, RecordVersion};
-use crate::engine::select::{Either, either};
 use crate::primitives::records::Records;
 use crate::primitives::shutdown::Shutdown;
+use crate::select::{Either, either};
 use crate::sync::lock;
 use crate::{Error, Fence, FencedGuard, Held, LossReason, Release, Result};
 

@@ -11,9 +11,9 @@ use super::status::read_history;
 use super::{Job, JobRun, JobStart, JobState, LastRun};
 use crate::backend::{Record, RecordKind, SHORT_OUTAGE};
 use crate::clock::{Sleep, Time};
-use crate::engine::select::{Either, either, within};
 use crate::primitives::election::newer_record_error;
 use crate::primitives::records::Records;
+use crate::select::{Either, either, within};
 use crate::{Error, ErrorKind, Guard, LossReason, Result};
 
 /// The first and the longest pause between a waiter's reads of the record. A winner normally starts at once.

@@ -14,11 +14,11 @@ use super::history::History;
 use super::{BeginOutcome, Job, JobClaim, JobError, JobOutcome, JobReturn, JobRun};
 use crate::backend::RecordKind;
 use crate::clock::{Clock, Sleep, Time};
-use crate::engine::select::{Either, either};
 use crate::primitives::records::Records;
 use crate::primitives::retries::LoopRetries;
 use crate::primitives::shutdown::Shutdown;
 use crate::schedule::MAX_LEAD;
+use crate::select::{Either, either};
 use crate::{Error, ErrorKind, Fence, Guard, Held, Result, Schedule};
 
 /// Nothing reports a step of the wall clock, so a long wait looks at it this often.

@@ -3,22 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::admission::AttemptSlot;
 use super::attempt::AttemptGuard;
-use super::contention::Refusal;
-use super::lock_queue::Waiter;
-use super::ownership::send_grant;
-use super::select::within;
-use super::{LockQueue, Ownership};
 use crate::backend::Outcome;
+use crate::calls::admission::AttemptSlot;
 use crate::clock::Time;
+use crate::engine::contention::Refusal;
+use crate::engine::hold::ownership::send_grant;
+use crate::engine::lock_queue::Waiter;
+use crate::engine::{LockQueue, Ownership};
+use crate::select::within;
 use crate::{Error, Result};
 
 /// The pause between attempts while a stray may have the lock. Some strays end without notice.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(250);
 
 /// The state of a call that doesn't wait.
-pub(super) enum Step {
+pub(crate) enum Step {
     Ask(AttemptGuard),
     /// The backend has refused, which may not prove a rival. A caller's own system call has no guard.
     Refused(Option<AttemptGuard>),
@@ -27,7 +27,7 @@ pub(super) enum Step {
 
 impl LockQueue {
     /// Asks until the lock is granted or a refusal proves a rival. A `caller` gets one operation timeout for that.
-    pub(super) async fn conclude(
+    pub(crate) async fn conclude(
         self: &Arc<Self>,
         mut step: Step,
         mut caller: Option<&mut Waiter>,
@@ -73,7 +73,7 @@ impl LockQueue {
 
     /// Makes one attempt. Without a reservation, a grant normally goes to the first waiter. The `caller` gets it in two
     /// cases: all waiters arrived later, or the lock is being left free for non-waiting attempts (a *free turn*).
-    pub(super) async fn ask(
+    pub(crate) async fn ask(
         self: &Arc<Self>,
         mut attempt: AttemptGuard,
         mut caller: Option<&mut Waiter>,
@@ -114,7 +114,7 @@ impl LockQueue {
     }
 
     /// Finds out whether the waiters have a rival. Does nothing if a probe is in flight.
-    pub(super) fn probe_in_background(self: &Arc<Self>) {
+    pub(crate) fn probe_in_background(self: &Arc<Self>) {
         if self.with_state(|lock| std::mem::replace(&mut lock.is_probing, true)) {
             return;
         }

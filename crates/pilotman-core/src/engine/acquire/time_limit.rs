@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use super::{LockQueue, Wait};
 use crate::Result;
 use crate::clock::{Sleep, Time};
+use crate::engine::{LockQueue, Wait};
 
 /// The first probe is sent after a quarter of the timeout or after this delay, whichever is shorter. A probe is a real
 /// attempt and can briefly take a permit, so it shouldn't be sent needlessly. The delay gives a slow server time to
@@ -20,7 +20,7 @@ pub(crate) const GRACE: Duration = Duration::from_millis(20);
 
 /// What a wait has learned from the backend so far.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Evidence {
+pub(crate) enum Evidence {
     /// The backend has not had a chance to answer yet.
     Nothing,
     /// An attempt has been started, but has not shown that the lock is held.
@@ -30,10 +30,10 @@ pub(super) enum Evidence {
 }
 
 /// The timer of one wait.
-pub(super) struct TimeLimit {
+pub(crate) struct TimeLimit {
     limit: Duration,
     since: Time,
-    pub(super) ends: Time,
+    pub(crate) ends: Time,
     grace_ends: Time,
     /// Fires for each probe and at the timeout.
     timer: Sleep,
@@ -44,7 +44,7 @@ pub(super) struct TimeLimit {
 impl TimeLimit {
     /// Creates a timer that counts from `started`. A wait without a timeout also sends probes, because it can outlast
     /// an outage only if it has already found the lock to be held. The probes count from `admitted`.
-    pub(super) fn new(lock_queue: &LockQueue, wait: Wait, started: Time, admitted: Time, evidence: Evidence) -> Self {
+    pub(crate) fn new(lock_queue: &LockQueue, wait: Wait, started: Time, admitted: Time, evidence: Evidence) -> Self {
         let clock = lock_queue.engine.clock.clone();
         let (limit, since) = match wait {
             Wait::For(limit) => (limit, started),
@@ -58,7 +58,7 @@ impl TimeLimit {
     }
 
     /// Resolves at the timeout: to `Ok` if the lock was found to be held, and to an error otherwise.
-    pub(super) fn poll(&mut self, lock_queue: &Arc<LockQueue>, cx: &mut Context<'_>) -> Poll<Result<()>> {
+    pub(crate) fn poll(&mut self, lock_queue: &Arc<LockQueue>, cx: &mut Context<'_>) -> Poll<Result<()>> {
         let clock = &lock_queue.engine.clock;
         loop {
             std::task::ready!(Pin::new(&mut self.timer).poll(cx));

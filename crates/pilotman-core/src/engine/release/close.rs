@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use super::budget::{Call, CallKind};
-use super::{Engine, closed_during_wait};
+use crate::calls::budget::{Call, CallKind};
+use crate::engine::{Engine, closed_during_wait};
 
 impl Engine {
     /// Implements [`Locks::close`](crate::Locks::close).
@@ -77,7 +77,7 @@ impl Engine {
 
     /// Closes the backend if `close` has been called and no hold remains. Attempts that are being abandoned finish
     /// first, because they need the connection.
-    pub(super) fn close_backend_if_unused(self: &Arc<Self>) {
+    pub(crate) fn close_backend_if_unused(self: &Arc<Self>) {
         if self.is_closed() && !self.backend_closed.initialized() && !self.has_holds() {
             let engine = self.clone();
             // With the runtime gone there are no connections left to close.

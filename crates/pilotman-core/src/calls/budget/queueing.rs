@@ -11,9 +11,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use super::{Budget, Call, CallKind, Pace, no_answer};
+use crate::calls::admission::AttemptSlot;
 use crate::clock::Time;
-use crate::engine::admission::AttemptSlot;
-use crate::engine::select::until;
+use crate::select::until;
 use crate::sync::lock;
 use crate::{Error, Result};
 
@@ -39,14 +39,14 @@ impl Queueing {
 
 /// A [`Time`] that only moves forward.
 #[derive(Default)]
-pub(in crate::engine) struct Latest(AtomicU64);
+pub(crate) struct Latest(AtomicU64);
 
 impl Latest {
-    pub(in crate::engine) fn get(&self) -> Time {
+    pub(crate) fn get(&self) -> Time {
         Time::from_nanos(self.0.load(Ordering::Relaxed))
     }
 
-    pub(in crate::engine) fn advance(&self, time: Time) {
+    pub(crate) fn advance(&self, time: Time) {
         self.0.fetch_max(time.as_nanos(), Ordering::Relaxed);
     }
 }
@@ -85,7 +85,7 @@ impl Waits {
 }
 
 impl Pace {
-    pub(in crate::engine) fn is_waiting_for_pool(&self) -> bool {
+    pub(crate) fn is_waiting_for_pool(&self) -> bool {
         self.progress.pool_waits.load(Ordering::Relaxed) > 0
     }
 
@@ -95,7 +95,7 @@ impl Pace {
     }
 
     /// Returns the error for a call that has run out of time in a line. It names the bottleneck.
-    pub(in crate::engine) fn queue_error(&self, is_line_moving: bool, timeout: Duration) -> Error {
+    pub(crate) fn queue_error(&self, is_line_moving: bool, timeout: Duration) -> Error {
         // Even an idle pool takes a moment.
         let moment = if is_line_moving { timeout / 20 } else { Duration::ZERO };
         let error = if self.last_pool_wait() > self.progress.last_answer.get().after(moment) {
@@ -114,7 +114,7 @@ impl Pace {
 }
 
 impl Call {
-    pub(in crate::engine) fn is_in_line(&self) -> bool {
+    pub(crate) fn is_in_line(&self) -> bool {
         self.waits.count.load(Ordering::Relaxed) > 0
     }
 
@@ -142,14 +142,14 @@ impl Call {
     }
 
     /// Returns the error for running out of time now, if the call is waiting in line.
-    pub(in crate::engine) fn queue_error(&self) -> Option<Error> {
+    pub(crate) fn queue_error(&self) -> Option<Error> {
         let is_line_moving = self.pace.progress.last_answer.get() > self.waits.entered.get();
         self.is_in_line().then(|| self.pace.queue_error(is_line_moving, self.timeout))
     }
 
     /// Returns whether the line has stood still for a timeout, and for much longer than the call has had to wait
     /// before. That looks more like an outage than a busy pool.
-    pub(in crate::engine) fn is_stuck_in_line(&self) -> bool {
+    pub(crate) fn is_stuck_in_line(&self) -> bool {
         let usual = Duration::from_nanos(self.waits.longest.load(Ordering::Relaxed));
         let since = self.waits.entered.get().max(self.pace.progress.last_answer.get());
         self.is_in_line() && self.pace.clock.now().since(since) > self.timeout.max(usual * 2)
@@ -171,23 +171,23 @@ impl Call {
     }
 
     /// Keeps `slot` until the returned value is dropped, or [`Self::free_slot`] is called.
-    pub(in crate::engine) fn occupy(&self, slot: Option<AttemptSlot>) -> Occupied<'_> {
+    pub(crate) fn occupy(&self, slot: Option<AttemptSlot>) -> Occupied<'_> {
         *lock(&self.slot) = slot;
         Occupied(self)
     }
 
-    pub(in crate::engine) fn has_slot(&self) -> bool {
+    pub(crate) fn has_slot(&self) -> bool {
         lock(&self.slot).is_some()
     }
 
-    pub(in crate::engine) fn free_slot(&self, is_answered: bool) {
+    pub(crate) fn free_slot(&self, is_answered: bool) {
         let slot = lock(&self.slot).take();
         slot.into_iter().for_each(|mut slot| slot.is_answered = is_answered);
     }
 }
 
 /// See [`Call::occupy`]. A backend may keep the call's budget for longer.
-pub(in crate::engine) struct Occupied<'a>(&'a Call);
+pub(crate) struct Occupied<'a>(&'a Call);
 
 impl Drop for Occupied<'_> {
     fn drop(&mut self) {
@@ -276,16 +276,16 @@ impl Budget {
     }
 
     /// Reports an answer to a request that others may be waiting behind.
-    pub(in crate::engine) fn note_progress(&self, now: Time) {
+    pub(crate) fn note_progress(&self, now: Time) {
         self.0.iter().for_each(|call| call.pace.progress.last_answer.advance(now));
     }
 
-    pub(in crate::engine) fn is_urgent(&self) -> bool {
+    pub(crate) fn is_urgent(&self) -> bool {
         self.0.as_ref().is_some_and(|call| call.waits.queueing.is_urgent)
     }
 
     /// Returns the error for a call that was turned away from a line.
-    pub(in crate::engine) fn queue_error(&self) -> Error {
+    pub(crate) fn queue_error(&self) -> Error {
         match &self.0 {
             Some(call) => call.pace.queue_error(false, call.timeout),
             None => Error::unavailable("the backend gives no answer").no_effect(true),

@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::releaser::Delay;
-use super::{LockQueue, Ownership};
 use crate::backend::{Attempt, AttemptId, BoxFuture, Holding, Released, SHORT_OUTAGE};
 use crate::clock::Sleep;
+use crate::engine::release::releaser::Delay;
+use crate::engine::{LockQueue, Ownership};
 use crate::error::spell_duration;
 use crate::{Error, LossReason, Primitive, Release, Result};
 

@@ -10,15 +10,15 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 use tracing::Instrument;
 
-use super::batches::Batches;
-use super::budget::CallKind;
-use super::contention::Stray;
-use super::queue::Queue;
-use super::release::runtime_ended;
 use super::wait_group::{Pending, WaitGroup};
-use super::{Engine, ExitDelay, Hold, LockQueue};
 use crate::backend::{Attempt, Holding, Released};
+use crate::calls::budget::CallKind;
 use crate::clock::{Sleep, Time};
+use crate::engine::contention::Stray;
+use crate::engine::queue::Queue;
+use crate::engine::release::runtime_ended;
+use crate::engine::route::batches::Batches;
+use crate::engine::{Engine, ExitDelay, Hold, LockQueue};
 use crate::sync::lock;
 use crate::{Error, Release, Result};
 
@@ -32,11 +32,11 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The queue of background releases. Also counts the work that `close` waits for.
 #[derive(Default)]
-pub(super) struct Releaser {
+pub(crate) struct Releaser {
     queued: Mutex<Jobs>,
     in_flight: Arc<WaitGroup>,
     /// The number of releases that have no final reply yet. During a retry, the lock queue no longer counts the hold.
-    pub(super) running: AtomicUsize,
+    pub(crate) running: AtomicUsize,
     /// The number of [`Gathering`]s.
     gatherings: AtomicUsize,
 }
@@ -48,13 +48,13 @@ struct Jobs {
 }
 
 /// Makes `close` wait until it is dropped, and perhaps a normal exit too.
-pub(super) struct Delay {
+pub(crate) struct Delay {
     _close: Pending,
     _exit: Option<ExitDelay>,
 }
 
 /// What a job undoes.
-pub(super) enum Work {
+pub(crate) enum Work {
     /// `is_retried` is set at the first failure, when the lock queue stops counting the hold.
     Release { hold: Arc<Hold>, reply: Option<oneshot::Sender<Result<Release>>>, is_retried: bool },
     /// What is left of a lost hold. Its lock queue no longer counts it.
@@ -143,34 +143,34 @@ impl Drop for Job {
 
 impl Releaser {
     /// Registers an operation that [`Self::idle`] waits for.
-    pub(super) fn begin(&self) -> Pending {
+    pub(crate) fn begin(&self) -> Pending {
         self.in_flight.begin()
     }
 
     /// Returns the number of pending operations.
-    pub(super) fn pending(&self) -> usize {
+    pub(crate) fn pending(&self) -> usize {
         self.in_flight.pending()
     }
 
     /// Waits until no operation is pending.
-    pub(super) async fn idle(&self) {
+    pub(crate) async fn idle(&self) {
         self.in_flight.idle().await;
     }
 
-    pub(super) fn is_gathering(&self) -> bool {
+    pub(crate) fn is_gathering(&self) -> bool {
         self.gatherings.load(Ordering::SeqCst) > 0
     }
 }
 
 impl LockQueue {
     /// Removes what is left of a hold that is lost, or whose grant came too late.
-    pub(super) fn clean_up(self: &Arc<Self>, holding: Arc<Holding>) {
+    pub(crate) fn clean_up(self: &Arc<Self>, holding: Arc<Holding>) {
         let engine = &self.engine;
         engine.add_stray(&self.contention, holding.attempt.id, Stray::lapsing(engine.lapse(&holding.attempt)));
         self.in_background(Work::CleanUp(holding), Some(engine.delay(engine.delay_exit())));
     }
 
-    pub(super) fn abandon(self: &Arc<Self>, attempt: Attempt, delays_exit: bool) {
+    pub(crate) fn abandon(self: &Arc<Self>, attempt: Attempt, delays_exit: bool) {
         let (engine, spares_waits) = (&self.engine, !self.contention.state().is_asking(attempt.id));
         let stray = Stray { spares_waits, ..Stray::undoing(engine.lapse(&attempt)) };
         engine.add_stray(&self.contention, attempt.id, stray);
@@ -178,7 +178,7 @@ impl LockQueue {
         self.in_background(Work::Abandon(attempt), Some(engine.delay(exit)));
     }
 
-    pub(super) fn in_background(self: &Arc<Self>, work: Work, delay: Option<Delay>) {
+    pub(crate) fn in_background(self: &Arc<Self>, work: Work, delay: Option<Delay>) {
         let releaser = &self.engine.releaser;
         lock(&releaser.queued).jobs.push(Job { lock_queue: self.clone(), work, is_complete: false, delay });
         if !releaser.is_gathering() {
@@ -189,12 +189,12 @@ impl LockQueue {
 
 impl Engine {
     /// Returns when the backend has freed, at the latest, the lock of an attempt that is given up now.
-    pub(super) fn lapse(&self, attempt: &Attempt) -> Time {
+    pub(crate) fn lapse(&self, attempt: &Attempt) -> Time {
         let lease = attempt.spec.lease.unwrap_or(MAX_RETRY_PERIOD);
         self.clock.now().after(lease).after(self.capabilities.frees_dead_holder_within)
     }
 
-    pub(super) fn delay(&self, exit: Option<ExitDelay>) -> Delay {
+    pub(crate) fn delay(&self, exit: Option<ExitDelay>) -> Delay {
         Delay { _close: self.releaser.begin(), _exit: exit }
     }
 

@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Wake, Waker};
 
-use crate::backend::AttemptId;
+use crate::attempt_id::AttemptId;
 use crate::clock::{Clock, Time};
 use crate::sync::lock;
 
 /// Something with a deadline.
-pub(super) trait Timed: Send + Sync {
+pub(crate) trait Timed: Send + Sync {
     /// Returns the current deadline, which can be postponed but never brought forward.
     fn deadline(&self) -> Time;
 
@@ -29,7 +29,7 @@ pub(super) trait Timed: Send + Sync {
 }
 
 /// A set of deadlines. An alarm is set for the earliest one.
-pub(super) struct Deadlines {
+pub(crate) struct Deadlines {
     clock: Arc<dyn Clock>,
     entries: Mutex<Entries>,
 }
@@ -43,12 +43,12 @@ struct Entries {
 }
 
 impl Deadlines {
-    pub(super) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
         let entries = Entries { by_time: BTreeMap::new(), by_id: Default::default(), alarm_time: Time::NEVER };
         Arc::new(Self { clock, entries: Mutex::new(entries) })
     }
 
-    pub(super) fn watch(self: &Arc<Self>, id: AttemptId, timed: Weak<dyn Timed>, deadline: Time) {
+    pub(crate) fn watch(self: &Arc<Self>, id: AttemptId, timed: Weak<dyn Timed>, deadline: Time) {
         let next_alarm = {
             let mut entries = lock(&self.entries);
             entries.by_time.insert((deadline, id), timed);
@@ -58,7 +58,7 @@ impl Deadlines {
         self.arm(next_alarm);
     }
 
-    pub(super) fn forget(&self, id: AttemptId) {
+    pub(crate) fn forget(&self, id: AttemptId) {
         let mut entries = lock(&self.entries);
         if let Some(at) = entries.by_id.remove(&id) {
             entries.by_time.remove(&(at, id));
@@ -66,7 +66,7 @@ impl Deadlines {
     }
 
     /// Calls `expire` on every entry now.
-    pub(super) fn expire_all(&self) {
+    pub(crate) fn expire_all(&self) {
         let by_time = {
             let mut entries = lock(&self.entries);
             entries.by_id.clear();
@@ -76,7 +76,7 @@ impl Deadlines {
     }
 
     /// Returns the requests that have been woken, but not polled since.
-    pub(super) fn stalled(&self) -> Vec<Arc<dyn Timed>> {
+    pub(crate) fn stalled(&self) -> Vec<Arc<dyn Timed>> {
         let mut all: Vec<_> = lock(&self.entries).by_time.values().filter_map(Weak::upgrade).collect();
         all.retain(|timed| timed.is_stalled());
         all

@@ -8,13 +8,13 @@ use tokio::sync::Notify;
 
 /// Counts in-flight operations and wakes waiters when the count reaches zero.
 #[derive(Debug, Default)]
-pub(super) struct WaitGroup {
+pub(crate) struct WaitGroup {
     count: AtomicUsize,
     became_idle: Notify,
 }
 
 /// Counts as one in-flight operation until dropped.
-pub(super) struct Pending(Arc<WaitGroup>);
+pub(crate) struct Pending(Arc<WaitGroup>);
 
 impl Drop for Pending {
     fn drop(&mut self) {
@@ -25,18 +25,18 @@ impl Drop for Pending {
 }
 
 impl WaitGroup {
-    pub(super) fn begin(self: &Arc<Self>) -> Pending {
+    pub(crate) fn begin(self: &Arc<Self>) -> Pending {
         self.count.fetch_add(1, Ordering::AcqRel);
         Pending(self.clone())
     }
 
     /// Returns the number of in-flight operations.
-    pub(super) fn pending(&self) -> usize {
+    pub(crate) fn pending(&self) -> usize {
         self.count.load(Ordering::Acquire)
     }
 
     /// Waits until the count is zero.
-    pub(super) async fn idle(&self) {
+    pub(crate) async fn idle(&self) {
         loop {
             let mut became_idle = pin!(self.became_idle.notified());
             became_idle.as_mut().enable();

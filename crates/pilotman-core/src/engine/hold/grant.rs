@@ -4,10 +4,10 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::queue::Queue;
-use super::{Hold, LockQueue, Ownership};
 use crate::backend::{Attempt, Grant, Holding, drift};
 use crate::clock::Time;
+use crate::engine::queue::Queue;
+use crate::engine::{Hold, LockQueue, Ownership};
 use crate::metrics::Stopwatch;
 use crate::{Error, ErrorKind, Fencing, Result};
 
@@ -18,7 +18,7 @@ const SHORTENED_LEASE_DELAY: Duration = Duration::from_millis(100);
 impl LockQueue {
     /// Creates the hold for a granted attempt, whose request went out at `sent`. The caller must already have
     /// added this hold to the queue's hold count.
-    pub(super) fn grant(self: &Arc<Self>, attempt: Attempt, grant: Grant, sent: Time) -> Result<Ownership> {
+    pub(crate) fn grant(self: &Arc<Self>, attempt: Attempt, grant: Grant, sent: Time) -> Result<Ownership> {
         let (engine, options) = (&self.engine, &self.spec.options);
         let is_token_omitted = grant.token.is_none() && options.declines_token();
         let needs_token = options.token || (engine.capabilities.fencing == Fencing::Always && !is_token_omitted);
@@ -59,7 +59,7 @@ impl LockQueue {
     }
 
     /// Cancels the deadline, renewals and event subscription of a hold that has ended.
-    pub(super) fn unregister(&self, hold: &Hold) {
+    pub(crate) fn unregister(&self, hold: &Hold) {
         if self.spec.lease.is_some() {
             self.engine.deadlines.forget(hold.id());
             self.engine.renewer.forget(hold);

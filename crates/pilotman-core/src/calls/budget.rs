@@ -10,17 +10,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-pub(super) use queueing::Latest;
+pub(crate) use queueing::Latest;
 pub(crate) use queueing::Queueing;
 use queueing::{Progress, Waits};
 
 use super::admission::AttemptSlot;
-use super::select::{until, within};
 use crate::clock::{Clock, Time};
+use crate::select::{until, within};
 use crate::{Error, Result};
 
 /// A call ends after this many timeouts even if answers keep arriving, so that a backend can't retry forever.
-pub(super) const MAX_TIMEOUTS: u32 = 16;
+pub(crate) const MAX_TIMEOUTS: u32 = 16;
 /// A cleanup counts as stuck only after this many round trips without an answer.
 const SILENT_ROUND_TRIPS: u32 = 4;
 
@@ -148,7 +148,7 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    pub(super) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
         let (round_trip, last_cleanup, busy_until, progress) = Default::default();
         Arc::new(Self { clock, round_trip, last_cleanup, busy_until, progress })
     }
@@ -159,7 +159,7 @@ impl Pace {
 
     /// Runs `work` for as long as cleanups get answers. Returns `None` after a silence of `patience`, or of a few round
     /// trips if that is longer.
-    pub(super) async fn while_cleaning_up<F: Future>(&self, patience: Duration, work: F) -> Option<F::Output> {
+    pub(crate) async fn while_cleaning_up<F: Future>(&self, patience: Duration, work: F) -> Option<F::Output> {
         let began = self.clock.now();
         let last_answer = || began.max(self.last_cleanup.get());
         let silence_ends = || last_answer().after(patience.max(self.round_trip() * SILENT_ROUND_TRIPS));
@@ -180,7 +180,7 @@ pub(crate) enum CallKind {
 pub(crate) struct Call {
     pace: Arc<Pace>,
     kind: CallKind,
-    pub(super) timeout: Duration,
+    pub(crate) timeout: Duration,
     began: Time,
     /// The caller's own deadline.
     ends: Time,
@@ -212,7 +212,7 @@ impl Call {
         Self::with(pace, kind, timeout, queueing, Time::NEVER)
     }
 
-    pub(super) fn with(
+    pub(crate) fn with(
         pace: &Arc<Pace>,
         kind: CallKind,
         timeout: Duration,
@@ -236,7 +236,7 @@ impl Call {
     }
 
     /// Starts the timeout again, and returns the current time.
-    pub(super) fn restart(&self) -> Time {
+    pub(crate) fn restart(&self) -> Time {
         let now = self.pace.clock.now();
         self.restarted.advance(now);
         if self.kind == CallKind::Cleanup {
@@ -249,11 +249,11 @@ impl Call {
     }
 
     /// Returns whether the backend has reported an answer after `time`.
-    pub(super) fn is_answered_since(&self, time: Time) -> bool {
+    pub(crate) fn is_answered_since(&self, time: Time) -> bool {
         self.restarted.get() > time.max(self.began)
     }
 
-    pub(super) fn deadline(&self) -> Time {
+    pub(crate) fn deadline(&self) -> Time {
         self.timeout_ends(self.restarted.get().max(self.began)).min(self.latest_end())
     }
 
@@ -274,7 +274,7 @@ impl Call {
     }
 
     /// Returns when to drop a call that doesn't use [`Self::run`].
-    pub(super) fn expiry(&self) -> Time {
+    pub(crate) fn expiry(&self) -> Time {
         self.deadline().after(self.grace()).min(self.latest_end())
     }
 
@@ -292,7 +292,7 @@ impl Call {
     }
 
     /// Runs `work` with this call as the current budget.
-    pub(super) fn enter<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
+    pub(crate) fn enter<T>(self: &Arc<Self>, work: impl FnOnce() -> T) -> T {
         struct Restore(Option<Arc<Call>>);
         impl Drop for Restore {
             fn drop(&mut self) {
@@ -304,13 +304,13 @@ impl Call {
     }
 
     /// Polls `work` with this call as the current budget.
-    pub(super) async fn scope<F: Future>(self: &Arc<Self>, work: F) -> F::Output {
+    pub(crate) async fn scope<F: Future>(self: &Arc<Self>, work: F) -> F::Output {
         let mut work = pin!(work);
         poll_fn(|cx| self.enter(|| work.as_mut().poll(cx))).await
     }
 
     /// Runs `work` until the budget is used up.
-    pub(super) async fn run<F: Future>(self: &Arc<Self>, work: F) -> Option<F::Output> {
+    pub(crate) async fn run<F: Future>(self: &Arc<Self>, work: F) -> Option<F::Output> {
         let mut work = pin!(self.scope(work));
         match until(&self.pace.clock, || self.deadline(), work.as_mut()).await {
             None if !self.grace().is_zero() => within(&self.pace.clock, self.grace(), work).await,

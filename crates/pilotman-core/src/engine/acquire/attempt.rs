@@ -5,19 +5,19 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::admission::AttemptSlot;
-use super::budget::{Call, CallKind, Queueing};
-use super::lock_queue::Waiter;
-use super::queue::Queue;
-use super::select::{Either, either};
-use super::wait_group::Pending;
-use super::{LockQueue, Wait};
 use crate::backend::{Attempt, AttemptId, Outcome};
+use crate::calls::admission::AttemptSlot;
+use crate::calls::budget::{Call, CallKind, Queueing};
 use crate::clock::Time;
+use crate::engine::lock_queue::Waiter;
+use crate::engine::queue::Queue;
+use crate::engine::release::wait_group::Pending;
+use crate::engine::{LockQueue, Wait};
+use crate::select::{Either, either};
 use crate::{Error, Result};
 
 /// An attempt whose outcome is not known yet. Dropping this value abandons the attempt in the background.
-pub(super) struct AttemptGuard {
+pub(crate) struct AttemptGuard {
     lock_queue: Arc<LockQueue>,
     attempt: Attempt,
     /// Whether the attempt may have left something at the backend.
@@ -35,17 +35,17 @@ pub(super) struct AttemptGuard {
 
 impl AttemptGuard {
     /// Starts an attempt without a reservation. `waits` is whether the caller will wait if the lock is held.
-    pub(super) fn new(lock_queue: &Arc<LockQueue>, waits: bool) -> Self {
+    pub(crate) fn new(lock_queue: &Arc<LockQueue>, waits: bool) -> Self {
         Self::from_attempt(lock_queue, lock_queue.engine.new_attempt(lock_queue, waits), None)
     }
 
     /// Starts an attempt with a reservation. Returns `None` if another task is ahead.
-    pub(super) fn reserve(lock_queue: &Arc<LockQueue>) -> Option<Self> {
+    pub(crate) fn reserve(lock_queue: &Arc<LockQueue>) -> Option<Self> {
         let reserved_ticket = lock_queue.queue().reserve()?;
         Some(Self::from_attempt(lock_queue, lock_queue.engine.new_attempt(lock_queue, false), Some(reserved_ticket)))
     }
 
-    pub(super) fn from_attempt(lock_queue: &Arc<LockQueue>, attempt: Attempt, reserved_ticket: Option<u64>) -> Self {
+    pub(crate) fn from_attempt(lock_queue: &Arc<LockQueue>, attempt: Attempt, reserved_ticket: Option<u64>) -> Self {
         Self {
             attempt,
             is_armed: true,
@@ -57,57 +57,57 @@ impl AttemptGuard {
         }
     }
 
-    pub(super) fn get(&self) -> &Attempt {
+    pub(crate) fn get(&self) -> &Attempt {
         &self.attempt
     }
 
-    pub(super) fn id(&self) -> AttemptId {
+    pub(crate) fn id(&self) -> AttemptId {
         self.attempt.id
     }
 
     /// Returns when the operation timeout started.
-    pub(super) fn sent(&self) -> Time {
+    pub(crate) fn sent(&self) -> Time {
         self.sent
     }
 
     /// Returns the queue ticket, if any.
-    pub(super) fn reserved_ticket(&self) -> Option<u64> {
+    pub(crate) fn reserved_ticket(&self) -> Option<u64> {
         self.reserved_ticket.map(NonZeroU64::get)
     }
 
     /// Disarms the guard after a grant. The new hold takes over the reservation.
-    pub(super) fn granted(mut self) -> Attempt {
+    pub(crate) fn granted(mut self) -> Attempt {
         (self.reserved_ticket, self.is_armed) = (None, false);
         self.attempt.clone()
     }
 
     /// Records a refusal. Only an attempt that waits may have left something at the backend.
-    pub(super) fn refused(&mut self) {
+    pub(crate) fn refused(&mut self) {
         self.is_armed = self.attempt.waits;
         self.lock_queue.contention.record(|state| state.refused(self.id()));
     }
 
     /// Disarms the guard of a failed attempt that is known to have left nothing. Returns its queue ticket, if any.
-    pub(super) fn disarm(mut self) -> Option<u64> {
+    pub(crate) fn disarm(mut self) -> Option<u64> {
         self.is_armed = false;
         self.lock_queue.contention.record(|state| state.failed(self.id()));
         self.reserved_ticket()
     }
 
     /// Gives up the reservation, if any, so that the waiters can ask the backend.
-    pub(super) fn unreserve(&mut self) {
+    pub(crate) fn unreserve(&mut self) {
         if self.reserved_ticket.take().is_some() {
             self.lock_queue.update(Queue::unreserve);
         }
     }
 
     /// Records that a request is being sent, which may take the lock even if no reply arrives.
-    pub(super) fn begin_request(&self, is_for_wait: bool) {
+    pub(crate) fn begin_request(&self, is_for_wait: bool) {
         self.lock_queue.contention.record(|state| state.sent(self.id(), is_for_wait, self.sent));
     }
 
     /// Restarts the operation timeout after a reply from the backend.
-    pub(super) fn restart_timeout(&mut self) {
+    pub(crate) fn restart_timeout(&mut self) {
         self.sent = self.lock_queue.engine.clock.now();
     }
 
@@ -116,7 +116,7 @@ impl AttemptGuard {
     /// Returns `None` as soon as they have left, so that the attempt is abandoned without waiting for its reply: a
     /// program may exit before that arrives. Connecting is never interrupted, because later callers need the
     /// connection.
-    pub(super) async fn try_once(
+    pub(crate) async fn try_once(
         &mut self,
         mut caller: Option<&mut Waiter>,
         slot: Option<AttemptSlot>,
@@ -158,7 +158,7 @@ impl AttemptGuard {
     /// Releases anything that a failed attempt may have acquired. This runs before the caller sees the error, so a
     /// program that exits on the error leaves nothing behind. Once the operation timeout has elapsed, the cleanup moves
     /// to the background.
-    pub(super) async fn abandon(self, error: &Error) {
+    pub(crate) async fn abandon(self, error: &Error) {
         if error.has_no_effect() {
             self.disarm();
             return;
@@ -177,7 +177,7 @@ impl AttemptGuard {
     }
 
     /// Runs [`Self::abandon`] on the I/O thread, so that any executor can await it.
-    pub(super) async fn abandon_from_caller(self, error: &Error) {
+    pub(crate) async fn abandon_from_caller(self, error: &Error) {
         if error.has_no_effect() {
             self.disarm();
             return;
@@ -193,7 +193,7 @@ impl AttemptGuard {
     }
 
     /// Abandons a failed attempt without waiting.
-    pub(super) fn abandon_in_background(mut self, error: &Error) {
+    pub(crate) fn abandon_in_background(mut self, error: &Error) {
         self.may_be_granted = !error.has_no_effect();
         if !self.may_be_granted {
             self.lock_queue.contention.record(|state| state.failed(self.id()));

@@ -101,17 +101,17 @@ impl Slots {
         Ok(SlotPermit { slots: self, answered: None })
     }
 
-    pub(super) fn try_take(&self) -> bool {
+    pub(crate) fn try_take(&self) -> bool {
         lock(&self.0).try_take()
     }
 
     /// Takes a slot even if none is free.
-    pub(super) fn overbook(&self) {
+    pub(crate) fn overbook(&self) {
         lock(&self.0).used += 1;
     }
 
     /// Returns a future that takes a slot. It resolves to `false` if it is [turned away](Self::turn_away) instead.
-    pub(super) fn place(&self, is_urgent: bool, since: Time, now: Time) -> Place<'_> {
+    pub(crate) fn place(&self, is_urgent: bool, since: Time, now: Time) -> Place<'_> {
         let mut state = lock(&self.0);
         if state.waiting.is_empty() && state.offered == 0 {
             state.formed = now;
@@ -122,7 +122,7 @@ impl Slots {
     }
 
     /// Frees a slot. If there is a line, `resize` can change the number of slots.
-    pub(super) fn release(&self, answered: Option<Time>, resize: impl FnOnce(usize) -> usize) {
+    pub(crate) fn release(&self, answered: Option<Time>, resize: impl FnOnce(usize) -> usize) {
         let mut state = lock(&self.0);
         state.used -= 1;
         state.last_answer = state.last_answer.max(answered.unwrap_or_default());
@@ -141,7 +141,7 @@ impl Slots {
         }
     }
 
-    pub(super) fn turn_away_all(&self) {
+    pub(crate) fn turn_away_all(&self) {
         Self::turn_away_until(lock(&self.0), Time::NEVER);
     }
 
@@ -159,22 +159,22 @@ impl Slots {
     }
 
     /// Returns whether a waiter has answered its offer since the last call.
-    pub(super) fn has_moved(&self) -> bool {
+    pub(crate) fn has_moved(&self) -> bool {
         std::mem::take(&mut lock(&self.0).has_moved)
     }
 
     /// Makes the open offers to the next waiters as well.
-    pub(super) fn offer_again(&self) {
+    pub(crate) fn offer_again(&self) {
         let mut state = lock(&self.0);
         state.offered = 0;
         offer(state);
     }
 
-    pub(super) fn has_line(&self) -> bool {
+    pub(crate) fn has_line(&self) -> bool {
         !lock(&self.0).waiting.is_empty()
     }
 
-    pub(super) fn last_answer(&self) -> Time {
+    pub(crate) fn last_answer(&self) -> Time {
         lock(&self.0).last_answer
     }
 }
@@ -209,7 +209,7 @@ impl Drop for SlotPermit<'_> {
 }
 
 /// See [`Slots::place`].
-pub(super) struct Place<'a> {
+pub(crate) struct Place<'a> {
     slots: &'a Slots,
     rank: Rank,
     /// Whether this is among the waiters, or has been woken from there.

@@ -9,24 +9,24 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tracing::Instrument;
 
-use super::batches::{Batches, DEFAULT_BATCH_SIZE};
-use super::budget::CallKind;
-use super::select::{either, within};
-use super::{Engine, Hold};
 use crate::Result;
 use crate::backend::{AttemptId, Renewal};
+use crate::calls::budget::CallKind;
 use crate::clock::{Sleep, Time};
+use crate::engine::route::batches::Batches;
+use crate::engine::{Engine, Hold};
+use crate::select::{either, within};
 use crate::sync::lock;
 
 /// The most holds to renew per [`BATCH_INTERVAL`], to avoid flooding a server that has just restarted.
-const MAX_BATCH_SIZE: usize = DEFAULT_BATCH_SIZE;
+const MAX_BATCH_SIZE: usize = crate::capabilities::DEFAULT_BATCH_SIZE;
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The longest pause after a failed renewal.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 /// The renewal schedule of one `Locks`, served by a single loop.
-pub(super) struct Renewer {
+pub(crate) struct Renewer {
     engine: Weak<Engine>,
     due: Mutex<Schedule>,
     wake_loop: Notify,
@@ -44,7 +44,7 @@ struct Schedule {
 }
 
 impl Renewer {
-    pub(super) fn new(engine: Weak<Engine>) -> Arc<Self> {
+    pub(crate) fn new(engine: Weak<Engine>) -> Arc<Self> {
         Arc::new(Self {
             engine,
             due: Mutex::new(Schedule { holds: BTreeMap::new(), times: Default::default(), asleep_until: Time::ZERO }),
@@ -55,7 +55,7 @@ impl Renewer {
     }
 
     /// Schedules the next renewal of a hold.
-    pub(super) fn schedule(self: &Arc<Self>, hold: &Arc<Hold>, at: Time) {
+    pub(crate) fn schedule(self: &Arc<Self>, hold: &Arc<Hold>, at: Time) {
         {
             let mut due = lock(&self.due);
             if let Some(scheduled_at) = due.times.insert(hold.id(), at) {
@@ -83,7 +83,7 @@ impl Renewer {
     }
 
     /// Makes all renewals due now, earliest deadline first.
-    pub(super) fn renew_all_now(&self, now: Time) {
+    pub(crate) fn renew_all_now(&self, now: Time) {
         let mut due = lock(&self.due);
         let mut holds: Vec<_> = std::mem::take(&mut due.holds).into_iter().collect();
         let deadline = |hold: &Weak<Hold>| hold.upgrade().map_or(Time::NEVER, |hold| hold.lease.deadline());
@@ -97,7 +97,7 @@ impl Renewer {
         self.wake_loop.notify_one();
     }
 
-    pub(super) fn forget(&self, hold: &Hold) {
+    pub(crate) fn forget(&self, hold: &Hold) {
         let mut due = lock(&self.due);
         if let Some(at) = due.times.remove(&hold.id()) {
             due.holds.remove(&(at, hold.id()));

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use super::exit::{self, ExitDelays};
+use crate::engine::release::exit::{self, ExitDelays};
 use crate::fork::PerProcess;
 use crate::sync::lock;
 use crate::{Error, Result};
@@ -24,15 +24,15 @@ thread_local! {
 }
 
 /// The inbox of the I/O thread. A wakeup costs a system call, so only the first task of a batch triggers one.
-pub(super) struct IoThread {
+pub(crate) struct IoThread {
     queued: Mutex<Vec<Task>>,
     arrived: Notify,
     runtime: Handle,
-    pub(super) exit_delays: ExitDelays,
+    pub(crate) exit_delays: ExitDelays,
 }
 
 impl IoThread {
-    pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let is_first = {
             let mut queued = lock(&self.queued);
             queued.push(Box::pin(task));
@@ -45,7 +45,7 @@ impl IoThread {
 
     /// Spawns a task that starts after those that were spawned or woken earlier. It passes through both queues that
     /// they can be in: the runtime's queue for other threads, and the inbox.
-    pub(super) fn spawn_behind_woken_tasks(self: Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
+    pub(crate) fn spawn_behind_woken_tasks(self: Arc<Self>, task: impl Future<Output = ()> + Send + 'static) {
         drop(self.runtime.clone().spawn(async move { self.spawn(task) }));
     }
 
@@ -62,19 +62,19 @@ impl IoThread {
 }
 
 /// Returns the I/O thread, starting it on first use. The thread runs until the process exits.
-pub(super) fn thread() -> Result<Arc<IoThread>> {
+pub(crate) fn thread() -> Result<Arc<IoThread>> {
     THREAD.get_or_start(|| {
         start().map_err(|error| Error::unavailable("can't start the I/O thread").with_source(error).no_effect(true))
     })
 }
 
 /// Returns the I/O thread if this process has started it.
-pub(super) fn started_thread() -> Option<Arc<IoThread>> {
+pub(crate) fn started_thread() -> Option<Arc<IoThread>> {
     THREAD.get()
 }
 
 /// Returns the I/O thread if an exit handler can wait for it.
-pub(super) fn other_live_thread() -> Option<Arc<IoThread>> {
+pub(crate) fn other_live_thread() -> Option<Arc<IoThread>> {
     // Check this first: a terminated thread may have held a mutex.
     #[cfg(windows)]
     if windows::is_terminated() {
@@ -109,10 +109,10 @@ mod windows {
     use std::sync::OnceLock;
     use std::thread::JoinHandle;
 
-    pub(super) static HANDLE: OnceLock<JoinHandle<()>> = OnceLock::new();
+    pub(crate) static HANDLE: OnceLock<JoinHandle<()>> = OnceLock::new();
 
     #[allow(unsafe_code)]
-    pub(super) fn is_terminated() -> bool {
+    pub(crate) fn is_terminated() -> bool {
         #[link(name = "kernel32")]
         unsafe extern "system" {
             fn WaitForSingleObject(handle: RawHandle, milliseconds: u32) -> u32;

@@ -12,7 +12,7 @@ use crate::sync::{Wakers, lock};
 /// How long a hold is valid. A hold without a lease has the deadline [`Time::NEVER`].
 ///
 /// So do the leases of `TestLocks`, which never run out. They read as just renewed, and their renewals still count.
-pub(super) struct LeaseState {
+pub(crate) struct LeaseState {
     /// The end of the lease minus the drift, as a [`Time`].
     deadline: AtomicU64,
     at_risk: AtomicBool,
@@ -22,24 +22,24 @@ pub(super) struct LeaseState {
 
 /// The part of the state that the mutex protects.
 #[derive(Default)]
-pub(super) struct Status {
-    pub(super) loss: Option<LossReason>,
+pub(crate) struct Status {
+    pub(crate) loss: Option<LossReason>,
     /// Whether the release at the backend has started.
-    pub(super) released: bool,
+    pub(crate) released: bool,
     /// Tasks to wake when the hold is lost.
-    pub(super) wakers: Wakers,
+    pub(crate) wakers: Wakers,
     /// The alarm that enforces `hold_at_most`.
-    pub(super) limit_alarm: Option<Alarm>,
+    pub(crate) limit_alarm: Option<Alarm>,
 }
 
 impl Status {
-    pub(super) fn is_live(&self) -> bool {
+    pub(crate) fn is_live(&self) -> bool {
         !self.released && self.loss.is_none()
     }
 }
 
 impl LeaseState {
-    pub(super) fn new(deadline: Time) -> Self {
+    pub(crate) fn new(deadline: Time) -> Self {
         Self {
             deadline: AtomicU64::new(deadline.as_nanos()),
             at_risk: AtomicBool::new(false),
@@ -48,21 +48,21 @@ impl LeaseState {
         }
     }
 
-    pub(super) fn status(&self) -> MutexGuard<'_, Status> {
+    pub(crate) fn status(&self) -> MutexGuard<'_, Status> {
         lock(&self.status)
     }
 
     /// Returns whether the hold is neither released nor lost.
-    pub(super) fn is_live(&self) -> bool {
+    pub(crate) fn is_live(&self) -> bool {
         self.status().is_live()
     }
 
-    pub(super) fn deadline(&self) -> Time {
+    pub(crate) fn deadline(&self) -> Time {
         Time::from_nanos(self.deadline.load(Ordering::Acquire))
     }
 
     /// Returns the time until the deadline or the end of `hold_at_most`, whichever comes first.
-    pub(super) fn remaining(&self, lease: Option<Duration>, now: impl FnOnce() -> Time) -> Option<Duration> {
+    pub(crate) fn remaining(&self, lease: Option<Duration>, now: impl FnOnce() -> Time) -> Option<Duration> {
         let end = self.deadline().min(self.status().limit_alarm.map_or(Time::NEVER, |alarm| alarm.at));
         let now = (end != Time::NEVER || lease.is_some()).then(now)?;
         let end = lease.map_or(end, |lease| end.min(now.after(lease).before(drift(lease))));
@@ -70,21 +70,21 @@ impl LeaseState {
     }
 
     /// Returns the time from which to schedule the first renewal.
-    pub(super) fn renewals_from(&self, lease_start: Time, sent: Time) -> Time {
+    pub(crate) fn renewals_from(&self, lease_start: Time, sent: Time) -> Time {
         if self.deadline() == Time::NEVER { sent } else { lease_start }
     }
 
-    pub(super) fn is_at_risk(&self) -> bool {
+    pub(crate) fn is_at_risk(&self) -> bool {
         self.at_risk.load(Ordering::Acquire)
     }
 
     /// Returns whether this changed the state of a live hold.
-    pub(super) fn set_at_risk(&self, at_risk: bool) -> bool {
+    pub(crate) fn set_at_risk(&self, at_risk: bool) -> bool {
         self.at_risk.swap(at_risk, Ordering::AcqRel) != at_risk && self.is_live()
     }
 
     /// Postpones the deadline after a renewal, and returns whether it moved. A late reply can't revive an expired hold.
-    pub(super) fn extend(&self, now: Time, deadline: Time) -> bool {
+    pub(crate) fn extend(&self, now: Time, deadline: Time) -> bool {
         let is_extended = now < self.deadline()
             && self.deadline.fetch_max(deadline.as_nanos(), Ordering::AcqRel) < deadline.as_nanos();
         if is_extended || self.deadline() == Time::NEVER {
@@ -93,7 +93,7 @@ impl LeaseState {
         is_extended
     }
 
-    pub(super) fn renewals(&self) -> u64 {
+    pub(crate) fn renewals(&self) -> u64 {
         self.renewals.load(Ordering::Relaxed)
     }
 }

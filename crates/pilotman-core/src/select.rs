@@ -38,7 +38,7 @@ pub async fn within<F: Future>(clock: &Arc<dyn Clock>, limit: Duration, work: F)
 }
 
 /// Like [`within`], for a deadline that can be postponed while `work` runs.
-pub(super) async fn until<F: Future>(
+pub(crate) async fn until<F: Future>(
     clock: &Arc<dyn Clock>,
     deadline: impl Fn() -> Time,
     work: F,

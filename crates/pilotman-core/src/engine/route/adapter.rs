@@ -3,15 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Engine;
-use super::admission::AttemptSlot;
-use super::budget::{Call, CallKind, Queueing};
 use crate::backend::{Attempt, Backend, DirectBackend, Holding, LocalBackend, Outcome, Released, Spec};
+use crate::calls::admission::AttemptSlot;
+use crate::calls::budget::{Call, CallKind, Queueing};
 use crate::clock::Time;
+use crate::engine::Engine;
 use crate::{Error, ErrorKind, Result};
 
 /// Where a caller's attempts and releases run.
-pub(super) enum Route<'a> {
+pub(crate) enum Route<'a> {
     /// As system calls on the caller's thread.
     Local(&'a dyn LocalBackend),
     /// In the caller's future.
@@ -26,17 +26,17 @@ pub(crate) struct Adapter {
     /// can end without any answer.
     pub(crate) has_outages: bool,
     /// Whether a release completes before the call returns, so that the lock queue can count it in the same step.
-    pub(super) releases_inline: bool,
+    pub(crate) releases_inline: bool,
     /// Whether every waiter has made an attempt of its own before it joins the lock queue.
-    pub(super) waiters_have_tried: bool,
+    pub(crate) waiters_have_tried: bool,
     /// Whether the backend sends events for every hold, not just those passed to [`Backend::observe`].
-    pub(super) always_sends_events: bool,
+    pub(crate) always_sends_events: bool,
     /// Whether administrative calls run on the caller's thread.
     calls_inline: bool,
 }
 
 impl Adapter {
-    pub(super) fn new(backend: &dyn Backend) -> Self {
+    pub(crate) fn new(backend: &dyn Backend) -> Self {
         let is_local = backend.local().is_some();
         Self {
             has_outages: !is_local,
@@ -51,7 +51,7 @@ impl Adapter {
 impl Engine {
     /// Returns the route for the next call. The route can change between calls, because some backends offer the direct
     /// route only while connected.
-    pub(super) fn route(&self) -> Route<'_> {
+    pub(crate) fn route(&self) -> Route<'_> {
         match self.backend.local() {
             Some(local) => Route::Local(local),
             None => self.backend.direct().map_or(Route::IoThread, Route::Direct),
@@ -59,7 +59,7 @@ impl Engine {
     }
 
     /// Makes one attempt. The caller is a task on the I/O thread.
-    pub(super) async fn try_acquire(
+    pub(crate) async fn try_acquire(
         &self,
         attempt: &Attempt,
         slot: Option<AttemptSlot>,
@@ -84,12 +84,12 @@ impl Engine {
     }
 
     /// Releases a hold on this thread. Returns `None` if the backend isn't local.
-    pub(super) fn release_if_local(&self, holding: &Holding) -> Option<Result<Released>> {
+    pub(crate) fn release_if_local(&self, holding: &Holding) -> Option<Result<Released>> {
         self.backend.local().map(|local| catch_panic(|| local.release(holding)))
     }
 
     /// Creates the next fencing token of a hold and passes it to `callback`, on this thread if possible.
-    pub(super) fn next_token(
+    pub(crate) fn next_token(
         self: &Arc<Self>,
         holding: &Arc<Holding>,
         callback: impl FnOnce(Result<u64>) + Send + 'static,
@@ -119,7 +119,7 @@ impl Engine {
     }
 
     /// Runs a request with the operation timeout. It continues a hold or a wait, so it goes before new attempts.
-    pub(super) async fn with_timeout<T>(
+    pub(crate) async fn with_timeout<T>(
         &self,
         spec: &Spec,
         request: impl Future<Output = Result<T>> + Send,
@@ -130,7 +130,7 @@ impl Engine {
 }
 
 /// Converts a backend panic into an error, so that the lock queue stays consistent.
-pub(super) fn catch_panic<T>(call: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(crate) fn catch_panic<T>(call: impl FnOnce() -> Result<T>) -> Result<T> {
     std::panic::catch_unwind(std::panic::AssertUnwindSafe(call))
         .unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the backend panicked")))
 }

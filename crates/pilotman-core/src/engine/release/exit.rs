@@ -12,10 +12,10 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use super::Engine;
-use super::deadlines::Timed;
-use super::io::{self, IoThread};
 use crate::backend::OPERATION_LIMIT;
+use crate::calls::deadlines::Timed;
+use crate::engine::Engine;
+use crate::engine::route::io::{self, IoThread};
 use crate::sync::lock;
 
 /// How long the exit waits for the oldest release of all engines.
@@ -30,7 +30,7 @@ const STALL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The delays of all engines on the I/O thread.
 #[derive(Default)]
-pub(super) struct ExitDelays {
+pub(crate) struct ExitDelays {
     state: Mutex<State>,
     ended: Notify,
 }
@@ -61,7 +61,7 @@ impl Drop for ExitDelay {
 
 impl Engine {
     /// Delays the exit for a release. Returns `None` on the user's runtime, which has stopped by then.
-    pub(super) fn delay_exit(self: &Arc<Self>) -> Option<ExitDelay> {
+    pub(crate) fn delay_exit(self: &Arc<Self>) -> Option<ExitDelay> {
         let thread = self.io_thread()?;
         let mut state = lock(&thread.exit_delays.state);
         let id = state.next_id;
@@ -72,13 +72,13 @@ impl Engine {
     }
 
     /// Delays the exit for work that continues an earlier attempt or release, unless `close` has given up on those.
-    pub(super) fn delay_exit_for_cleanup(self: &Arc<Self>) -> Option<ExitDelay> {
+    pub(crate) fn delay_exit_for_cleanup(self: &Arc<Self>) -> Option<ExitDelay> {
         // Check last, so that a concurrent `give_up` either sees the delay or is seen.
         self.delay_exit().filter(|_| !self.has_given_up.load(Ordering::Acquire))
     }
 
     /// Lets the process exit without waiting for the work that is pending now.
-    pub(super) fn give_up(&self) {
+    pub(crate) fn give_up(&self) {
         self.has_given_up.store(true, Ordering::Release);
         if let Some(thread) = io::started_thread() {
             lock(&thread.exit_delays.state).engines.retain(|_, engine| !std::ptr::eq(engine.as_ptr(), self));
@@ -128,7 +128,7 @@ impl ExitDelays {
 }
 
 /// Installs the exit handler, once. A forked child inherits it.
-pub(super) fn install_handler() {
+pub(crate) fn install_handler() {
     // SAFETY: this is the signature in standard C. The C library keeps the pointer only while this code is loaded.
     #[allow(unsafe_code)]
     unsafe extern "C" {

@@ -6,19 +6,19 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::admission::AttemptSlot;
 use super::attempt::AttemptGuard;
-use super::budget::{Call, CallKind, Queueing};
-use super::contention::Refusal;
-use super::lock_queue::Waiter;
-use super::ownership::send_grant;
-use super::queue::{Queue, TaskAction, Ticketed};
-use super::select::{Either, either, until};
 use super::single_attempt::Step;
-use super::wait_group::Pending;
-use super::{LockQueue, Wait, closed_during_wait};
 use crate::backend::{Attempt, Grant, Outcome, SHORT_OUTAGE, Watch, next_pause};
+use crate::calls::admission::AttemptSlot;
+use crate::calls::budget::{Call, CallKind, Queueing};
 use crate::clock::{Sleep, Time};
+use crate::engine::contention::Refusal;
+use crate::engine::hold::ownership::send_grant;
+use crate::engine::lock_queue::Waiter;
+use crate::engine::queue::{Queue, TaskAction, Ticketed};
+use crate::engine::release::wait_group::Pending;
+use crate::engine::{LockQueue, Wait, closed_during_wait};
+use crate::select::{Either, either, until};
 use crate::{Error, ErrorKind, Result, Waiting};
 
 /// The default of [`Capabilities::min_poll_interval`](crate::Capabilities::min_poll_interval).
@@ -28,18 +28,18 @@ const REJECTED_WITHIN: Duration = Duration::from_secs(1);
 
 impl LockQueue {
     /// Changes the queue, then starts the acquire task if the change calls for one.
-    pub(super) fn update(self: &Arc<Self>, change: impl FnOnce(&mut Queue<Waiter>) -> TaskAction) {
+    pub(crate) fn update(self: &Arc<Self>, change: impl FnOnce(&mut Queue<Waiter>) -> TaskAction) {
         let action = change(&mut self.queue());
         self.apply(action);
     }
 
     /// Performs the action returned by a queue update. The caller must not hold the queue's mutex.
-    pub(super) fn apply(self: &Arc<Self>, action: TaskAction) {
+    pub(crate) fn apply(self: &Arc<Self>, action: TaskAction) {
         self.apply_with_slot(action, None);
     }
 
     /// Like [`Self::apply`]. A new task uses `slot` for its first request.
-    pub(super) fn apply_with_slot(self: &Arc<Self>, action: TaskAction, slot: Option<AttemptSlot>) {
+    pub(crate) fn apply_with_slot(self: &Arc<Self>, action: TaskAction, slot: Option<AttemptSlot>) {
         if action == TaskAction::Start {
             let task = AcquireTask { _pending: self.engine.releaser.begin(), lock_queue: self.clone(), ended: false };
             if let Err(error) = self.engine.spawn(task.run(slot)) {
@@ -50,7 +50,7 @@ impl LockQueue {
     }
 
     /// Returns a waiter to its position in the queue, after the hold that was meant for it has failed.
-    pub(super) fn requeue(self: &Arc<Self>, waiter: Ticketed<Waiter>) {
+    pub(crate) fn requeue(self: &Arc<Self>, waiter: Ticketed<Waiter>) {
         // Check under the mutex: a waiter that leaves, and `close`, set their flags before they change the queue.
         let mut queue = self.queue();
         if waiter.1.answer.is_closed() || self.engine.is_closed() {

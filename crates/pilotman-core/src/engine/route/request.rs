@@ -9,17 +9,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
-use super::Engine;
 use super::adapter::catch_panic;
-use super::budget::Call;
-use super::deadlines::Timed;
 use crate::Result;
 use crate::backend::{AttemptId, BoxFuture};
+use crate::calls::budget::Call;
+use crate::calls::deadlines::Timed;
 use crate::clock::Time;
+use crate::engine::Engine;
 use crate::sync::{lock, wake_all};
 
 /// How a request has ended.
-pub(super) enum Answer<C, T> {
+pub(crate) enum Answer<C, T> {
     /// The backend replied. Carries the request's unused cleanup guard, and the reply.
     Received(C, T),
     /// The backend gave no answer in time.
@@ -54,7 +54,7 @@ impl Engine {
     /// Runs a request within the budget of `call`. Drops `cleanup` unless the reply is received.
     ///
     /// An `async fn` would keep room for its arguments, in a future that each acquire and release allocates.
-    pub(super) fn request<'a, C: Send + 'static, T: 'static>(
+    pub(crate) fn request<'a, C: Send + 'static, T: 'static>(
         &'a self,
         id: AttemptId,
         call: &Arc<Call>,
@@ -207,8 +207,8 @@ mod tests {
 
     use super::*;
     use crate::ErrorKind;
+    use crate::calls::budget::CallKind;
     use crate::clock::{Clock, ManualClock};
-    use crate::engine::CallKind;
     use crate::memory::MemoryBackend;
     use crate::random::SystemRandom;
 

@@ -2,16 +2,13 @@
 
 use std::time::Duration;
 
-use super::Engine;
-use super::budget::{Call, CallKind, Queueing, no_answer};
 use crate::backend::BoxFuture;
+use crate::calls::budget::{Call, CallKind, Queueing, no_answer};
+use crate::engine::Engine;
 use crate::{Error, Result};
 
-/// The default of [`Capabilities::batch_size`](crate::Capabilities::batch_size).
-pub(super) const DEFAULT_BATCH_SIZE: usize = 1000;
-
 /// Jobs that go to the backend one batch after the other. Each batch has its own timeout.
-pub(super) struct Batches<'a, J> {
+pub(crate) struct Batches<'a, J> {
     engine: &'a Engine,
     kind: CallKind,
     timeout: Duration,
@@ -23,18 +20,18 @@ pub(super) struct Batches<'a, J> {
 }
 
 impl<'a, J> Batches<'a, J> {
-    pub(super) fn new(engine: &'a Engine, kind: CallKind, timeout: Duration, patience: Duration, jobs: Vec<J>) -> Self {
+    pub(crate) fn new(engine: &'a Engine, kind: CallKind, timeout: Duration, patience: Duration, jobs: Vec<J>) -> Self {
         Self { engine, kind, timeout, patience, jobs: jobs.into_iter(), outage: None }
     }
 
-    pub(super) fn next_batch(&mut self) -> Option<Vec<J>> {
-        let size = self.engine.capabilities.batch_size.unwrap_or(DEFAULT_BATCH_SIZE).max(1);
+    pub(crate) fn next_batch(&mut self) -> Option<Vec<J>> {
+        let size = self.engine.capabilities.batch_limit();
         Some(self.jobs.by_ref().take(size).collect::<Vec<_>>()).filter(|batch| !batch.is_empty())
     }
 
     /// Sends a batch of `count` jobs, and returns a result for each. `is_from_server` says whether an answer took a
     /// round trip.
-    pub(super) async fn send<'b, T>(
+    pub(crate) async fn send<'b, T>(
         &mut self,
         count: usize,
         is_from_server: fn(&T) -> bool,

@@ -4,14 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Wake, Waker};
 
-use super::lock_queue::Waiter;
-use super::queue::{Queue, ReleaseStep, Ticketed};
-use super::release::ReleaseProgress;
-use super::{Hold, LockQueue};
 use crate::clock::Time;
+use crate::engine::lock_queue::Waiter;
+use crate::engine::queue::{Queue, ReleaseStep, Ticketed};
+use crate::engine::release::ReleaseProgress;
+use crate::engine::{Hold, LockQueue};
 use crate::metrics::Stopwatch;
-use crate::primitives::Release;
-use crate::{Error, ErrorKind, LossReason, Result};
+use crate::{Error, ErrorKind, LossReason, Release, Result};
 
 /// The right to a hold. Dropping it hands off or releases the hold.
 pub(crate) struct Ownership {
@@ -30,7 +29,7 @@ pub(crate) struct Ownership {
 
 impl Ownership {
     /// Creates the first ownership of a newly granted hold.
-    pub(super) fn first(hold: Arc<Hold>, token: Option<u64>, since: Stopwatch) -> Self {
+    pub(crate) fn first(hold: Arc<Hold>, token: Option<u64>, since: Stopwatch) -> Self {
         Self { hold: Some(hold), epoch: 0, token, since, is_handed_off: false, is_received: false }
     }
 
@@ -47,12 +46,12 @@ impl Ownership {
         self.token.filter(|_| !self.hold().lock_queue().spec.options.declines_token())
     }
 
-    pub(super) fn set_token(&mut self, token: u64) {
+    pub(crate) fn set_token(&mut self, token: u64) {
         self.token = Some(token);
     }
 
     /// Starts the `hold_at_most` timer, which applies to each owner separately.
-    pub(super) fn start_hold_limit(&self) {
+    pub(crate) fn start_hold_limit(&self) {
         let hold = self.hold();
         let spec = &hold.lock_queue().spec;
         if let Some(limit) = spec.options.hold_at_most {
@@ -91,7 +90,7 @@ impl Ownership {
     }
 
     /// Ends the ownership without a release, because the hold goes on under another id.
-    pub(super) fn forget(mut self) {
+    pub(crate) fn forget(mut self) {
         let hold = self.hold().clone();
         let (lock_queue, mut status) = (hold.lock_queue(), hold.lease.status());
         if !status.is_live() {
@@ -258,7 +257,7 @@ fn hand_off(ownership: Ownership, next: Ticketed<Waiter>) {
 ///
 /// The attempt may have been sent before this waiter arrived. If the lock admits several holders, others may have
 /// received newer tokens in between. The waiter then gets a fresh token, so that its token isn't older than theirs.
-pub(super) fn send_grant(
+pub(crate) fn send_grant(
     lock_queue: &Arc<LockQueue>,
     mut next: Ticketed<Waiter>,
     granted: Result<Ownership>,

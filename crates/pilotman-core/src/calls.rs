@@ -1,0 +1,9 @@
+//! The time limits and the order of calls to a backend. The engine and the backends both build on this module.
+//!
+//! Each call has a [budget]. New attempts pass the [admission], which hands out [slots], and [deadlines] end what takes
+//! too long.
+
+pub(crate) mod admission;
+pub(crate) mod budget;
+pub(crate) mod deadlines;
+pub(crate) mod slots;
