@@ -11,19 +11,16 @@ use pilotman_core::backend::{
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, LossReason, Result, Target, Waiting};
 
-use crate::FileOptions;
-use crate::directory;
-use crate::doctor;
-use crate::failure::failed;
-use crate::file::{LockFile, LockMode};
-use crate::inspect;
-use crate::lock_path::LockPath;
-use crate::names;
-use crate::open::{self, Access};
+use crate::acquire::slot::{self, FileSlot};
+use crate::acquire::watch::FileWatch;
+use crate::admin::{doctor, inspect};
+use crate::disk::failure::failed;
+use crate::disk::file::{LockFile, LockMode};
+use crate::disk::lock_path::LockPath;
+use crate::disk::open::{self, Access};
+use crate::disk::{directory, sys};
 use crate::shared::Shared;
-use crate::slot::{self, FileSlot};
-use crate::sys;
-use crate::watch::FileWatch;
+use crate::{FileOptions, names};
 
 /// A backend that uses file locks to coordinate processes sharing a directory.
 pub struct FileBackend {
@@ -138,7 +135,7 @@ impl Backend for FileBackend {
         capabilities.fencing_scope = "Tokens keep increasing as long as the lock's counter file is kept. After a \
                                       power failure, that is only guaranteed if durable tokens are enabled.";
         capabilities.waiting = Waiting::Watch;
-        capabilities.yield_pause = crate::watch::YIELD_PAUSE;
+        capabilities.yield_pause = crate::acquire::watch::YIELD_PAUSE;
         capabilities.loss = sys::CAN_REMOVE_HELD_FILE;
         capabilities.cross_process = true;
         capabilities.local = true;
@@ -238,7 +235,7 @@ impl Backend for FileBackend {
     }
 
     fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(async move { crate::prune::prune(&self.shared, older_than, is_dry_run) })
+        Box::pin(async move { crate::admin::prune::prune(&self.shared, older_than, is_dry_run) })
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

@@ -13,11 +13,11 @@ use pilotman_core::backend::{
 use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Name, NameRule, Primitive, Result, Target};
 
 use crate::FileBackend;
-use crate::failure::skip_unusable;
-use crate::holders::{is_same_hold, is_same_taker};
-use crate::inspect;
+use crate::admin::holders::{is_same_hold, is_same_taker};
+use crate::admin::inspect;
+use crate::disk::failure::skip_unusable;
+use crate::disk::sys;
 use crate::records::mutex_of;
-use crate::sys;
 
 /// A file backend that takes each lock in a main directory, and also in a fallback directory once that exists.
 /// Processes that can't see the main directory use only the fallback. Created by [`FileBackend::with_fallback`].

@@ -33,8 +33,8 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{Error, Fence, Result};
 
-use crate::failure::{failed, unusable};
-use crate::sys::{self, Errno};
+use crate::disk::failure::{failed, unusable};
+use crate::disk::sys::{self, Errno};
 
 /// How long to wait for another writer of the same file.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);

@@ -40,52 +40,35 @@
 //!
 #![doc = include_str!("url.md")]
 
+// Each module imports only those listed after it:
+// - `url`, `fence`: URLs, and fenced writes
+// - `fallback`: takes each lock in two directories
+// - `records`, `backend`: the interface to the engine
+// - `admin`: inspecting, force-releasing and pruning locks, and `doctor`
+// - `acquire`: attempts, waits and releases
+// - `order`: who gets a contended lock next
+// - `holding`: the file, fencing token and holder record of a hold
+// - `shared`: the state that all locks of a backend share
+// - `wakeup`: file events, and the table of waiters
+// - `names`, `options`: from a lock's name to its files
+// - `disk`: files, directories and system calls
+// - `sync`
+mod acquire;
+mod admin;
 mod backend;
-mod byte_locks;
-mod directory;
-mod doctor;
-mod events;
-mod exclusive;
-mod failure;
+mod disk;
 mod fallback;
 pub mod fence;
-mod file;
-mod gate;
-mod hold;
-mod holders;
-mod inspect;
-#[cfg(all(target_os = "linux", not(pilotman_portable)))]
-mod live_holders;
-mod lock_path;
-#[cfg(all(target_os = "linux", not(pilotman_portable)))]
-mod mounts;
+mod holding;
 mod names;
-mod open;
 mod options;
-mod owner;
-#[cfg(all(target_os = "linux", not(pilotman_portable)))]
-mod proc_locks;
-mod prune;
-mod queue;
-mod read;
+mod order;
 mod records;
-mod semaphore;
 mod shared;
-mod sizes;
-mod slot;
-mod sys;
-mod token;
-mod turns;
+mod sync;
 #[cfg(feature = "url")]
 mod url;
-mod watch;
-
-#[cfg(all(target_os = "linux", not(pilotman_portable)))]
-#[path = "waiters/table.rs"]
-mod waiters;
-#[cfg(any(not(target_os = "linux"), pilotman_portable))]
-#[path = "waiters/pollers.rs"]
-mod waiters;
+mod wakeup;
 
 pub use backend::FileBackend;
 pub use fallback::FallbackBackend;

@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use pilotman_core::{Error, NameRule, Primitive, Result, Target};
 
-use crate::sys;
+use crate::disk::sys;
 
 mod dotnet;
 

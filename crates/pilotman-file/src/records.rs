@@ -7,17 +7,17 @@ use pilotman_core::backend::{
 };
 use pilotman_core::{Error, NameRule, Primitive, Result, Target};
 
-use crate::FileOptions;
+use crate::acquire::slot;
+use crate::admin::inspect::stored_name;
 use crate::backend::FileBackend;
-use crate::failure::{failed, unusable};
-use crate::file::{LockFile, LockMode};
-use crate::inspect::{entries, stored_name};
-use crate::lock_path::LockPath;
-use crate::names;
-use crate::open::{self, Access};
-use crate::slot;
-use crate::sys;
-use crate::token::{flush, lock_briefly};
+use crate::disk::directory::entries;
+use crate::disk::failure::{failed, unusable};
+use crate::disk::file::{LockFile, LockMode};
+use crate::disk::lock_path::LockPath;
+use crate::disk::open::{self, Access};
+use crate::disk::sys;
+use crate::holding::token::{flush, lock_briefly};
+use crate::{FileOptions, names};
 
 /// The length of the first line: token, revision, microseconds since 1970, and the length of the text.
 const HEADER_BYTES: usize = 20 + 1 + 10 + 1 + 20 + 1 + 4 + 1;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use pilotman_core::LossReason;
@@ -12,12 +12,13 @@ use pilotman_core::clock::{Clock, SystemClock, Time};
 use pilotman_core::random::{Random, SystemRandom};
 
 use crate::FileOptions;
-use crate::directory::Trust;
-use crate::events::{Interest, Subscription, subscribe};
-use crate::file::LockFile;
-use crate::lock_path::LockPath;
-use crate::sys;
-use crate::waiters::{OtherWaiters, Waiters};
+use crate::disk::directory::Trust;
+use crate::disk::file::LockFile;
+use crate::disk::lock_path::LockPath;
+use crate::disk::sys;
+use crate::sync::lock;
+use crate::wakeup::events::{Interest, Subscription, subscribe};
+use crate::wakeup::waiters::{OtherWaiters, Waiters};
 
 /// Without a waiter table, a release can't tell whether others wait. So once per this many releases, this
 /// process assumes that they do, and lets them go first.
@@ -143,11 +144,6 @@ pub(crate) fn observe(
     // The subscription doesn't report earlier changes.
     check();
     subscription
-}
-
-/// Locks a mutex, ignoring poisoning. A panic elsewhere leaves no inconsistent state here.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Returns the Unix time in milliseconds. Unlike the monotonic clock, it is the same in all time namespaces.

@@ -7,7 +7,8 @@ use pilotman_core::address::{Address, UrlFormat, split_scheme};
 use pilotman_core::backend::Backend;
 use pilotman_core::{Error, Result};
 
-use crate::{FileBackend, FileOptions, sys};
+use crate::disk::sys;
+use crate::{FileBackend, FileOptions};
 
 /// The forms and options of `file://` URLs.
 pub const URL_FORMAT: UrlFormat = UrlFormat {
