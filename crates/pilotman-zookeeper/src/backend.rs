@@ -11,14 +11,16 @@ use pilotman_core::backend::{
 };
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 
-use crate::attempt_node::{AttemptNode, Deletion};
-use crate::grant;
-use crate::layout::Kind;
+use crate::acquire::{grant, waiting};
+use crate::admin::{doctor, inspect};
+use crate::failure;
+use crate::holding::session_manager::SessionManager;
+use crate::holding::{observe, renewal};
+use crate::naming::layout::Kind;
+use crate::naming::zk_lock::{NodeOptions, ZkLock};
+use crate::naming::{names, path};
+use crate::nodes::attempt_node::{AttemptNode, Deletion};
 use crate::options::ZooKeeper;
-use crate::renewal;
-use crate::session_manager::SessionManager;
-use crate::zk_lock::{NodeOptions, ZkLock};
-use crate::{doctor, failure, inspect, names, observe, path, waiting};
 
 /// A backend that keeps locks on a ZooKeeper ensemble. See the [crate documentation](crate).
 ///

@@ -105,7 +105,7 @@ pub(crate) fn map_request_error(error: DriverError, path: &str) -> Error {
 
 /// Converts the error from a failed deletion of `path`. The permission to delete a node comes from its parent.
 pub(crate) fn map_deletion_error(error: DriverError, path: &str) -> Error {
-    let parent = crate::path::parent(path).filter(|_| error == DriverError::NoAuth);
+    let parent = crate::naming::path::parent(path).filter(|_| error == DriverError::NoAuth);
     map_request_error(error, parent.unwrap_or(path))
 }
 
@@ -131,6 +131,13 @@ pub(crate) fn printable_path(path: &str) -> String {
         shown.push('…');
     }
     shown
+}
+
+/// Returns the error for a missing chroot.
+pub(crate) fn missing_chroot_error() -> Error {
+    Error::misconfigured("the chroot does not exist")
+        .with_advice("create that node, or use another chroot")
+        .no_effect(true)
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! Backend options: hosts, timeouts, authentication and TLS.
 
+pub(crate) mod acl;
+pub(crate) mod host;
+
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -9,10 +12,10 @@ use pilotman_core::{Error, NameRule, Result};
 use rustls::pki_types::ServerName;
 use zookeeper_client::TlsDynamicCerts;
 
-use crate::acl::AccessControl;
-use crate::host::Host;
-use crate::layout::Layout;
-use crate::path;
+use crate::naming::layout::Layout;
+use crate::naming::path;
+use crate::options::acl::AccessControl;
+use crate::options::host::Host;
 
 /// The address of a ZooKeeper ensemble, and the options of its locks.
 ///

@@ -5,14 +5,15 @@
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
-use pilotman_core::backend::{Leftover, RecordKind};
-use pilotman_core::{Error, Result};
+use pilotman_core::Result;
+use pilotman_core::backend::Leftover;
 use zookeeper_client::{Client, Error as DriverError};
 
 use crate::backend::ZooKeeperBackend;
-use crate::parents::LOCK_MARKER;
-use crate::records::{CLOCK_NODE, DIRECTORY, record_node};
-use crate::{failure, names, path};
+use crate::failure;
+use crate::naming::{names, path};
+use crate::nodes::parents::LOCK_MARKER;
+use crate::records::{CLOCK_NODE, DIRECTORY, children, lock_of, request_error};
 
 /// The number of nodes that are pruned at once.
 const BATCH_SIZE: usize = 32;
@@ -84,39 +85,5 @@ impl Candidate {
             Ok(()) | Err(DriverError::NoNode | DriverError::NoAuth) => Ok(Some(age)),
             Err(error) => Err(failure::map_deletion_error(error, &clock)),
         }
-    }
-}
-
-/// Returns the path of the lock that a record belongs to.
-pub(crate) fn lock_of(record: &str) -> Option<String> {
-    [RecordKind::Job, RecordKind::Election].into_iter().find_map(|kind| {
-        let lock = path::name(record).strip_prefix(kind.as_str())?.replace("%2F", "/").replace("%25", "%");
-        (record_node(kind, &lock) == record).then_some(lock)
-    })
-}
-
-/// Returns the paths of a node's children.
-pub(crate) async fn children(client: &Client, node: &str) -> Result<Vec<String>> {
-    match client.list_children(node).await {
-        Ok(names) => Ok(names.iter().map(|name| path::child(node, name)).collect()),
-        Err(DriverError::NoNode) => Ok(Vec::new()),
-        Err(error) => Err(request_error(error, node)),
-    }
-}
-
-fn request_error(error: DriverError, node: &str) -> Error {
-    failure::to_caller_error(failure::map_request_error(error, node))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn record_leads_back_to_its_lock() {
-        for lock in ["/a", "/locks/a%2Fb", "/100%/%25"] {
-            assert_eq!(lock_of(&record_node(RecordKind::Job, lock)).as_deref(), Some(lock));
-        }
-        assert_eq!(lock_of(CLOCK_NODE), None);
     }
 }

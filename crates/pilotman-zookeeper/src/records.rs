@@ -10,10 +10,11 @@ use pilotman_core::{Error, ErrorKind, Primitive, Result, Target};
 use zookeeper_client::{Client, CreateMode, Error as DriverError, MultiWriteResult, Stat};
 
 use crate::backend::ZooKeeperBackend;
-use crate::node_state::SeenRecord;
-use crate::prune::{children, lock_of};
-use crate::reconnection::Reconnection;
-use crate::{failure, names, parents, path};
+use crate::failure;
+use crate::naming::{names, path};
+use crate::nodes::parents;
+use crate::session::node_state::SeenRecord;
+use crate::session::reconnection::Reconnection;
 
 /// The parent of all records.
 pub(crate) const DIRECTORY: &str = "/pilotman-records";
@@ -45,6 +46,27 @@ impl Content {
 /// Returns the path of a lock's record. Its last part is the lock's full path, escaped.
 pub(crate) fn record_node(kind: RecordKind, lock: &str) -> String {
     path::child(DIRECTORY, &format!("{}{}", kind.as_str(), lock.replace('%', "%25").replace('/', "%2F")))
+}
+
+/// Returns the path of the lock that a record belongs to.
+pub(crate) fn lock_of(record: &str) -> Option<String> {
+    [RecordKind::Job, RecordKind::Election].into_iter().find_map(|kind| {
+        let lock = path::name(record).strip_prefix(kind.as_str())?.replace("%2F", "/").replace("%25", "%");
+        (record_node(kind, &lock) == record).then_some(lock)
+    })
+}
+
+/// Returns the paths of a node's children.
+pub(crate) async fn children(client: &Client, node: &str) -> Result<Vec<String>> {
+    match client.list_children(node).await {
+        Ok(names) => Ok(names.iter().map(|name| path::child(node, name)).collect()),
+        Err(DriverError::NoNode) => Ok(Vec::new()),
+        Err(error) => Err(request_error(error, node)),
+    }
+}
+
+pub(crate) fn request_error(error: DriverError, node: &str) -> Error {
+    failure::to_caller_error(failure::map_request_error(error, node))
 }
 
 impl ZooKeeperBackend {
@@ -254,5 +276,18 @@ impl RecordStore for ZooKeeperBackend {
                 reconnection.or_event(watcher).await;
             }
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_leads_back_to_its_lock() {
+        for lock in ["/a", "/locks/a%2Fb", "/100%/%25"] {
+            assert_eq!(lock_of(&record_node(RecordKind::Job, lock)).as_deref(), Some(lock));
+        }
+        assert_eq!(lock_of(CLOCK_NODE), None);
     }
 }

@@ -1,0 +1,6 @@
+//! Creates, reads and deletes the nodes of locks.
+
+pub(crate) mod attempt_node;
+pub(crate) mod dry_run;
+pub(crate) mod parents;
+pub(crate) mod reads;
