@@ -15,18 +15,16 @@ use pilotman_core::{
 };
 
 use crate::blob::Blob;
-use crate::hold::{self, BlobLease, Lock, lease_id};
-use crate::in_flight::InFlight;
-use crate::options::AzureBlob;
+use crate::hold::{self, Lock, lease_id};
+use crate::in_flight::{InFlight, confirms_rival};
+use crate::inspect::{self, INSPECT_TIMEOUT, LIST_TIMEOUT};
+use crate::lease::BlobLease;
+use crate::options::{self, AzureBlob};
 use crate::store::{Store, with_timeout};
-use crate::{doctor, inspect, tokens, watch};
+use crate::{doctor, setup, tokens, watch};
 
 /// The number of holds in one batch. The request for each uses its own connection.
 const BATCH_SIZE: usize = 64;
-/// The time limit for `check`, for inspecting or force-releasing one lock, and for one page of a list.
-pub(crate) const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time limit for listing locks and for `diagnose`.
-pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A backend that implements locks as blob leases. See the [crate documentation](crate).
 ///
@@ -41,11 +39,11 @@ pub struct AzureBackend {
 
 impl AzureBackend {
     /// The shortest lease that Azure supports.
-    pub const SHORTEST_LEASE: Duration = Duration::from_secs(15);
+    pub const SHORTEST_LEASE: Duration = options::SHORTEST_LEASE;
     /// The longest finite lease that Azure supports.
-    pub const LONGEST_LEASE: Duration = Duration::from_secs(60);
+    pub const LONGEST_LEASE: Duration = options::LONGEST_LEASE;
     /// The default lease duration.
-    pub const DEFAULT_LEASE: Duration = Duration::from_secs(30);
+    pub const DEFAULT_LEASE: Duration = options::DEFAULT_LEASE;
 
     /// Creates a backend for this container. Sends no request yet.
     ///
@@ -184,7 +182,7 @@ impl Backend for AzureBackend {
     fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
         match self.store.is_ready() {
             true => None,
-            false => Some(Box::pin(self.store.prepare())),
+            false => Some(Box::pin(setup::prepare(&self.store))),
         }
     }
 
@@ -199,7 +197,7 @@ impl Backend for AzureBackend {
                     ..Grant::default()
                 }),
                 None => {
-                    if self.store.unsettled.confirms_rival(&self.store, &lock_of(attempt).blob).await
+                    if confirms_rival(&self.store, &lock_of(attempt).blob).await
                         && let Some(environment) = self.store.environment()
                     {
                         environment.events.contended_by_rival(&attempt.spec.target.name, attempt.id);

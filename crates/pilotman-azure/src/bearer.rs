@@ -4,7 +4,7 @@
 
 use std::fmt;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use azure_core::Error as SdkError;
@@ -17,6 +17,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use crate::failure;
+use crate::sync::lock;
 
 /// How long before its expiry a token is refreshed.
 const REFRESH_BEFORE: Duration = Duration::from_secs(5 * 60);
@@ -191,11 +192,6 @@ impl Drop for RequestGuard {
             state.request = None;
         }
     }
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    // No panic can leave the state half changed.
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn credential_error(why: &'static str) -> SdkError {

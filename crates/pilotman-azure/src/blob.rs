@@ -24,6 +24,8 @@ pub(crate) const MARKER_KEY: &str = "__DistributedLock";
 pub(crate) const OWNER_KEY: &str = "pilotman_owner";
 /// The metadata key for the last fencing token.
 pub(crate) const TOKEN_KEY: &str = "pilotman_token";
+/// The metadata key of a record. It must differ from the keys that identify a lock.
+pub(crate) const RECORD_KEY: &str = "record";
 /// The prefix of this crate's metadata keys.
 const KEY_PREFIX: &str = "pilotman_";
 

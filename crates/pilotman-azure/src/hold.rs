@@ -3,18 +3,18 @@
 //! Only empty blobs with the metadata entry `__DistributedLock` are deleted. A retried request carries the same lease
 //! id, so a lost response doesn't lose the lease.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use azure_core::time::{OffsetDateTime, to_rfc3339};
 use pilotman_core::backend::AttemptId;
 use pilotman_core::{Error, ErrorKind, Result};
 
-use crate::blob::{Answer, Blob, MARKER_KEY, Metadata, OWNER_KEY, Properties, TOKEN_KEY};
-use crate::failure;
+use crate::blob::{Blob, MARKER_KEY, Metadata, OWNER_KEY, Properties, TOKEN_KEY};
+use crate::lease::BlobLease;
 use crate::retry::{RetryResult, retry};
 use crate::store::Store;
-use crate::tokens;
+use crate::{failure, tokens};
 
 /// How many times to create the blob if other processes keep deleting it before it can be leased.
 const MAX_CREATES: u32 = 3;
@@ -23,52 +23,6 @@ const MAX_CREATES: u32 = 3;
 pub(crate) struct Acquired {
     pub(crate) token: Option<u64>,
     pub(crate) lease: BlobLease,
-}
-
-/// The state of a hold.
-#[derive(Debug, Default)]
-pub(crate) struct BlobLease {
-    /// The properties of the blob, if known. Only the holder of the lease can change them.
-    properties: Mutex<Option<Properties>>,
-    /// When the service granted the lease, in seconds since 1970 by the service's clock.
-    pub(crate) granted_at: u64,
-}
-
-impl BlobLease {
-    pub(crate) fn properties(&self) -> MutexGuard<'_, Option<Properties>> {
-        // No panic can leave the properties half changed.
-        self.properties.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Writes the metadata of `properties` to the blob, using the lease `id`. Records this process as the owner.
-    pub(crate) async fn write(&self, store: &Store, blob: &Blob, id: &str, mut properties: Properties) -> Answer<()> {
-        // Forget the properties first, because the ETag is unknown if the write fails.
-        *self.properties() = None;
-        properties.set(OWNER_KEY, Some(store.owner()));
-        let etag = retry(store, || blob.write(Some(id), &properties.etag, &properties.metadata)).await.answer?;
-        self.remember(store, blob, Properties { etag, is_own: true, ..properties });
-        Ok(())
-    }
-
-    /// Writes this process's name to a blob that another client wrote last. The write changes the blob's ETag, which
-    /// acquiring a lease doesn't do. A force release needs the new ETag to tell this holder from the previous one.
-    async fn record_owner(&self, store: &Store, blob: &Blob, id: &str) -> Answer<()> {
-        let known = self.properties().clone();
-        let properties = match known {
-            Some(properties) => properties,
-            None => retry(store, || blob.properties()).await.answer?,
-        };
-        if properties.records_owner() && !properties.is_own {
-            return self.write(store, blob, id, properties).await;
-        }
-        self.remember(store, blob, properties);
-        Ok(())
-    }
-
-    fn remember(&self, store: &Store, blob: &Blob, properties: Properties) {
-        store.cache_properties(&blob.name, &properties);
-        *self.properties() = Some(properties);
-    }
 }
 
 /// Returns the lease id of an attempt: a GUID, as Azure requires.

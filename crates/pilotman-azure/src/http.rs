@@ -1,7 +1,7 @@
 //! Builds the HTTP client for the SDK, with rustls, no redirects, and timeouts that suit leases.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use azure_core::http::{AsyncRawResponse, HttpClient, Request, Url};
@@ -10,6 +10,8 @@ use pilotman_core::{Error, Result};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::{TcpStream, lookup_host};
+
+use crate::sync::lock;
 
 /// How long an unused connection stays open. Firewalls and proxies drop idle connections silently after a few minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -61,7 +63,7 @@ struct Pool {
 
 impl Client {
     fn pool(&self) -> MutexGuard<'_, Pool> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pool)
     }
 
     /// Returns the client for a new request. Requests that are running keep their connections.

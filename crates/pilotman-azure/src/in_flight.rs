@@ -3,17 +3,22 @@
 //! unwanted lease.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use pilotman_core::backend::{Attempt, AttemptId, Budget};
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 
+use crate::blob::Blob;
+use crate::failure;
 use crate::hold::{self, Acquired, LeaseRequest, Lock, lease_id};
+use crate::retry::retry;
 use crate::store::{Store, within};
+use crate::sync::lock;
 
 /// How long an attempt may run beyond the lease duration. A lease granted after that is left to expire.
 const EXTRA_TIME: Duration = Duration::from_secs(5);
@@ -35,10 +40,6 @@ enum AttemptState {
     Pending(watch::Receiver<bool>),
     /// The attempt acquired nothing.
     Refused,
-}
-
-fn lock(attempts: &Mutex<AttemptMap>) -> MutexGuard<'_, AttemptMap> {
-    attempts.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl InFlight {
@@ -107,11 +108,36 @@ impl InFlight {
             within(store.environment(), limit, async { end_receiver.wait_for(|has_ended| *has_ended).await.is_ok() })
                 .await;
         }
-        store.unsettled.release_unanswered(store, blob, &id).await?;
+        release_unanswered(store, blob, &id).await?;
         hold::undo(store, blob, &id).await?;
         store.unsettled.settle(blob, &id);
         Ok(())
     }
+}
+
+/// Releases what the unanswered acquires of an abandoned attempt have got so far. Fails if one can still arrive.
+async fn release_unanswered(store: &Store, blob: &Blob, id: &str) -> Result<()> {
+    let Some(acquires) = store.unsettled.acquires_if_unanswered(blob, id) else { return Ok(()) };
+    // The engine repeats this for a lease. `retry` would report each answer as progress, and keep `close` waiting.
+    match blob.release(id).await {
+        Ok(()) if acquires == 1 => {
+            store.unsettled.note_arrival(blob, id);
+            Ok(())
+        }
+        Err(error) if !failure::is_lease_lost(&error) => Err(store.release_error("can't release the lease", &error)),
+        _ => Err(Error::unavailable("a request for the lease got no answer, and may still be granted")),
+    }
+}
+
+/// Returns whether the service confirms that no unsettled id holds a leased blob. Asks only while an abandoned
+/// attempt keeps the engine from trusting a refusal.
+pub(crate) async fn confirms_rival(store: &Store, blob: &Blob) -> bool {
+    let Some(ids) = store.unsettled.ids_if_abandoned(blob) else { return false };
+    let is_not_holder = |id: String| async move {
+        let answer = retry(store, || blob.check_lease(&id)).await.answer;
+        answer.is_err_and(|error| failure::has_code(&error, &["LeaseIdMismatchWithBlobOperation"]))
+    };
+    !join_all(ids.into_iter().map(is_not_holder)).await.contains(&false)
 }
 
 /// Runs an attempt to its end, and releases what it acquired if nobody wants it any more.

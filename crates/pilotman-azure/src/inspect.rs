@@ -13,13 +13,15 @@ use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, Result, Target};
 
 use crate::answer::{reclassify_proxy_error, require_service_reply};
-use crate::backend::INSPECT_TIMEOUT;
 use crate::blob::{Answer, Blob, OWNER_KEY, Properties, header_time};
-use crate::failure;
 use crate::retry::retry;
 use crate::store::{Store, with_timeout, within};
-use crate::tokens;
+use crate::{failure, setup, tokens};
 
+/// The time limit for `check`, for inspecting or force-releasing one lock, and for one page of a list.
+pub(crate) const INSPECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time limit for listing locks and for `diagnose`.
+pub(crate) const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a caller-supplied client may take to break a lease, including its own retries.
 const BREAK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The break period that we request when we break a lease through a caller-supplied client. The service refuses new
@@ -31,7 +33,7 @@ const BREAK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Checks that the container is reachable and usable.
 pub(crate) async fn check(store: &Store) -> Result<()> {
     if !store.is_ready() {
-        store.prepare().await?;
+        setup::prepare(store).await?;
     }
     // Query a nonexistent blob. Every credential that can acquire locks is allowed to do that, whereas some
     // credentials are not allowed to read the container's properties.

@@ -45,23 +45,23 @@
 #![doc = include_str!("url.md")]
 #![forbid(unsafe_code)]
 
-// Modules:
-// - `options`, `url`, `connection_string`: container location, credentials and blob settings
-// - `backend`: implements the engine's `Backend` trait
-// - `names`: maps lock names to blob names
-// - `store`: SDK clients, and setup before the first attempt
-// - `http`, `shared_key`, `sas`, `identity`, `bearer`: transport and authorization of requests
-// - `answer`: distinguishes service responses from proxy responses
-// - `blob`: requests on a lock's blob
-// - `hold`: acquires and releases leases, and creates and deletes their blobs
+// Each module imports only those listed after it, except that `backend` asks `url` for the identity of a URL:
+// - `url`, `fence`: URLs, and fenced writes
+// - `records`, `backend`: the interface to the engine
+// - `doctor`, `prune`, `inspect`: checking the setup, and removing, listing and force-releasing locks
 // - `in_flight`: running attempts, which continue when their callers give up
-// - `tokens`: fencing tokens, counted in blob metadata
-// - `records`: election and job records
-// - `retry`: request retries
 // - `watch`: detects the loss of infinite leases
-// - `failure`: error conversion
-// - `fence`: fenced writes
-// - `inspect`, `doctor`: holder listings and configuration checks
+// - `hold`: acquires and releases leases, and creates and deletes their blobs
+// - `tokens`, `lease`: fencing tokens, and the other metadata of a held blob
+// - `setup`, `retry`: what runs before the first attempt, and request retries
+// - `store`: SDK clients, and the state that locks share
+// - `unsettled`: the lease ids that may hold a blob without a guard
+// - `blob`, `names`: the requests on a lock's blob, and its name
+// - `rejection`: why the service rejects a credential
+// - `options`, `connection_string`: container location, credentials and blob settings
+// - `identity`, `bearer`, `shared_key`, `sas`, `http`: authorization and transport of requests
+// - `failure`, `answer`: error conversion, and telling the service's responses from a proxy's
+// - `sync`
 mod answer;
 mod backend;
 mod bearer;
@@ -75,14 +75,18 @@ mod http;
 mod identity;
 mod in_flight;
 mod inspect;
+mod lease;
 mod names;
 mod options;
 mod prune;
 mod records;
+mod rejection;
 mod retry;
 mod sas;
+mod setup;
 mod shared_key;
 mod store;
+mod sync;
 mod tokens;
 mod unsettled;
 mod url;

@@ -15,6 +15,11 @@ use pilotman_core::{Error, NameRule, Result};
 use crate::connection_string::ConnectionString;
 use crate::sas::Sas;
 
+// `AzureBackend` publishes and documents these.
+pub(crate) const SHORTEST_LEASE: Duration = Duration::from_secs(15);
+pub(crate) const LONGEST_LEASE: Duration = Duration::from_secs(60);
+pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
+
 /// The emulator's well-known account name.
 const EMULATOR_ACCOUNT: &str = "devstoreaccount1";
 /// The emulator's well-known account key.
@@ -205,7 +210,7 @@ impl AzureBlob {
             access: Access::None,
             names: NameRule::default(),
             prefix: String::new(),
-            lease: Some(crate::AzureBackend::DEFAULT_LEASE),
+            lease: Some(DEFAULT_LEASE),
             create_container: false,
             keep_blobs: false,
             connect_timeout: Duration::from_secs(5),
@@ -310,7 +315,7 @@ impl AzureBlob {
     ///
     /// Returns `Misconfigured` if Azure doesn't support this lease.
     pub fn lease(mut self, lease: Duration) -> Result<Self> {
-        let (min, max) = (crate::AzureBackend::SHORTEST_LEASE, crate::AzureBackend::LONGEST_LEASE);
+        let (min, max) = (SHORTEST_LEASE, LONGEST_LEASE);
         if lease < min || lease > max {
             let lease = pilotman_core::address::spell_duration(lease);
             return Err(misconfigured(format!("a lease of {lease} is outside {min:?} … {max:?}")));

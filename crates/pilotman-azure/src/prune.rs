@@ -8,10 +8,8 @@ use futures_util::future::try_join_all;
 use pilotman_core::Result;
 use pilotman_core::backend::Leftover;
 
-use crate::backend::{INSPECT_TIMEOUT, LIST_TIMEOUT};
-use crate::blob::Properties;
-use crate::inspect::{list_blobs, properties};
-use crate::records::RECORD_KEY;
+use crate::blob::{Properties, RECORD_KEY};
+use crate::inspect::{INSPECT_TIMEOUT, LIST_TIMEOUT, list_blobs, properties};
 use crate::retry::retry;
 use crate::store::{Store, with_timeout};
 use crate::{failure, names};

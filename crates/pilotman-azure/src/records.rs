@@ -6,15 +6,13 @@ use futures_util::TryFutureExt;
 use pilotman_core::backend::{BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
 use pilotman_core::{Error, Result};
 
-use crate::backend::{AzureBackend, LIST_TIMEOUT};
-use crate::blob::{Blob, Metadata, Properties};
-use crate::inspect::list_blobs;
+use crate::backend::AzureBackend;
+use crate::blob::{Blob, Metadata, Properties, RECORD_KEY};
+use crate::inspect::{LIST_TIMEOUT, list_blobs};
 use crate::retry::retry;
 use crate::store::with_timeout;
 use crate::{failure, names};
 
-/// The metadata key of a record. It must differ from the keys that identify a lock.
-pub(crate) const RECORD_KEY: &str = "record";
 /// How many times a write is tried if other writers keep changing the record.
 const MAX_TRIES: usize = 20;
 /// How many records are read at once. Each read takes a connection.

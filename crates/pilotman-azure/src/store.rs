@@ -1,9 +1,9 @@
-//! SDK clients for the container, and the setup that runs before the first attempt.
+//! SDK clients for the container, and the state that its locks share.
 
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use azure_core::Error as SdkError;
@@ -12,21 +12,19 @@ use azure_core::http::{ClientOptions, RetryOptions, Transport, Url};
 use azure_storage_blob::{
     BlobClient, BlobContainerClient, BlobContainerClientOptions, BlobServiceClient, BlobServiceClientOptions,
 };
-use futures_util::FutureExt;
 use pilotman_core::backend::Environment;
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Name, Result};
 
-use crate::answer::require_service_reply;
 use crate::bearer::Bearer;
 use crate::blob::{Blob, Properties};
 use crate::names::Naming;
 use crate::options::{Access, AzureBlob, BlobLocation};
-use crate::retry::retry;
 use crate::sas::Signer;
 use crate::shared_key::SharedKey;
+use crate::sync::lock;
 use crate::unsettled::Unsettled;
-use crate::{doctor, failure, http};
+use crate::{failure, http, rejection};
 
 /// The maximum number of blobs whose properties are cached.
 const MAX_CACHED: usize = 1000;
@@ -43,7 +41,7 @@ pub(crate) struct Store {
     /// The Entra ID token cache, if Entra ID is used.
     bearer: Option<Arc<Bearer>>,
     /// Whether the initial setup is done.
-    is_prepared: AtomicBool,
+    pub(crate) is_prepared: AtomicBool,
     /// Whether a fencing token counter decreased while this client used it.
     pub(crate) has_lost_tokens: AtomicBool,
     /// When to try deletions again, after one was denied.
@@ -198,7 +196,7 @@ impl Store {
 
     /// Returns whether to try to delete a blob that was created for a lock.
     pub(crate) fn may_delete_blobs(&self) -> bool {
-        let no_deletes_until = self.no_deletes_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let no_deletes_until = lock(&self.no_deletes_until);
         match (*no_deletes_until, self.environment()) {
             _ if self.keeps_blobs() => false,
             (Some(until), Some(environment)) => until <= environment.clock.now(),
@@ -211,7 +209,7 @@ impl Store {
     pub(crate) fn note_delete_denied(&self, error: &SdkError) {
         let Some(environment) = self.environment() else { return };
         let until = environment.clock.now().after(DELETE_RETRY_PAUSE);
-        let before = self.no_deletes_until.lock().unwrap_or_else(PoisonError::into_inner).replace(until);
+        let before = lock(&self.no_deletes_until).replace(until);
         let error = failure::error("can't delete the blob of a lock", error);
         match before {
             None => tracing::warn!(%error, lock.backend = "azure", "the blobs of released locks remain"),
@@ -231,7 +229,7 @@ impl Store {
             return Error::unavailable(format!("{action}: the container was deleted")).no_effect(true);
         }
         let failed = failure::error(action, error);
-        match doctor::explain_rejection(&self.options.access, error) {
+        match rejection::explain_rejection(&self.options.access, error) {
             Some(explanation) => failed.with_advice(explanation),
             None => failed,
         }
@@ -267,7 +265,7 @@ impl Store {
     }
 
     fn cached(&self) -> MutexGuard<'_, HashMap<String, Properties>> {
-        self.cached_properties.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.cached_properties)
     }
 
     /// Returns whether attempts can start. With Entra ID, a token must already be cached, because fetching one can take
@@ -277,56 +275,8 @@ impl Store {
     }
 
     /// Returns whether Entra ID is used, but no valid token is cached.
-    fn lacks_token(&self) -> bool {
+    pub(crate) fn lacks_token(&self) -> bool {
         self.bearer.as_ref().is_some_and(|bearer| !bearer.has_token())
-    }
-
-    /// Creates the container if `create-container` is set, and gets the first Entra ID token if necessary.
-    pub(crate) async fn prepare(&self) -> Result<()> {
-        let limit = self.options.connect_timeout;
-        let prepared = within(self.environment(), limit, self.prepare_without_timeout()).await;
-        prepared.unwrap_or_else(|| {
-            let error = match self.lacks_token() {
-                true => Error::unavailable(format!("no Entra ID token arrived within {limit:?}"))
-                    .with_advice("check the connection to Entra ID, or raise connect-timeout"),
-                false => Error::unavailable(format!("the service did not respond within {limit:?}")),
-            };
-            Err(error.no_effect(true))
-        })?;
-        self.is_prepared.store(true, Ordering::Release);
-        Ok(())
-    }
-
-    async fn prepare_without_timeout(&self) -> Result<()> {
-        let Some(container) = self.container() else { return Ok(()) };
-        if !self.options.create_container || self.is_prepared.load(Ordering::Acquire) {
-            // Sending a request makes the SDK fetch the Entra ID token.
-            // Any response from the service will do, even an error.
-            return match retry(self, || container.get_properties(None).map(require_service_reply)).await.answer {
-                Err(error) if failure::service_error(&error).is_none() => {
-                    Err(failure::error("can't reach the container", &error))
-                }
-                _ => Ok(()),
-            };
-        }
-        match retry(self, || container.create(None).map(require_service_reply)).await.answer {
-            Ok(_) => Ok(()),
-            Err(error) if failure::has_code(&error, &["ContainerAlreadyExists"]) => Ok(()),
-            // This client isn't allowed to create the container, but the container might already exist.
-            Err(error) if failure::service_error(&error).is_some_and(|response| response.status == 403) => {
-                // A SAS for the container can't read the container's properties, so query a blob.
-                let blob = container.blob_client(&self.probe_blob_name());
-                match retry(self, || blob.get_properties(None).map(require_service_reply)).await.answer {
-                    Ok(_) => Ok(()),
-                    Err(missing) if failure::is_missing_blob(&missing) => Ok(()),
-                    Err(outage) if failure::is_transient(&outage) => {
-                        Err(failure::error("can't reach the container", &outage))
-                    }
-                    Err(_) => Err(self.request_error("can't create the container", &error)),
-                }
-            }
-            Err(error) => Err(self.request_error("can't create the container", &error)),
-        }
     }
 }
 

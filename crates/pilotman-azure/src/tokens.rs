@@ -10,7 +10,7 @@ use pilotman_core::{Error, ErrorKind, LossReason, Result};
 
 use crate::blob::{Blob, MARKER_KEY, Properties, TOKEN_KEY};
 use crate::failure;
-use crate::hold::BlobLease;
+use crate::lease::BlobLease;
 use crate::retry::retry;
 use crate::store::Store;
 

@@ -4,18 +4,14 @@
 //! attempt stays unsettled until its acquire is answered or has visibly arrived.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use azure_core::error::ErrorKind as SdkKind;
-use futures_util::future::join_all;
 use pilotman_core::clock::Time;
-use pilotman_core::{Error, Result};
 
 use crate::blob::{Answer, Blob};
-use crate::failure;
-use crate::retry::retry;
-use crate::store::Store;
+use crate::sync::lock;
 
 /// When an entry is forgotten. The engine has stopped repeating its undo or release by then.
 const LIFETIME: Duration = Duration::from_secs(120);
@@ -46,7 +42,7 @@ fn key(blob: &Blob, id: &str) -> (String, String) {
 
 impl Unsettled {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Changes an entry, and returns its new value.
@@ -100,38 +96,21 @@ impl Unsettled {
         self.update(blob, id, |entry| entry.is_abandoned = true).map(|entry| entry.began)
     }
 
-    /// Releases what the unanswered acquires of an abandoned attempt have got so far. Fails if one can still arrive.
-    pub(crate) async fn release_unanswered(&self, store: &Store, blob: &Blob, id: &str) -> Result<()> {
-        let entry = self.state().entries.get(&key(blob, id)).copied();
-        let Some(entry) = entry.filter(|entry| entry.unanswered > 0) else { return Ok(()) };
-        // The engine repeats this for a lease. `retry` would report each answer as progress, and keep `close` waiting.
-        match blob.release(id).await {
-            Ok(()) if entry.acquires == 1 => {
-                self.update(blob, id, |entry| entry.unanswered = 0);
-                Ok(())
-            }
-            Err(error) if !failure::is_lease_lost(&error) => {
-                Err(store.release_error("can't release the lease", &error))
-            }
-            _ => Err(Error::unavailable("a request for the lease got no answer, and may still be granted")),
-        }
+    /// Returns how many acquires of an attempt may have been granted, or `None` if all have been answered.
+    pub(crate) fn acquires_if_unanswered(&self, blob: &Blob, id: &str) -> Option<u32> {
+        self.state().entries.get(&key(blob, id)).filter(|entry| entry.unanswered > 0).map(|entry| entry.acquires)
     }
 
-    /// Returns whether the service confirms that no unsettled id holds a leased blob. Asks only while an abandoned
-    /// attempt keeps the engine from trusting a refusal.
-    pub(crate) async fn confirms_rival(&self, store: &Store, blob: &Blob) -> bool {
-        let ids: Vec<_> = {
-            let state = self.state();
-            let entries = state.entries.range(key(blob, "")..).take_while(|((name, _), _)| *name == blob.name);
-            if !entries.clone().any(|(_, entry)| entry.is_abandoned) {
-                return false;
-            }
-            entries.map(|((_, id), _)| id.clone()).collect()
-        };
-        let is_not_holder = |id: String| async move {
-            let answer = retry(store, || blob.check_lease(&id)).await.answer;
-            answer.is_err_and(|error| failure::has_code(&error, &["LeaseIdMismatchWithBlobOperation"]))
-        };
-        !join_all(ids.into_iter().map(is_not_holder)).await.contains(&false)
+    /// Notes that no acquire of an attempt can still reach the service.
+    pub(crate) fn note_arrival(&self, blob: &Blob, id: &str) {
+        self.update(blob, id, |entry| entry.unanswered = 0);
+    }
+
+    /// Returns all unsettled ids of a blob, or `None` if none of them belongs to an abandoned attempt.
+    pub(crate) fn ids_if_abandoned(&self, blob: &Blob) -> Option<Vec<String>> {
+        let state = self.state();
+        let entries = state.entries.range(key(blob, "")..).take_while(|((name, _), _)| *name == blob.name);
+        let has_abandoned = entries.clone().any(|(_, entry)| entry.is_abandoned);
+        has_abandoned.then(|| entries.map(|((_, id), _)| id.clone()).collect())
     }
 }
