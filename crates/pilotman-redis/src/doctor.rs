@@ -8,9 +8,9 @@ use futures_util::future::join_all;
 use pilotman_core::Result;
 use pilotman_core::backend::Finding;
 
+use crate::common::timeout::with_admin_timeout;
 use crate::node::{Node, Primary};
 use crate::options::{RedisNode, Topology};
-use crate::waiting::with_admin_timeout;
 
 mod access;
 mod clock;

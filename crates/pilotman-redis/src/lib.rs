@@ -45,48 +45,45 @@
 #![doc = include_str!("url.md")]
 #![forbid(unsafe_code)]
 
-// Modules:
-// - `options`: connection options
-// - `keys`, `slots`: names, keys and cluster slots
-// - `scripts`, `scripts/*.lua`: the atomic server-side scripts
-// - `lock`: the arguments and replies of those scripts, per primitive
-// - `waiting`: waiting in the queue
-// - `push`: notifications from servers
-// - `node`, `node/*`: one server, replica set or cluster: connections, primary discovery, health and replicas
-// - `inspect`: inspection and force release
-// - `quorum`, `quorum/*`: Redlock on several nodes
+// Each module imports only those listed after it, except that the backends ask `url` for the identity of a URL:
+// - `url`, `redlock`, `fence`: URLs, the public names of the quorum, and fenced writes
+// - `single`, `quorum`: locks on one Redis, and Redlock on several nodes; neither uses the other
 // - `doctor`: configuration checks
-// - `fence`: fenced writes
-// - `failure`: errors
-mod backend;
+// - `common`: the parts of locking that `single` and `quorum` share
+// - `node`: one server, replica set or cluster: connections, primary discovery, health and replicas
+// - `push`, `process`: notifications from servers, and this process's name on them
+// - `dotnet`, `scripts`: the atomic server-side scripts, whose sources are `scripts/*.lua`
+// - `options`, `forwarder`, `incident`: connection options, and a connection of the program
+// - `keys`, `slots`: names, keys and cluster slots
+// - `lease`, `values`, `failure`, `sync`: lease limits, script values and errors
+mod common;
 mod doctor;
 mod dotnet;
 mod failure;
 pub mod fence;
-mod free_turns;
+mod forwarder;
 mod incident;
-mod inspect;
 mod keys;
-mod lock;
+mod lease;
 mod node;
 mod options;
 mod process;
-mod prune;
 mod push;
 mod quorum;
-mod records;
 pub mod redlock;
 mod scripts;
+mod single;
 mod slots;
+mod sync;
 mod url;
-mod waiting;
+mod values;
 
-pub use backend::RedisBackend;
 pub use incident::{Incident, IncidentKind};
 pub use options::RedisNode;
 pub use quorum::{NodeStatus, QuorumStatus, QuorumWatch, Redlock, RedlockBackend};
 /// The Redis driver, re-exported so that callers can use the same major version as this crate.
 pub use redis;
+pub use single::RedisBackend;
 pub use url::{REDLOCK_URL_FORMAT, URL_FORMAT};
 
 #[cfg(doctest)]

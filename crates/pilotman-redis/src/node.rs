@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, AttemptId, Environment, OPERATION_LIMIT};
@@ -16,10 +16,12 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 
 use crate::failure;
+use crate::forwarder::Forwarder;
 use crate::incident::IncidentKind;
 use crate::options::RedisNode;
 use crate::push::Pushes;
 use crate::scripts::Script;
+use crate::sync::lock;
 
 mod batch;
 mod batcher;
@@ -42,7 +44,6 @@ pub(crate) use call::{Answer, ScriptCall};
 use cluster::{Cluster, Replacement};
 use confirm::Confirmer;
 use dispatch::Dispatcher;
-pub(crate) use existing::Forwarder;
 use health::Health;
 use silence::Silence;
 pub(crate) use survey::{Login, Primary, ServerConnection};
@@ -158,10 +159,6 @@ async fn exchange(connection: &impl Exchange, cmd: &Cmd) -> RedisResult<Value> {
 
 fn closed_error() -> Error {
     Error::new(pilotman_core::ErrorKind::Closed, "the connections of these locks are closed")
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Live {

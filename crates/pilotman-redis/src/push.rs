@@ -1,11 +1,13 @@
 //! Notifications from servers: a lock was granted, left free or force-released.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use pilotman_core::backend::AttemptId;
 use redis::{PushInfo, PushKind, Value};
 use tokio::sync::Notify;
+
+use crate::sync::lock;
 
 /// Routes notifications to waiters by attempt.
 #[derive(Default)]
@@ -42,10 +44,6 @@ pub(crate) struct Registration<'a> {
     pushes: &'a Pushes,
     id: AttemptId,
     mailbox: Arc<Mailbox>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Pushes {

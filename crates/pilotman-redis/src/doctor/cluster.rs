@@ -8,10 +8,10 @@ use pilotman_core::backend::Finding;
 
 use super::count;
 use super::server_info::{ServerInfo, lines, text, unless_refused};
+use crate::common::timeout::with_admin_timeout;
 use crate::node::{Node, Primary, ServerConnection};
 use crate::options::RedisNode;
 use crate::slots::SLOTS;
-use crate::waiting::with_admin_timeout;
 
 /// The smallest cluster that keeps a majority when one primary fails.
 const MIN_PRIMARIES: usize = 3;

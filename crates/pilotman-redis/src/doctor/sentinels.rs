@@ -10,10 +10,10 @@ use redis::{RedisError, Value};
 
 use super::count;
 use super::server_info::{pairs, unless_refused};
+use crate::common::timeout::with_admin_timeout;
 use crate::failure::{code, failed, unknown_service};
 use crate::node::{Node, ServerConnection};
 use crate::options::Topology;
-use crate::waiting::with_admin_timeout;
 
 /// The smallest number of Sentinels that keeps a majority when one fails.
 const MIN_SENTINELS: usize = 3;

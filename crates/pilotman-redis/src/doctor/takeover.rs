@@ -9,10 +9,10 @@ use pilotman_core::backend::{Finding, Severity};
 use super::clock::{self, LARGE_OFFSET, NOTABLE_OFFSET, Offset};
 use super::server_info::{self, ServerInfo, lines, text, unless_refused};
 use super::{memory, replication};
+use crate::common::timeout::with_admin_timeout;
 use crate::failure::is_login_rejected;
 use crate::node::{Node, Primary, ServerConnection};
 use crate::options::Topology;
-use crate::waiting::with_admin_timeout;
 
 /// Checks all replicas that can be reached.
 pub(super) async fn check(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Finding> {

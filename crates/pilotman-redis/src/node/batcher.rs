@@ -19,9 +19,10 @@ use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, unconstrained, yield_now};
 
 use super::batch::{self, Batch, Entry};
-use super::{ScriptCall, exchange, lock};
+use super::{ScriptCall, exchange};
 use crate::failure;
 use crate::scripts::BatchScript;
+use crate::sync::lock;
 
 /// The request queue of one connection. Dropping it ends its task.
 pub(super) struct Batcher {

@@ -23,9 +23,10 @@ use super::health::text;
 use super::router::{Dialer, Router};
 use super::silence::{PROBE_TIMEOUT, Silence};
 use super::survey::parse_ranges;
-use super::{CHECK_INTERVAL, Conn, Live, Node, lock};
+use super::{CHECK_INTERVAL, Conn, Live, Node};
 use crate::failure::{self, connect_error, failed};
 use crate::options::{RedisNode, Topology};
+use crate::sync::lock;
 use crate::{dotnet, scripts, slots};
 
 /// The maximum number of commands in flight. This avoids a deadlock in the driver, which polls all commands in one

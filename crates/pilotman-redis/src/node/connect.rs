@@ -17,11 +17,12 @@ use super::connector::Connector;
 use super::dispatch::Dispatcher;
 use super::health::{self, ServerIdentity, text};
 use super::silence::Silence;
-use super::{Conn, Exchange, Live, Node, Session, exchange, lock, sentinel};
+use super::{Conn, Exchange, Live, Node, Session, exchange, sentinel};
 use crate::failure::{code, connect_error, failed};
 use crate::incident::IncidentKind;
 use crate::options::{RedisNode, Topology};
 use crate::scripts::Script;
+use crate::sync::lock;
 
 /// How long to wait for the other servers after finding a primary, in case one of them also claims to be the primary.
 const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_millis(500);

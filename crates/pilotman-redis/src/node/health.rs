@@ -1,16 +1,16 @@
 //! Detects restarts, promotions, flushes and clock steps.
 
-use std::sync::Arc;
-use std::sync::Mutex;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pilotman_core::clock::Time;
 use redis::{RedisResult, Value};
 
-use super::{CHECK_INTERVAL, Conn, Exchange, Live, Node, Notice, exchange, lock};
+use super::{CHECK_INTERVAL, Conn, Exchange, Live, Node, Notice, exchange};
 use crate::failure;
 use crate::incident::{Incident, IncidentKind};
+use crate::sync::lock;
 
 /// A clock that deviates from its expected time by more than this has been stepped.
 const CLOCK_STEP_THRESHOLD: Duration = Duration::from_millis(100);

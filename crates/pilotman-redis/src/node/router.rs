@@ -23,8 +23,8 @@ use tokio::task::JoinSet;
 
 use super::connect::{set_name, with_timeout};
 use super::connector::Connector;
-use super::lock;
 use crate::options::{RedisNode, Topology};
+use crate::sync::lock;
 
 static DIALERS: Mutex<BTreeMap<String, Weak<Dialer>>> = Mutex::new(BTreeMap::new());
 

@@ -14,8 +14,9 @@ use redis::{Cmd, ConnectionAddr, RedisResult, Value};
 use super::cluster::{is_unanswered, slot_probe};
 use super::connect::with_timeout;
 use super::router::Router;
-use super::{Conn, Forwarder, Node, exchange, sentinel};
+use super::{Conn, Node, exchange, sentinel};
 use crate::failure::{failed, unexpected_reply};
+use crate::forwarder::Forwarder;
 use crate::options::{RedisNode, Topology};
 
 /// A diagnostic connection to one server.

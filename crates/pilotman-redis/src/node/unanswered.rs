@@ -15,10 +15,11 @@ use pilotman_core::backend::{Attempt, AttemptId};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 
-use super::{Answer, Conn, Live, Node, ScriptCall, lock};
-use crate::RedisBackend;
+use super::{Answer, Conn, Live, Node, ScriptCall};
 use crate::failure::unexpected_reply;
-use crate::lock::number;
+use crate::lease::DEFAULT_LEASE;
+use crate::sync::lock;
+use crate::values::number;
 
 /// The attempts that have an acquire without a reply.
 #[derive(Default)]
@@ -90,7 +91,7 @@ impl Drop for AcquireGuard<'_> {
     fn drop(&mut self) {
         if let Some(attempt) = self.attempt {
             let now = self.node.now();
-            let expiry = now.after(attempt.spec.lease.unwrap_or(RedisBackend::DEFAULT_LEASE));
+            let expiry = now.after(attempt.spec.lease.unwrap_or(DEFAULT_LEASE));
             self.node.unanswered.insert(attempt.id, Entry { generation: self.generation, expiry }, now);
         }
     }

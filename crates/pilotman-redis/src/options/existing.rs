@@ -11,7 +11,7 @@ use redis::cluster_async::ClusterConnection;
 use tokio::runtime::Handle;
 
 use super::{RedisNode, Topology};
-use crate::node::Forwarder;
+use crate::forwarder::Forwarder;
 
 /// Where an existing connection comes from.
 #[derive(Clone)]

@@ -17,8 +17,8 @@ use super::lock::{NodeSet, PendingReplies, QuorumLock, bit, lease, request_limit
 use super::nodes::{Quorum, no_quorum};
 use super::request::Requests;
 use super::{follow_up, release, tokens};
-use crate::lock::grant_deadline;
-use crate::waiting::{POLL_FIRST, REFRESH_INTERVAL, RETRY_FIRST};
+use crate::common::pacing::{POLL_FIRST, REFRESH_INTERVAL, RETRY_FIRST};
+use crate::lease::grant_deadline;
 
 mod node;
 mod queue;

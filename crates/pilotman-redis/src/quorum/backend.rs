@@ -19,9 +19,9 @@ use super::nodes::Quorum;
 use super::options::Redlock;
 use super::status::QuorumStatus;
 use super::{acquire, inspect, release, renew, tokens};
-use crate::backend::RedisBackend;
-use crate::free_turns::LockTurns;
-use crate::lock::Kind;
+use crate::common::free_turns::LockTurns;
+use crate::common::kind::Kind;
+use crate::lease::{DEFAULT_LEASE, SHORTEST_LEASE};
 
 /// Locks on a quorum of independent Redis nodes.
 ///
@@ -135,11 +135,7 @@ impl Backend for RedlockBackend {
         capabilities.waiting = Waiting::Queue;
         capabilities.polls_queue = self.quorum.options.has_existing_connections();
         capabilities.needs_runtime = self.quorum.options.has_existing_connections();
-        capabilities.lease = Some(LeaseBounds::new(
-            RedisBackend::SHORTEST_LEASE,
-            longest,
-            Some(RedisBackend::DEFAULT_LEASE.min(longest)),
-        ));
+        capabilities.lease = Some(LeaseBounds::new(SHORTEST_LEASE, longest, Some(DEFAULT_LEASE.min(longest))));
         capabilities.loss = true;
         capabilities.bounds_attempts = true;
         capabilities.cross_process = true;

@@ -3,7 +3,7 @@
 
 use std::future::Future;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -11,6 +11,8 @@ use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::runtime::{EnterGuard, Handle};
 use tokio::sync::{Notify, oneshot};
+
+use crate::sync;
 
 /// The number of running jobs beyond which deferred work is dropped.
 const MAX_JOBS: usize = 4096;
@@ -91,7 +93,7 @@ impl Background {
     /// Runs `work` in a batch after [`BATCH_DELAY`]. If [`MAX_JOBS`] jobs are running by then, the work is dropped, and
     /// its keys are left to expire.
     pub(super) fn defer(&self, work: BoxFuture<'static, ()>) {
-        let mut deferred = self.state.deferred.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut deferred = sync::lock(&self.state.deferred);
         deferred.push(work);
         let is_first = deferred.len() == 1;
         drop(deferred);
@@ -99,7 +101,7 @@ impl Background {
             let state = self.state.clone();
             self.run(async move {
                 tokio::time::sleep(BATCH_DELAY).await;
-                let due = std::mem::take(&mut *state.deferred.lock().unwrap_or_else(PoisonError::into_inner));
+                let due = std::mem::take(&mut *sync::lock(&state.deferred));
                 // Dropping the work any earlier would cancel its unsent requests, even those to healthy nodes.
                 if state.count.load(Ordering::Acquire) >= MAX_JOBS {
                     tracing::debug!(lock.backend = "redlock", "too many background jobs; releases are not retried");

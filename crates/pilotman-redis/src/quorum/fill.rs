@@ -13,9 +13,9 @@ use super::hold::{QuorumHold, Round};
 use super::lock::{QuorumLock, bit, lease};
 use super::nodes::Quorum;
 use super::release;
-use crate::lock::millis;
+use crate::common::timeout::within;
 use crate::node::ScriptCall;
-use crate::waiting::within;
+use crate::values::millis;
 
 /// Fills the nodes on which a renewal didn't find the hold.
 pub(super) fn start_on_missing_nodes(quorum: &Arc<Quorum>, hold: &Arc<QuorumHold>, round: &Round) {

@@ -4,7 +4,7 @@
 //! passing it to an earlier waiter. An attempt offers to yield its grants while the votes are split.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::{Context, Poll, Waker};
 
 use futures_util::StreamExt;
@@ -13,6 +13,7 @@ use pilotman_core::clock::Time;
 use pilotman_core::{LossReason, Vote, Votes};
 
 use super::lock::{NodeReply, NodeSet, PendingReplies, Reply, bit};
+use crate::sync;
 
 /// A recent hold that some nodes may still lack.
 pub(super) struct NewHold {
@@ -143,7 +144,7 @@ impl QuorumHold {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        sync::lock(&self.state)
     }
 
     /// Counts a node's reply to a renewal.
@@ -238,7 +239,7 @@ impl QuorumHold {
     /// Counts the acquire replies that arrived after the quorum was reached. A late grant is a full vote, because no
     /// other client can have had a quorum in between.
     pub(super) fn count_late_replies(&self) {
-        let late = || self.late.lock().unwrap_or_else(PoisonError::into_inner);
+        let late = || sync::lock(&self.late);
         // Polling may call the user's callbacks, so it happens outside the mutex.
         let Some(mut pending) = late().take() else { return };
         // Polling resends a request that got `NOSCRIPT`, and that acquire must not run after the release.
@@ -278,7 +279,7 @@ impl QuorumHold {
     /// Ends the hold. Returns the nodes that may have a queue entry.
     pub(super) fn end(&self) -> NodeSet {
         // Dropping the acquires records them as unanswered, which the release must know.
-        drop(self.late.lock().unwrap_or_else(PoisonError::into_inner).take());
+        drop(sync::lock(&self.late).take());
         let mut state = self.state();
         state.is_ended = true;
         state.queued
@@ -332,11 +333,11 @@ struct Registry {
 
 impl HoldRegistry {
     pub(super) fn report_to(&self, events: Events) {
-        *self.0.events.lock().unwrap_or_else(PoisonError::into_inner) = Some(events);
+        *sync::lock(&self.0.events) = Some(events);
     }
 
     fn holds(&self) -> MutexGuard<'_, HashMap<AttemptId, Weak<QuorumHold>>> {
-        self.0.holds.lock().unwrap_or_else(PoisonError::into_inner)
+        sync::lock(&self.0.holds)
     }
 
     /// Handles a forced release on one node.
@@ -354,7 +355,7 @@ impl HoldRegistry {
 
     /// Reports that a hold has lost its quorum.
     pub(super) fn report_loss(&self, id: AttemptId) {
-        let events = self.0.events.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let events = sync::lock(&self.0.events).clone();
         if let Some(events) = events {
             events.lost(id, LossReason::Gone);
         }

@@ -12,13 +12,14 @@ use redis::Value;
 
 use super::lock::{QuorumLock, text};
 use super::nodes::{Quorum, no_quorum};
+use crate::common::holders::{is_data, mutex_holder, shared_holder};
+use crate::common::kind::Kind;
+use crate::common::timeout::with_admin_timeout;
 use crate::doctor::Record;
 use crate::failure::{not_a_lock, unexpected_reply};
-use crate::inspect::{is_data, mutex_holder, shared_holder};
-use crate::lock::{Kind, number};
 use crate::node::{Answer, Node};
 use crate::scripts::Script;
-use crate::waiting::with_admin_timeout;
+use crate::values::number;
 
 /// How long to wait for another reply once the outcome is certain.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(100);

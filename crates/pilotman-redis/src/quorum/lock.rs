@@ -1,6 +1,6 @@
 //! One lock on all nodes: its keys, its quorum size, and the replies to its acquires.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::stream::FuturesUnordered;
@@ -11,12 +11,14 @@ use redis::Value;
 
 use super::member::Member;
 use super::scripts::{Layout, Scripts};
-use crate::dotnet;
-use crate::free_turns::LockTurns;
+use crate::common::free_turns::LockTurns;
+use crate::common::kind::{HolderKind, Kind};
 use crate::keys::Keys;
-use crate::lock::{HolderKind, Kind, number};
+use crate::lease::DEFAULT_LEASE;
 use crate::push::format_quorum_id;
 use crate::scripts::ScriptWords;
+use crate::values::number;
+use crate::{dotnet, sync};
 
 /// A set of nodes, with one bit for each.
 pub(super) type NodeSet = u64;
@@ -175,17 +177,17 @@ impl QuorumLock {
     }
 
     pub(super) fn set_refusal(&self, votes: Option<Votes>) {
-        *self.refusal.lock().unwrap_or_else(PoisonError::into_inner) = votes;
+        *sync::lock(&self.refusal) = votes;
     }
 
     pub(super) fn refusal(&self) -> Option<Votes> {
-        self.refusal.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        sync::lock(&self.refusal).clone()
     }
 }
 
 /// Returns the lease of an attempt.
 pub(super) fn lease(attempt: &Attempt) -> Duration {
-    attempt.spec.lease.unwrap_or(crate::RedisBackend::DEFAULT_LEASE)
+    attempt.spec.lease.unwrap_or(DEFAULT_LEASE)
 }
 
 /// Returns the timeout for the nodes' replies. It is shorter than the engine's timeout, so that the backend fails first

@@ -4,7 +4,7 @@
 //! of all nodes. A connection is *admitted* once that record has been checked, and *distinct* once the duplicate check
 //! has found that no other node is the same server.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use pilotman_core::Error;
@@ -13,6 +13,7 @@ use redis::Value;
 
 use super::status::NodeStatus;
 use crate::node::{Live, Node};
+use crate::sync;
 
 /// How long a clock reading or check stays valid. Both expire because the clock can be stepped (jump) later.
 const CLOCK_VALIDITY: Duration = Duration::from_secs(5);
@@ -76,7 +77,7 @@ impl Member {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        sync::lock(&self.state)
     }
 
     pub(super) fn quarantine_until(&self, end: Time) {

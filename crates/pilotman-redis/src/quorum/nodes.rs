@@ -4,7 +4,7 @@
 //! node is *admitted* once it has passed the checks in [`Quorum::admit`].
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -20,10 +20,10 @@ use super::lock::{NodeSet, bit};
 use super::member::Member;
 use super::options::{Redlock, with_node_label};
 use super::status::QuorumStatus;
+use crate::common::timeout::{with_admin_timeout, within};
 use crate::incident::IncidentKind;
 use crate::node::{Live, Node, Notice};
-use crate::process;
-use crate::waiting::within;
+use crate::{process, sync};
 
 mod clocks;
 mod duplicates;
@@ -113,7 +113,7 @@ impl Quorum {
 
     /// Returns the new holds that may still have to be copied to further nodes; see `follow_up.rs`.
     pub(super) fn new_holds(&self) -> MutexGuard<'_, Vec<NewHold>> {
-        self.new_holds.lock().unwrap_or_else(PoisonError::into_inner)
+        sync::lock(&self.new_holds)
     }
 
     pub(super) fn now(&self) -> Time {
@@ -335,13 +335,13 @@ impl Quorum {
                 self.admit(index).await?;
                 self.join(index).await
             };
-            crate::waiting::with_admin_timeout(&self.members[index].node, joined).await
+            with_admin_timeout(&self.members[index].node, joined).await
         });
         let joined = join_all(joined).await;
         // Now that all clocks are known, compare them.
         let compared = joined.into_iter().enumerate().map(|(index, joined)| async move {
             joined?;
-            crate::waiting::with_admin_timeout(&self.members[index].node, self.admit(index)).await
+            with_admin_timeout(&self.members[index].node, self.admit(index)).await
         });
         let mut down = Vec::new();
         for (index, result) in join_all(compared).await.into_iter().enumerate() {

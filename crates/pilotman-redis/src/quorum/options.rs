@@ -8,6 +8,7 @@ use pilotman_core::backend::FreeTurns;
 use pilotman_core::{Error, Result};
 
 use super::status::QuorumStatus;
+use crate::lease;
 use crate::options::{RedisNode, Topology};
 
 /// The default for [`Redlock::longest_lease`].
@@ -165,7 +166,7 @@ impl Redlock {
             return Err(Error::misconfigured("a quorum of existing connections needs a name")
                 .with_advice("set Redlock::name, and the same quorum-name in all programs that use these nodes"));
         }
-        let bounds = crate::RedisBackend::SHORTEST_LEASE..=crate::RedisBackend::LONGEST_LEASE;
+        let bounds = lease::SHORTEST_LEASE..=lease::LONGEST_LEASE;
         if !bounds.contains(&self.longest_lease) {
             let [lease, min, max] =
                 [self.longest_lease, *bounds.start(), *bounds.end()].map(pilotman_core::address::spell_duration);

@@ -9,8 +9,8 @@ use pilotman_core::backend::Leftover;
 use pilotman_core::{Result, Vote};
 
 use super::nodes::{Quorum, no_quorum};
-use crate::prune::{self, BATCH_SIZE, State, StoredRecord};
-use crate::waiting::with_admin_timeout;
+use crate::common::prune::{self, BATCH_SIZE, State, StoredRecord};
+use crate::common::timeout::with_admin_timeout;
 
 impl Quorum {
     /// Returns the records of all nodes that answer, and those nodes. They must be a majority.

@@ -11,10 +11,10 @@ use pilotman_core::{Result, Vote};
 
 use super::backend::RedlockBackend;
 use super::nodes::{Quorum, no_quorum};
+use crate::common::records;
+use crate::common::timeout::within;
 use crate::failure::is_denied;
 use crate::node::Node;
-use crate::records;
-use crate::waiting::within;
 
 impl Quorum {
     /// Admits a node for requests about records. Admission writes the membership record, which a read-only user may
@@ -72,7 +72,7 @@ impl RecordStore for RedlockBackend {
     }
 
     fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
-        Box::pin(async { crate::prune::jobs(self.quorum.stored_records().await?.0) })
+        Box::pin(async { crate::common::prune::jobs(self.quorum.stored_records().await?.0) })
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {

@@ -17,10 +17,10 @@ use redis::Value;
 use super::hold::QuorumHold;
 use super::lock::{NodeSet, QuorumLock, bit, lease, request_limit};
 use super::nodes::{Quorum, no_quorum};
+use crate::common::timeout::within;
 use crate::failure::{not_released, unexpected_reply};
 use crate::node::ScriptCall;
 use crate::scripts::ScriptWords;
-use crate::waiting::within;
 
 /// The pause after a failed release. It doubles up to [`MAX_RETRY_PAUSE`].
 const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(50);

@@ -1,7 +1,7 @@
 //! Renews holds in batches on all nodes at once, and returns as soon as a quorum has replied.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use pilotman_core::backend::Renewal;
@@ -15,9 +15,10 @@ use super::lock::{NodeSet, QuorumLock, lease, node_micros, request_limit};
 use super::nodes::Quorum;
 use super::scripts::Layout;
 use super::{fill, release};
+use crate::common::timeout::within;
 use crate::failure::unexpected_reply;
-use crate::lock::millis;
-use crate::waiting::within;
+use crate::sync;
+use crate::values::millis;
 
 /// The maximum number of holds per script call. A larger batch would delay other clients.
 const BATCH_SIZE: usize = 128;
@@ -33,7 +34,7 @@ struct Renewals {
 
 impl Renewals {
     fn rounds(&self) -> MutexGuard<'_, Vec<(Round, RoundResult)>> {
-        self.rounds.lock().unwrap_or_else(PoisonError::into_inner)
+        sync::lock(&self.rounds)
     }
 }
 
@@ -54,7 +55,7 @@ pub(super) async fn renew(quorum: &Arc<Quorum>, holds: &[Arc<QuorumHold>]) -> Ve
         let (task_quorum, shared, unfinished_nodes) = (quorum.clone(), renewals.clone(), unfinished_nodes.clone());
         quorum.background.run(async move {
             renew_on_node(&task_quorum, index, &shared, limit).await;
-            *unfinished_nodes.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
+            *sync::lock(&unfinished_nodes) -= 1;
             shared.changed.notify_one();
         });
         quorum.record_use(index, renewals.sent);
@@ -63,7 +64,7 @@ pub(super) async fn renew(quorum: &Arc<Quorum>, holds: &[Arc<QuorumHold>]) -> Ve
         loop {
             let changed = renewals.changed.notified();
             let open = renewals.rounds().iter().any(|(_, result)| *result == RoundResult::Open);
-            if !open || *unfinished_nodes.lock().unwrap_or_else(PoisonError::into_inner) == 0 {
+            if !open || *sync::lock(&unfinished_nodes) == 0 {
                 return Ok(());
             }
             changed.await;

@@ -13,11 +13,12 @@ use pilotman_core::{Error, Result};
 
 use super::lock::{NodeReply, NodeSet, QuorumLock, Reply, bit, parse_reply};
 use super::nodes::Quorum;
+use crate::common::kind::HolderKind;
+use crate::common::timeout::within;
 use crate::failure::{not_a_lock, unexpected_reply};
-use crate::lock::{HolderKind, millis};
 use crate::node::ScriptCall;
 use crate::scripts::ScriptWords;
-use crate::waiting::within;
+use crate::values::millis;
 
 /// The state shared by all requests of one attempt.
 pub(super) struct Requests {

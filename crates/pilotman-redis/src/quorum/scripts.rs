@@ -2,8 +2,9 @@
 
 use std::sync::LazyLock;
 
+use crate::common::records;
+use crate::dotnet;
 use crate::scripts::{MUTEX_RENEW, RELEASE_BATCH, RELEASED, SHARED_RENEW, SHOWN, Script};
-use crate::{dotnet, records};
 
 macro_rules! lua {
     ($name:literal) => {

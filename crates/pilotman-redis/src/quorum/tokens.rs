@@ -16,10 +16,10 @@ use redis::Value;
 
 use super::lock::QuorumLock;
 use super::nodes::{Quorum, no_quorum};
+use crate::common::free_turns::free_turn_error;
+use crate::common::timeout::within;
 use crate::failure::unexpected_reply;
-use crate::free_turns::free_turn_error;
-use crate::lock::number;
-use crate::waiting::within;
+use crate::values::number;
 
 /// Raises the nodes' counters to the largest of `node_tokens`, and returns that token once a quorum has it. Returns
 /// `None` if too few counters could be raised.

@@ -8,14 +8,14 @@ use pilotman_core::backend::next_pause;
 use pilotman_core::clock::Time;
 
 use super::QuorumAcquire;
-use crate::lock::grant_deadline;
+use crate::common::pacing::{
+    EXPIRY_DELAY, FOREIGN_HEAD_START, POLL_FIRST, POLL_LONGEST, QueuePoll, RETRY_FIRST, RETRY_LONGEST, WAITER_STAGGER,
+};
+use crate::common::timeout::no_answer;
+use crate::lease::grant_deadline;
 use crate::push::Mail;
 use crate::quorum::lock::{NodeReply, Reply, Rival};
 use crate::quorum::request::QueueEntry;
-use crate::waiting::{
-    EXPIRY_DELAY, FOREIGN_HEAD_START, POLL_FIRST, POLL_LONGEST, QueuePoll, RETRY_FIRST, RETRY_LONGEST, WAITER_STAGGER,
-    no_answer,
-};
 
 /// The state of an attempt on one node.
 pub(super) struct NodeState {

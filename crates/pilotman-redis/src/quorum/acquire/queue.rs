@@ -15,11 +15,12 @@ use pilotman_core::clock::{Sleep, Time};
 
 use super::QuorumAcquire;
 use super::tally::Progress;
-use crate::lock::initial_lease;
+use crate::common::pacing::RETRY_FIRST;
+use crate::common::timeout::within;
+use crate::lease::initial_lease;
 use crate::push::{Mail, Registration};
 use crate::quorum::lock::{NodeReply, lease};
 use crate::quorum::nodes::no_quorum;
-use crate::waiting::{RETRY_FIRST, within};
 
 /// How long a waiter without a quorum waits before it offers its votes to earlier waiters. Doubles after each offer.
 pub(super) const TIE_BREAK_DELAY: Duration = Duration::from_millis(2);

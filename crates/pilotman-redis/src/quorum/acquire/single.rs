@@ -16,9 +16,9 @@ use pilotman_core::{Error, ErrorKind, Result};
 
 use super::QuorumAcquire;
 use super::tally::Progress;
+use crate::common::timeout::within;
 use crate::quorum::lock::{NodeSet, bit};
 use crate::quorum::nodes::no_quorum;
-use crate::waiting::within;
 
 /// While the votes are split, a round waits this long for a slow node, plus three times the other nodes' response time.
 const SLOW_NODE_GRACE: Duration = Duration::from_millis(5);

@@ -7,7 +7,8 @@ use pilotman_core::{Error, Verdict, Vote, Votes};
 
 use super::QuorumAcquire;
 use super::node::{NodeGrant, NodeState};
-use crate::lock::{Kind, grant_deadline};
+use crate::common::kind::Kind;
+use crate::lease::grant_deadline;
 use crate::quorum::lock::{NodeSet, Rival, bit};
 
 /// The result of an attempt so far.

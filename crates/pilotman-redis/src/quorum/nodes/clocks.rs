@@ -12,8 +12,8 @@ use pilotman_core::Result;
 
 use super::Quorum;
 use super::membership::Action;
+use crate::common::timeout::within;
 use crate::quorum::member::Member;
-use crate::waiting::within;
 
 impl Quorum {
     /// Returns how many clock readings are needed to identify a wrong clock.

@@ -9,10 +9,10 @@
 use pilotman_core::{Error, Result};
 
 use super::Quorum;
+use crate::common::timeout::within;
 use crate::doctor::first_subscribed;
 use crate::failure::unexpected_reply;
 use crate::node::Live;
-use crate::waiting::within;
 
 impl Quorum {
     /// Fails if another node is the same server as node `index`. A success is cached for the life of the connection.

@@ -17,11 +17,11 @@ use pilotman_core::{Error, Result};
 use redis::Value;
 
 use super::Quorum;
+use crate::common::timeout::within;
 use crate::failure::unexpected_reply;
-use crate::lock::number;
 use crate::quorum::lock::{node_micros, text};
 use crate::quorum::scripts::MEMBERSHIP;
-use crate::waiting::within;
+use crate::values::number;
 
 /// The pause between retries when several clients try to lift the quarantine of unused nodes.
 const LIFT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
@@ -199,7 +199,7 @@ impl Quorum {
             } else {
                 self.options.longest_lease
             };
-            let longest = crate::lock::millis(longest).to_string();
+            let longest = crate::values::millis(longest).to_string();
             let sent = self.now();
             let slot = crate::slots::slot(&key);
             // Send the connection's run id, or `-` if it is unknown. Never send the run id from the record, which might

@@ -7,26 +7,24 @@ use std::borrow::Cow;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, AttemptId, drift};
-use pilotman_core::clock::Time;
-use pilotman_core::{Error, Primitive, Result, Target};
+use pilotman_core::backend::{Attempt, AttemptId};
+use pilotman_core::{Error, Result, Target};
 use redis::{Cmd, Value};
 
+use crate::common::free_turns::{LockTurns, free_turn_error};
+use crate::common::kind::{HolderKind, Kind};
 use crate::dotnet;
 use crate::failure::{not_a_lock, unexpected_reply};
-use crate::free_turns::{LockTurns, free_turn_error};
 use crate::keys::Keys;
+use crate::lease::{MIN_INITIAL_LEASE, initial_lease};
 use crate::node::{Answer, Live, Node, ScriptCall};
 use crate::options::RedisNode;
 use crate::push::format_id;
 use crate::scripts::{self, Script, ScriptWords};
-
-/// The minimum *initial lease*. The initial lease is what a hand-off grants: normally only a third of the lease,
-/// because the waiter may be hung. The minimum leaves the new holder time to renew.
-const MIN_INITIAL_LEASE: Duration = Duration::from_secs(3);
+use crate::values::{millis, number};
 
 static DETACH: LazyLock<Script> =
-    LazyLock::new(|| Script::new("mutex_detach", &[include_str!("scripts/mutex_detach.lua")]));
+    LazyLock::new(|| Script::new("mutex_detach", &[include_str!("../scripts/mutex_detach.lua")]));
 
 /// One lock, as prepared for its scripts.
 #[derive(Debug)]
@@ -37,30 +35,6 @@ pub(crate) struct RedisLock {
     pub(crate) is_dotnet_rw: bool,
     pub(crate) turns: LockTurns,
     pub(crate) needs_token: bool,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    /// A string key, as in other libraries.
-    Mutex,
-    /// Holders in a sorted set. `mode` is `r` (read), `w` (write) or `p` (permit).
-    Shared { mode: char, permits: u32 },
-}
-
-impl Kind {
-    pub(crate) fn of(primitive: Primitive) -> Self {
-        match primitive {
-            Primitive::Mutex => Self::Mutex,
-            Primitive::Read => Self::Shared { mode: 'r', permits: 0 },
-            Primitive::Write | Primitive::UpgradeableRead => Self::Shared { mode: 'w', permits: 0 },
-            Primitive::Permit(permits) => Self::Shared { mode: 'p', permits: permits.get() },
-        }
-    }
-}
-
-/// Returns the initial lease of a hold that is granted by a hand-off.
-pub(crate) fn initial_lease(lease: Duration) -> Duration {
-    (lease / 3).max(MIN_INITIAL_LEASE).min(lease)
 }
 
 /// The reply to an attempt.
@@ -83,38 +57,6 @@ pub(crate) enum Reply {
     },
 }
 
-/// The kind of holder that blocks an attempt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum HolderKind {
-    /// A pilotman client, which hands the lock to the waiters in our queue.
-    Queued,
-    /// Like [`Self::Queued`], and known not to be this client.
-    OtherClient,
-    /// Another program.
-    OtherProgram,
-    /// The key appears to hold data rather than a lock.
-    Data,
-    /// No holder: during a free turn, only single attempts can acquire the lock.
-    Nobody,
-}
-
-impl HolderKind {
-    pub(crate) fn read(value: &Value) -> Self {
-        match value {
-            Value::Int(1) => Self::OtherProgram,
-            Value::Int(2) => Self::Data,
-            Value::Int(3) => Self::Nobody,
-            Value::Int(4) => Self::OtherClient,
-            _ => Self::Queued,
-        }
-    }
-
-    /// Returns whether the holder releases without notifying our waiters.
-    pub(crate) fn is_foreign(self) -> bool {
-        matches!(self, Self::OtherProgram | Self::Data)
-    }
-}
-
 /// How an attempt asks for the lock.
 #[derive(Clone, Copy)]
 pub(crate) enum AcquireMode<'a> {
@@ -131,11 +73,6 @@ pub(crate) struct QueueEntry {
     pub(crate) entry: String,
     /// The initial lease that a hand-off grants to this waiter.
     pub(crate) initial_lease: Duration,
-}
-
-/// Returns the duration in whole milliseconds, but at least 1.
-pub(crate) fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
 impl RedisLock {
@@ -360,16 +297,6 @@ impl RedisLock {
     }
 }
 
-/// Parses an integer reply or a decimal string.
-pub(crate) fn number(value: &Value) -> Option<u64> {
-    match value {
-        Value::Int(number) => u64::try_from(*number).ok(),
-        Value::BulkString(digits) => std::str::from_utf8(digits).ok()?.parse().ok(),
-        Value::SimpleString(digits) => digits.parse().ok(),
-        _ => None,
-    }
-}
-
 fn parse_reply(value: &Value) -> Option<Reply> {
     let parts = match value {
         Value::Array(parts) => parts,
@@ -392,11 +319,6 @@ fn parse_reply(value: &Value) -> Option<Reply> {
         holder: HolderKind::read(holder),
         ticket: number(ticket).unwrap_or(0),
     })
-}
-
-/// Returns the local deadline of a hold granted by a hand-off, allowing for drift.
-pub(crate) fn grant_deadline(valid_from: Time, initial_lease: Duration) -> Time {
-    valid_from.after(initial_lease).before(drift(initial_lease))
 }
 
 #[cfg(test)]

@@ -14,13 +14,18 @@ use pilotman_core::backend::{
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 use redis::Value;
 
+use super::lock::{AcquireMode, RedisLock, Reply};
+use super::{inspect, waiting};
+use crate::common::free_turns::LockTurns;
+use crate::common::kind::Kind;
+use crate::common::records;
+use crate::common::timeout::{with_admin_timeout, within};
 use crate::failure::{not_released, unexpected_reply};
-use crate::free_turns::LockTurns;
-use crate::lock::{AcquireMode, Kind, RedisLock, Reply, millis};
 use crate::node::Node;
 use crate::options::RedisNode;
-use crate::scripts::Script;
-use crate::{doctor, dotnet, inspect, process, records, scripts, waiting};
+use crate::scripts::{self, Script};
+use crate::values::millis;
+use crate::{doctor, dotnet, lease, process};
 
 /// The maximum number of holds that one script call renews. A larger batch would block the server for too long.
 const BATCH_SIZE: usize = 128;
@@ -36,11 +41,11 @@ pub struct RedisBackend {
 
 impl RedisBackend {
     /// The shortest lease: below it there is no time for renewals on a real network.
-    pub const SHORTEST_LEASE: Duration = Duration::from_millis(100);
+    pub const SHORTEST_LEASE: Duration = lease::SHORTEST_LEASE;
     /// The longest lease.
-    pub const LONGEST_LEASE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+    pub const LONGEST_LEASE: Duration = lease::LONGEST_LEASE;
     /// The lease of locks whose options set none.
-    pub const DEFAULT_LEASE: Duration = Duration::from_secs(30);
+    pub const DEFAULT_LEASE: Duration = lease::DEFAULT_LEASE;
 
     /// Creates the backend. It connects on the first acquire or [`Locks::check`](pilotman_core::Locks::check).
     ///
@@ -98,7 +103,7 @@ impl RedisBackend {
     /// `work` is a reference, because each wrapper that took it by value would hold several copies of a large future.
     async fn with_response_timeout<T>(&self, work: Pin<&mut (impl Future<Output = Result<T>> + Send)>) -> Result<T> {
         match self.node.spec.response_timeout {
-            Some(limit) if self.node.is_connected() => waiting::within(&self.node, limit, work).await,
+            Some(limit) if self.node.is_connected() => within(&self.node, limit, work).await,
             _ => work.await,
         }
     }
@@ -241,9 +246,7 @@ impl Backend for RedisBackend {
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async {
-            waiting::with_admin_timeout(&self.node, self.node.command(&redis::cmd("PING"))).await.map(drop)
-        })
+        Box::pin(async { with_admin_timeout(&self.node, self.node.command(&redis::cmd("PING"))).await.map(drop) })
     }
 
     fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
@@ -345,7 +348,7 @@ impl Backend for RedisBackend {
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move {
             let lock = self.lock_for(target)?;
-            waiting::with_admin_timeout(&self.node, inspect::inspect(&self.node, lock, target)).await
+            with_admin_timeout(&self.node, inspect::inspect(&self.node, lock, target)).await
         })
     }
 
@@ -354,20 +357,20 @@ impl Backend for RedisBackend {
     }
 
     fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(crate::prune::prune(&self.node, older_than, is_dry_run))
+        Box::pin(super::prune::prune(&self.node, older_than, is_dry_run))
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let lock = self.lock_for(target)?;
-            waiting::with_admin_timeout(&self.node, inspect::force_release(&self.node, lock, None)).await
+            with_admin_timeout(&self.node, inspect::force_release(&self.node, lock, None)).await
         })
     }
 
     fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let lock = self.lock_for(target)?;
-            waiting::with_admin_timeout(&self.node, inspect::force_release(&self.node, lock, Some(holders))).await
+            with_admin_timeout(&self.node, inspect::force_release(&self.node, lock, Some(holders))).await
         })
     }
 

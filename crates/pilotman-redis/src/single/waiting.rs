@@ -4,55 +4,27 @@
 //! get lost, so a waiter also asks once a second, and when the holder's lease is due to expire. After 16 hand-offs in a
 //! row, a mutex stays free for a moment, for programs that don't use the queue.
 
-use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use pilotman_core::backend::{self, Attempt, Budget, Grant, next_pause};
+use pilotman_core::backend::{Attempt, Budget, Grant, next_pause};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, Result};
 
-use crate::lock::{AcquireMode, QueueEntry, RedisLock, Reply, grant_deadline};
+use super::lock::{AcquireMode, QueueEntry, RedisLock, Reply};
+use crate::common::pacing::{
+    EXPIRY_DELAY, FOREIGN_HEAD_START, POLL_FIRST, POLL_LONGEST, QueuePoll, REFRESH_INTERVAL, RETRY_FIRST,
+    RETRY_LONGEST, WAITER_STAGGER,
+};
+use crate::common::timeout::within;
+use crate::failure;
+use crate::lease::grant_deadline;
 use crate::node::{Live, Node};
-use crate::{failure, process};
 
 /// How long a waiter repeats failing requests. The engine handles longer outages.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
-/// The delay from the end of the holder's lease to the first waiter's retry. Each later waiter adds [`WAITER_STAGGER`].
-pub(crate) const EXPIRY_DELAY: Duration = Duration::from_millis(2);
-pub(crate) const WAITER_STAGGER: Duration = Duration::from_millis(20);
-/// The longest interval between a waiter's requests, in case a notification is lost.
-pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
-/// The first polling interval while the holder is a program that sends no notifications.
-pub(crate) const POLL_FIRST: Duration = Duration::from_millis(10);
-pub(crate) const POLL_LONGEST: Duration = Duration::from_millis(250);
-/// The first pause after a failed request. It doubles with each failure.
-pub(crate) const RETRY_FIRST: Duration = Duration::from_millis(25);
-pub(crate) const RETRY_LONGEST: Duration = Duration::from_millis(500);
-/// How long waiters leave a free lock to programs that don't use our queue, once such a program has been seen.
-pub(crate) const FOREIGN_HEAD_START: Duration = Duration::from_millis(15);
-
-/// Paces a waiter that keeps its place in the queue but gets no notifications.
-#[derive(Default)]
-pub(crate) struct QueuePoll {
-    pause: Duration,
-    position: u64,
-}
-
-impl QueuePoll {
-    /// Returns the pause before the next request, or [`Duration::MAX`] if this process gets notifications. The pause
-    /// grows only while the queue stands still, because a reserved lock stays unused until the next request.
-    pub(crate) fn next(&mut self, node: &Node, position: u64, longest: Duration) -> Duration {
-        if !process::polls(node.process()) {
-            return Duration::MAX;
-        }
-        let has_moved = position < std::mem::replace(&mut self.position, position);
-        self.pause = next_pause(node.random(), if has_moved { POLL_FIRST } else { self.pause }, POLL_FIRST, longest);
-        self.pause
-    }
-}
 
 /// The reason why a waiter woke up.
 enum WakeReason {
@@ -157,36 +129,6 @@ async fn send_request(
     node.environment()?.events.asking(attempt.id);
     let reply = within(node, limit, lock.acquire(node, attempt, AcquireMode::Queued(entry))).await;
     reply.inspect(|_| Budget::current().answered(sent))
-}
-
-/// Limits the time of an administrative request, including connecting.
-pub(crate) fn with_admin_timeout<T>(
-    node: &Arc<Node>,
-    work: impl Future<Output = Result<T>>,
-) -> impl Future<Output = Result<T>> {
-    within(node, node.spec.connect_timeout.saturating_add(node.operation_timeout()), work)
-}
-
-/// Applies a timeout to one exchange with the server.
-///
-/// `work` is boxed at once, so that it takes memory only while it runs. An `async fn` would hold two copies of it, and
-/// so would a waiter between its requests.
-pub(crate) fn within<T>(
-    node: &Arc<Node>,
-    limit: Duration,
-    work: impl Future<Output = Result<T>>,
-) -> impl Future<Output = Result<T>> {
-    let mut work = Box::pin(work);
-    async move {
-        backend::within(&node.environment()?.clock, limit, work.as_mut()).await.unwrap_or_else(|| {
-            node.check_after_timeout();
-            Err(no_answer(limit))
-        })
-    }
-}
-
-pub(crate) fn no_answer(limit: Duration) -> Error {
-    Error::unavailable(format!("the Redis server gave no answer within {limit:?}")).may_have_taken_effect()
 }
 
 /// Waits for a notification, or until the time `wake_at`.

@@ -3,27 +3,26 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use pilotman_core::backend::{
-    AttemptId, BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion,
-};
+use pilotman_core::backend::{AttemptId, NewRecord, Record, RecordKey, RecordVersion};
 use pilotman_core::{Primitive, Result, Target};
 use redis::Value;
 
-use crate::backend::RedisBackend;
 use crate::failure::unexpected_reply;
 use crate::keys::Keys;
-use crate::lock::millis;
 use crate::node::Node;
 use crate::push::format_id;
 use crate::scripts::Script;
-use crate::{prune, waiting};
+use crate::values::millis;
 
 static READ: LazyLock<Script> =
-    LazyLock::new(|| Script::new("record_read", &[include_str!("scripts/record_read.lua")]));
+    LazyLock::new(|| Script::new("record_read", &[include_str!("../scripts/record_read.lua")]));
 static WRITE: LazyLock<Script> =
-    LazyLock::new(|| Script::new("record_write", &[include_str!("scripts/record_write.lua")]));
+    LazyLock::new(|| Script::new("record_write", &[include_str!("../scripts/record_write.lua")]));
 static WATCH: LazyLock<Script> = LazyLock::new(|| {
-    Script::new("record_watch", &[include_str!("scripts/record_watch.lua"), include_str!("scripts/record_read.lua")])
+    Script::new(
+        "record_watch",
+        &[include_str!("../scripts/record_watch.lua"), include_str!("../scripts/record_read.lua")],
+    )
 });
 
 /// Returns the scripts that a new connection loads.
@@ -96,23 +95,5 @@ pub(crate) async fn write(node: &Arc<Node>, key: &RecordKey, record: &NewRecord)
     match answer.value {
         Value::Int(written) => Ok(written == 1),
         other => Err(unexpected_reply("a record", &other)),
-    }
-}
-
-impl RecordStore for RedisBackend {
-    fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
-        Box::pin(waiting::with_admin_timeout(&self.node, read(&self.node, key)))
-    }
-
-    fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
-        Box::pin(async { prune::jobs(prune::records(&self.node).await?) })
-    }
-
-    fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(waiting::with_admin_timeout(&self.node, write(&self.node, key, record)))
-    }
-
-    fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {
-        Box::pin(changed(&self.node, key, seen))
     }
 }

@@ -1,23 +1,21 @@
-//! Removes the old records of free mutexes. Most expire by themselves, but that of a killed leader doesn't.
+//! Finds and removes the old records of free mutexes. Most expire by themselves, but that of a killed leader doesn't.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
 use pilotman_core::backend::{Leftover, ListedJob, RecordKind};
 use pilotman_core::{Name, Primitive, Result, Target};
 use redis::Value;
 
+use crate::common::scan::scan;
 use crate::failure::unexpected_reply;
-use crate::inspect::scan;
 use crate::keys::{Keys, escape_glob, untagged};
 use crate::node::Node;
 use crate::scripts::Script;
-use crate::waiting::with_admin_timeout;
 
 static PRUNE: LazyLock<Script> =
-    LazyLock::new(|| Script::new("record_prune", &[include_str!("scripts/record_prune.lua")]));
+    LazyLock::new(|| Script::new("record_prune", &[include_str!("../scripts/record_prune.lua")]));
 
 /// The number of records that are pruned at once.
 pub(crate) const BATCH_SIZE: usize = 100;
@@ -99,19 +97,4 @@ pub(crate) async fn records(node: &Arc<Node>) -> Result<BTreeSet<StoredRecord>> 
 pub(crate) fn jobs(records: BTreeSet<StoredRecord>) -> Result<Vec<ListedJob>> {
     let jobs = records.into_iter().filter(|record| record.kind == RecordKind::Job.as_str());
     jobs.map(|job| ListedJob::named((!job.is_physical).then(|| job.name.clone()), &job.name)).collect()
-}
-
-/// Prunes a single server.
-pub(crate) async fn prune(node: &Arc<Node>, older_than: Duration, is_dry_run: bool) -> Result<Vec<Leftover>> {
-    let (records, mut leftovers) = (Vec::from_iter(records(node).await?), Vec::new());
-    for batch in records.chunks(BATCH_SIZE) {
-        let prune = |record: StoredRecord| record.prune(node.clone(), false, older_than, is_dry_run);
-        let states = with_admin_timeout(node, try_join_all(batch.iter().cloned().map(prune))).await?;
-        for (record, state) in batch.iter().zip(states) {
-            if let State::Old(age) = state {
-                leftovers.push(record.leftover(node, age)?);
-            }
-        }
-    }
-    Ok(leftovers)
 }

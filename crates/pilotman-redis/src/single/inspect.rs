@@ -2,23 +2,22 @@
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
 
 use futures_util::future::try_join_all;
 use pilotman_core::backend::{Holder, Inspection};
 use pilotman_core::{Error, Name, Primitive, Result, Target};
 use redis::Value;
 
+use super::lock::RedisLock;
+use crate::common::holders::{is_data, mutex_holder, shared_holder};
+use crate::common::kind::Kind;
+use crate::common::scan::scan;
+use crate::common::timeout::with_admin_timeout;
 use crate::failure::{not_a_lock, unexpected_reply};
 use crate::keys::untagged;
-use crate::lock::{Kind, RedisLock, number};
 use crate::node::Node;
-use crate::push::parse_id;
-use crate::waiting::with_admin_timeout;
-use crate::{dotnet, process, scripts};
-
-/// The number of keys that one `SCAN` call examines.
-const SCAN_COUNT: u32 = 1000;
+use crate::values::{number, text};
+use crate::{dotnet, scripts};
 
 /// A hold that a script reported.
 struct Hold {
@@ -82,87 +81,6 @@ fn parse_holds(kind: Kind, value: &Value) -> Option<(Vec<Hold>, Option<usize>)> 
     Some((holds?, usize::try_from(number(waiters)?).ok()))
 }
 
-/// Returns whether the displayed value of a mutex appears to be data rather than a lock.
-pub(crate) fn is_data(shown: &str) -> bool {
-    shown.starts_with("data:")
-}
-
-fn text(value: &Value) -> Option<String> {
-    match value {
-        Value::BulkString(bytes) => Some(String::from_utf8_lossy(bytes).into_owned()),
-        Value::SimpleString(text) => Some(text.clone()),
-        _ => None,
-    }
-}
-
-/// Parses a time to live. Returns `None` for a malformed reply, and `Some(None)` for a negative number (no expiry).
-fn remaining(ms_left: &Value) -> Option<Option<Duration>> {
-    match ms_left {
-        Value::Int(ms_left) => Some(u64::try_from(*ms_left).ok().map(Duration::from_millis)),
-        _ => None,
-    }
-}
-
-/// Derives the grant time from a token. Tokens are timestamps unless the clock went back.
-fn grant_time(token: u64) -> Option<SystemTime> {
-    let at = SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(token))?;
-    (at <= SystemTime::now()).then_some(at)
-}
-
-fn holder(owner: &str, id: &str, primitive: &'static str, remaining: Option<Duration>, token: Option<u64>) -> Holder {
-    let (mut holder, process) = (Holder::default(), process::shown(owner));
-    holder.set_process(&process);
-    holder.owner_id = parse_id(id).map(|id| id.public());
-    holder.owner = process + &holder.owner_id.as_ref().map(|id| format!(" ({id})")).unwrap_or_default();
-    holder.primitive = Some(primitive);
-    holder.remaining = remaining;
-    holder.token = token.filter(|token| *token > 0);
-    holder.since = holder.token.and_then(grant_time);
-    holder
-}
-
-/// Parses the holder of a mutex. Returns `None` for a malformed reply, and `Some(None)` for a free lock.
-pub(crate) fn mutex_holder(value: &Value, ms_left: &Value) -> Option<Option<Holder>> {
-    let value = text(value)?;
-    if value.is_empty() {
-        return Some(None);
-    }
-    let remaining = remaining(ms_left)?;
-    let mut parts = value.splitn(5, ':');
-    if let (Some("pm" | "pq"), Some(id), Some(token), Some(_), Some(owner)) =
-        (parts.next(), parts.next(), parts.next(), parts.next(), parts.next())
-    {
-        return Some(Some(holder(owner, &format!("pm:{id}"), "mutex", remaining, token.parse().ok())));
-    }
-    let (_, hash) = value.split_once(':')?;
-    let mut other = Holder::default();
-    other.owner = format!("another program ({hash})");
-    other.primitive = Some("mutex");
-    other.remaining = remaining;
-    Some(Some(other))
-}
-
-pub(crate) fn shared_holder(hold: &Value) -> Option<Holder> {
-    let Value::Array(parts) = hold else { return None };
-    let [member, ms_left, details] = &parts[..] else { return None };
-    let (member, details) = (text(member)?, text(details)?);
-    // Members without a mode prefix are permits held by .NET clients.
-    let (mode, id) = member.split_once(':').filter(|(mode, _)| mode.len() == 1).unwrap_or(("p", ""));
-    let primitive = match mode {
-        "r" => Primitive::Read.as_str(),
-        "w" => Primitive::Write.as_str(),
-        _ => Primitive::Permit(NonZeroU32::MIN).as_str(),
-    };
-    let (token, owner) = details.split_once(':')?;
-    let owner = match owner {
-        // The hash distinguishes this holder from later ones, so that a forced release doesn't end a later holder's
-        // hold.
-        "" => format!("another program ({:.12})", redis::Script::new(&member).get_hash()),
-        owner => owner.to_owned(),
-    };
-    Some(holder(&owner, id, primitive, remaining(ms_left)?, token.parse().ok()))
-}
-
 /// Force-releases the holds in `shown`, or all current holds if `shown` is `None`. A client that acquires the lock
 /// later keeps it, even if the request is retried.
 pub(crate) async fn force_release(node: &Arc<Node>, lock: RedisLock, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
@@ -214,21 +132,6 @@ pub(crate) async fn list(node: &Arc<Node>) -> Result<Vec<Inspection>> {
     found.sort_by(|a: &Inspection, b| a.physical.cmp(&b.physical));
     found.dedup_by(|a, b| a.physical == b.physical);
     Ok(found)
-}
-
-/// Returns some of the keys that match `pattern`, and the cursor for the rest, if any. The first cursor is `0`.
-pub(crate) async fn scan(node: &Arc<Node>, pattern: &str, cursor: &[u8]) -> Result<(Vec<String>, Option<Vec<u8>>)> {
-    if node.spec.is_clustered() {
-        return Err(Error::unsupported("the keys of a Redis Cluster can't be listed"));
-    }
-    let mut scan = redis::cmd("SCAN");
-    scan.arg(cursor).arg("MATCH").arg(pattern).arg("COUNT").arg(SCAN_COUNT);
-    let answer = with_admin_timeout(node, node.command(&scan)).await?;
-    let Value::Array(parts) = &answer else { return Err(unexpected_reply("SCAN", &answer)) };
-    let [Value::BulkString(next), Value::Array(keys)] = &parts[..] else {
-        return Err(unexpected_reply("SCAN", &answer));
-    };
-    Ok((keys.iter().filter_map(text).collect(), (next != b"0").then(|| next.clone())))
 }
 
 /// Inspects a string key if it holds a pilotman mutex. Other strings may be arbitrary data.

@@ -8,7 +8,7 @@ use pilotman_core::Error;
 use pilotman_core::backend::FreeTurns;
 use pilotman_core::clock::Time;
 
-use crate::lock::millis;
+use crate::values::millis;
 
 /// The schedule of a lock's free turns, and the end of the current one.
 #[derive(Debug, Default)]

@@ -1,0 +1,55 @@
+//! The kinds of locks and of their holders, as the scripts know them.
+
+use pilotman_core::Primitive;
+use redis::Value;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// A string key, as in other libraries.
+    Mutex,
+    /// Holders in a sorted set. `mode` is `r` (read), `w` (write) or `p` (permit).
+    Shared { mode: char, permits: u32 },
+}
+
+impl Kind {
+    pub(crate) fn of(primitive: Primitive) -> Self {
+        match primitive {
+            Primitive::Mutex => Self::Mutex,
+            Primitive::Read => Self::Shared { mode: 'r', permits: 0 },
+            Primitive::Write | Primitive::UpgradeableRead => Self::Shared { mode: 'w', permits: 0 },
+            Primitive::Permit(permits) => Self::Shared { mode: 'p', permits: permits.get() },
+        }
+    }
+}
+
+/// The kind of holder that blocks an attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HolderKind {
+    /// A pilotman client, which hands the lock to the waiters in our queue.
+    Queued,
+    /// Like [`Self::Queued`], and known not to be this client.
+    OtherClient,
+    /// Another program.
+    OtherProgram,
+    /// The key appears to hold data rather than a lock.
+    Data,
+    /// No holder: during a free turn, only single attempts can acquire the lock.
+    Nobody,
+}
+
+impl HolderKind {
+    pub(crate) fn read(value: &Value) -> Self {
+        match value {
+            Value::Int(1) => Self::OtherProgram,
+            Value::Int(2) => Self::Data,
+            Value::Int(3) => Self::Nobody,
+            Value::Int(4) => Self::OtherClient,
+            _ => Self::Queued,
+        }
+    }
+
+    /// Returns whether the holder releases without notifying our waiters.
+    pub(crate) fn is_foreign(self) -> bool {
+        matches!(self, Self::OtherProgram | Self::Data)
+    }
+}

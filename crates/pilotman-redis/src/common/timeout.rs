@@ -1,0 +1,39 @@
+//! Limits the time of a request to one node.
+
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pilotman_core::{Error, Result, backend};
+
+use crate::node::Node;
+
+/// Limits the time of an administrative request, including connecting.
+pub(crate) fn with_admin_timeout<T>(
+    node: &Arc<Node>,
+    work: impl Future<Output = Result<T>>,
+) -> impl Future<Output = Result<T>> {
+    within(node, node.spec.connect_timeout.saturating_add(node.operation_timeout()), work)
+}
+
+/// Applies a timeout to one exchange with the server.
+///
+/// `work` is boxed at once, so that it takes memory only while it runs. An `async fn` would hold two copies of it, and
+/// so would a waiter between its requests.
+pub(crate) fn within<T>(
+    node: &Arc<Node>,
+    limit: Duration,
+    work: impl Future<Output = Result<T>>,
+) -> impl Future<Output = Result<T>> {
+    let mut work = Box::pin(work);
+    async move {
+        backend::within(&node.environment()?.clock, limit, work.as_mut()).await.unwrap_or_else(|| {
+            node.check_after_timeout();
+            Err(no_answer(limit))
+        })
+    }
+}
+
+pub(crate) fn no_answer(limit: Duration) -> Error {
+    Error::unavailable(format!("the Redis server gave no answer within {limit:?}")).may_have_taken_effect()
+}
