@@ -41,7 +41,7 @@ impl EnvironmentCell {
     /// Reports an answer of the server. A session calls this if one of its operations sends several requests, so that
     /// the operation timeout applies to each of them.
     pub fn note_answer(&self) {
-        crate::session_handle::callers::note_answer(self.now());
+        crate::callers::note_answer(self.now());
     }
 
     /// Runs `work` within the operation timeout.

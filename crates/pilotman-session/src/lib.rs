@@ -38,33 +38,27 @@
 
 #![forbid(unsafe_code)]
 
-// Modules:
-// - `driver`: the traits that a backend implements for its database
-// - `backend`: the methods shared by all session-based backends
-// - `options`: limits, idle timeout and heartbeat
-// - `sessions`: the functions that a backend calls: attempts, releases, upgrades
-// - `waits`: waiting for a lock on the server, and resuming after a failure
-// - `force_release`: waits until killed sessions have lost their lock
-// - `pool`: all sessions: choosing one, opening more
-// - `registry`: the open sessions, shared by the pool and their tasks
-// - `connect_gate`: decides who may open a session
-// - `session_handle`: the shared state of one session
-// - `task`: the task that runs a session's statements
-// - `statement_cache`: decides when a session prepares a statement
-// - `records`: the keys of election and job records in a table
-// - `tokens`: keeps fencing tokens increasing if the server's counter goes back
-// - `environment`: the engine's clock and randomness
-// - `setters`, `object_name`: shared option setters; table and sequence names
-// - `table`: leases in a table, which need no session
+// Each module imports only those listed after it:
 // - `sql`: the table, advisory locks and fences through the user's own client
-// - `names`: maps names to the advisory locks of PostgreSQL and MySQL
+// - `table`: leases in a table, which need no session
+// - `client`: the traits of such a client, its requests and its errors
+// - `backend`, `setters`, `url`: the methods, option setters and URL options that all database backends share
+// - `pool`: the session pool, on which `Sessions` runs attempts, waits and releases
+// - `driver`: the traits that a backend implements for its database
+// - `options`: limits, idle timeout and heartbeat
+// - `environment`, `callers`: the engine's clock and randomness, and the timeouts of a session's callers
+// - `statement_cache`: decides when a session prepares a statement
+// - `tokens`: keeps fencing tokens increasing if the server's counter goes back
+// - `records`: the keys of election and job records in a table
+// - `names`, `object_name`: the names of advisory locks, and of tables and sequences
 // - `fence`: validation for fenced writes
 mod backend;
-mod connect_gate;
+mod callers;
+#[cfg(feature = "table")]
+mod client;
 mod driver;
 mod environment;
 pub mod fence;
-mod force_release;
 #[cfg(feature = "table")]
 #[doc(hidden)]
 pub mod names;
@@ -72,9 +66,6 @@ mod object_name;
 mod options;
 mod pool;
 mod records;
-mod registry;
-mod session_handle;
-mod sessions;
 mod setters;
 #[cfg(feature = "table")]
 pub mod sql;
@@ -82,10 +73,8 @@ mod statement_cache;
 #[cfg(feature = "table")]
 #[doc(hidden)]
 pub mod table;
-mod task;
 mod tokens;
 mod url;
-mod waits;
 
 pub use driver::{Attempted, Driver, Granted, Request, Session, Stop, allow_inline};
 pub use environment::EnvironmentCell;
@@ -97,8 +86,8 @@ pub use pilotman_connect::{
     Host, STANDBY_ADVICE, Source, catch_panic, catch_panic as calmly, connect_any, connect_timed_out, first_success,
     host_and_port,
 };
+pub use pool::{SessionHold, Sessions};
 pub use records::{RECORD_READ_LIMIT, from_hex, hex, listed_job, record_id};
-pub use sessions::{SessionHold, Sessions};
 pub use statement_cache::CachedStatement;
 pub use tokens::{TokenFloor, Tokens};
 pub use url::{SESSION_OPTIONS, database_in_path, take_sessions};

@@ -4,9 +4,9 @@ use std::str::FromStr;
 
 use pilotman_core::{Error, Fence, Result};
 
-use super::failure::{no_transaction, unexpected_reply};
-use super::request::REQUIRE_TRANSACTION;
-use super::{Client, Database, Failure, Request};
+use crate::client::failure::{no_transaction, unexpected_reply};
+use crate::client::request::REQUIRE_TRANSACTION;
+use crate::client::{Client, Database, Failure, Request};
 use crate::fence::{missing_table, mysql, postgres};
 use crate::hex;
 

@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use pilotman_core::backend::{Finding, printable};
 
 use super::dialect::{MYSQL, database_of};
-use crate::sql::Rows;
+use crate::client::Rows;
 
 const ADVICE: &str = "name the same database everywhere, as in table_backend_named(pool, \"shop.pilotman_lock\")";
 

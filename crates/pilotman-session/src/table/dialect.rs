@@ -5,7 +5,7 @@ use std::time::Duration;
 use pilotman_core::backend::printable;
 use pilotman_core::{Error, Result};
 
-use crate::sql::{Database, Request};
+use crate::client::{Database, Request};
 use crate::{ObjectNames, STANDBY_ADVICE};
 
 pub(super) const LOCKED: &str = "another session has locked the lock table";

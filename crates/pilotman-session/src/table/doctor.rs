@@ -7,7 +7,7 @@ use pilotman_core::backend::{Finding, printable};
 use super::dialect::{LOCKED, LOCKED_ADVICE, Refusal, refusal_error};
 use super::requests::{Connections, Table};
 use super::statements::Statements;
-use crate::sql::Request;
+use crate::client::Request;
 
 const SCHEMA_ADVICE: &str = "name the same schema everywhere, as in lock-table=app.locks";
 

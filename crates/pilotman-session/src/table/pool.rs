@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use super::dialect::{Dialect, check_state};
 use super::requests::{Connections, MAX_CONNECTIONS};
 use super::store::backend;
-use crate::sql::{Client, Failure, Request, Rows};
+use crate::client::{Client, Failure, Request, Rows};
 use crate::{Host, SessionOptions, connect_any};
 
 /// How long the pool doesn't grow after a failed connect, as on a server at its connection limit.

@@ -15,7 +15,7 @@ use super::current_database::CurrentDatabase;
 use super::dialect::{Dialect, Refusal, check_state, refusal_error};
 use super::statements::Statements;
 use crate::EnvironmentCell;
-use crate::sql::{Failure, Request, Rows};
+use crate::client::{Failure, Request, Rows};
 
 pub(super) const MAX_CONNECTIONS: usize = 4;
 /// How long a statement may go on after its caller has gone. A cancelled acquire then costs no connection, but a

@@ -1,8 +1,8 @@
 //! The statements of the lock table.
 
 use super::Dialect;
+use crate::client::Request;
 use crate::hex;
-use crate::sql::Request;
 
 /// The rows of a page, and so of a batch. MariaDB turns a longer `IN` list into a subquery.
 pub(super) const PAGE_SIZE: usize = 999;

@@ -12,8 +12,8 @@ use super::dialect::Refusal;
 use super::key;
 use super::requests::{Connections, RequestError, Table};
 use super::statements::PAGE_SIZE;
+use crate::client::{Request, Rows};
 use crate::from_hex;
-use crate::sql::{Request, Rows};
 
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -19,7 +19,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use super::Dialect;
 use super::requests::{Connections, MAX_CONNECTIONS, runtime_ended};
 use super::store::backend;
-use crate::sql::{Client, Connection, Failure, Loan, Pool, Request, Rows};
+use crate::client::{Client, Connection, Failure, Loan, Pool, Request, Rows};
 
 /// The time that a pool gets at least, because it may have to connect.
 const GET_TIMEOUT: Duration = Duration::from_secs(5);

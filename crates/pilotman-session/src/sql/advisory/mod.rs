@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use pilotman_core::{Error, ErrorKind, LossReason, Name, NameRule, Primitive, Result};
 
-use super::failure::unexpected_reply;
-use super::{Client, Connection, Database, Failure, Loan, Request};
+use crate::client::failure::unexpected_reply;
+use crate::client::{Client, Connection, Database, Failure, Loan, Request};
 use crate::names;
 
 pub use postgres::{SERVER_KIND, cockroach_error};

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use pilotman_core::Result;
 
 use super::{last_row, read_attempt};
+use crate::client::{Client, Failure, Request};
 use crate::hex;
 use crate::names::mysql::LockName;
-use crate::sql::{Client, Failure, Request};
 use crate::table::MYSQL;
 
 const IS_MARIADB: &str = "LOWER(VERSION()) LIKE '%mariadb%'";

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use pilotman_core::{Error, Result};
 
 use super::{last_row, read_attempt};
-use crate::sql::failure::unexpected_reply;
-use crate::sql::request::REQUIRE_TRANSACTION;
-use crate::sql::{Client, Failure, Request};
+use crate::client::failure::unexpected_reply;
+use crate::client::request::REQUIRE_TRANSACTION;
+use crate::client::{Client, Failure, Request};
 use crate::table::POSTGRES;
 
 /// A slice lasts this much longer than `deadlock_timeout`, after which the server looks for a deadlock.

@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use super::Sessions;
 use crate::driver::{Driver, Request, Session};
-use crate::session_handle::Command;
+use crate::pool::session_handle::Command;
 
 impl<D: Driver> Sessions<D> {
     /// Runs a function on a session, for example to query the holders of a lock. The function must leave the session

@@ -4,10 +4,11 @@ use std::hash::{BuildHasher, RandomState};
 
 use pilotman_core::Error;
 
-use super::{Client, Database, Failure, Rows};
+use super::failure::Failure;
+use super::traits::{Client, Database, Rows};
 
 /// Fails outside a transaction. Some clients have no type for one, so only the server can tell.
-pub(super) const REQUIRE_TRANSACTION: &str = "SAVEPOINT pilotman_check;RELEASE SAVEPOINT pilotman_check";
+pub(crate) const REQUIRE_TRANSACTION: &str = "SAVEPOINT pilotman_check;RELEASE SAVEPOINT pilotman_check";
 
 /// Without the timeout, a client that stalls before its commit would keep the row locked, however old its lease is.
 const BEGIN: &str = "BEGIN;SET LOCAL idle_in_transaction_session_timeout=5000";

@@ -11,10 +11,10 @@ use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::{Error, LossReason, Result};
 use tokio::sync::{mpsc, oneshot};
 
+use crate::callers::note_answer;
 use crate::driver::{Attempted, Request, Session};
-use crate::registry::SessionDropGuard;
-use crate::session_handle::Command;
-use crate::session_handle::callers::note_answer;
+use crate::pool::registry::SessionDropGuard;
+use crate::pool::session_handle::Command;
 
 /// The minimum for `idle`: the time after which a session without holds is pinged or ended.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_millis(100);

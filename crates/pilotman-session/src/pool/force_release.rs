@@ -6,7 +6,7 @@ use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, Result};
 
 use crate::driver::Driver;
-use crate::sessions::Sessions;
+use crate::pool::sessions::Sessions;
 
 /// How long a forced release waits for the server to end the holders' sessions.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,10 +17,10 @@ use tokio::sync::oneshot;
 
 use crate::SessionOptions;
 use crate::driver::{Attempted, Driver, Granted, Request, Session};
-use crate::pool::Pool;
-use crate::registry::{AttemptDropGuard, SentAttempt};
-use crate::session_handle::{Command, SessionHandle};
-use crate::task::{hung_token_error, session_ended_error};
+use crate::pool::registry::{AttemptDropGuard, SentAttempt};
+use crate::pool::selection::Pool;
+use crate::pool::session_handle::{Command, SessionHandle};
+use crate::pool::task::{hung_token_error, session_ended_error};
 
 /// The sessions of one [`Locks`](pilotman_core::Locks). Cheap to clone.
 pub struct Sessions<D: Driver>(pub(crate) Arc<Pool<D>>, Arc<PoolDropGuard<D>>);

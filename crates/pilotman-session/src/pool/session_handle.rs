@@ -1,10 +1,7 @@
 //! The shared state of one session: its holds, whether it can be used, and its command queue.
 
-pub(crate) mod callers;
-
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
 use std::time::Duration;
 
 use pilotman_core::Result;
@@ -12,7 +9,7 @@ use pilotman_core::backend::{AttemptId, BoxFuture, Released};
 use pilotman_core::clock::Time;
 use tokio::sync::{mpsc, oneshot};
 
-use self::callers::Callers;
+use crate::callers::Callers;
 use crate::driver::{Attempted, Granted, Request, Session};
 
 /// A session that has spent this long on one command may be hung, and is used only as a last resort.

@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use super::{EndReason, State, Step, Task, hung_token_error, session_ended_error};
 use crate::driver::{Granted, Request, Session, Stop};
-use crate::session_handle::Command;
+use crate::pool::session_handle::Command;
 
 impl<S: Session> Task<S> {
     /// Waits on the server until the lock is granted or the caller abandons the attempt.

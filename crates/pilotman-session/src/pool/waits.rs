@@ -8,10 +8,10 @@ use pilotman_core::{ErrorKind, Result};
 use tokio::sync::{SemaphorePermit, oneshot};
 
 use crate::driver::{Driver, Session};
-use crate::pool::{RETRY_INTERVAL, is_full_error};
-use crate::session_handle::Command;
-use crate::sessions::{SessionReply, Sessions, is_session_failure};
-use crate::task::HungToken;
+use crate::pool::selection::{RETRY_INTERVAL, is_full_error};
+use crate::pool::session_handle::Command;
+use crate::pool::sessions::{SessionReply, Sessions, is_session_failure};
+use crate::pool::task::HungToken;
 
 /// A wait fails once this many of its token requests have hung. The first one may only have had a silent connection.
 const MAX_HUNG_TOKENS: u32 = 2;

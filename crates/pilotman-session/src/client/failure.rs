@@ -6,7 +6,7 @@ use pilotman_core::{Error, ErrorKind};
 /// MySQL's error for a deadlock between `GET_LOCK`s, which has no SQLSTATE of its own.
 const USER_LOCK_DEADLOCK: u16 = 3058;
 
-/// Why a call of a [`Client`](super::Client) failed.
+/// Why a call of a [`Client`](crate::sql::Client) failed.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Failure {
@@ -45,7 +45,7 @@ impl Failure {
     }
 
     /// Converts the failure of a statement in the user's transaction, or on the user's connection.
-    pub(super) fn into_error(self) -> Error {
+    pub(crate) fn into_error(self) -> Error {
         let (sqlstate, number, message) = match self {
             Self::Refused { sqlstate, number, message } => (sqlstate, number, message),
             Self::Broken(error) => return error,
@@ -79,12 +79,12 @@ impl Failure {
     }
 }
 
-pub(super) fn no_transaction() -> Error {
+pub(crate) fn no_transaction() -> Error {
     Error::misconfigured("the connection is not inside a transaction, so nothing would protect its writes")
         .with_advice("begin a transaction first")
 }
 
-pub(super) fn unexpected_reply() -> Error {
+pub(crate) fn unexpected_reply() -> Error {
     Error::unavailable("the server's reply is not the expected row")
         .with_advice("check that the client returns every row and column as text")
 }

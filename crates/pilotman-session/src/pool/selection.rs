@@ -17,12 +17,12 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::SessionOptions;
-use crate::connect_gate::ConnectGate;
 use crate::driver::{Driver, Request, Session};
 use crate::environment::EnvironmentCell;
-use crate::registry::{Registry, SessionDropGuard};
-use crate::session_handle::{Command, Placement, SessionHandle};
-use crate::task::Task;
+use crate::pool::connect_gate::ConnectGate;
+use crate::pool::registry::{Registry, SessionDropGuard};
+use crate::pool::session_handle::{Command, Placement, SessionHandle};
+use crate::pool::task::Task;
 
 /// The poll interval of a waiter that has no session to wait on. Jitter can double it.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);

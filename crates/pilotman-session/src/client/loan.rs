@@ -1,6 +1,6 @@
 //! Keeps a connection in an unknown state out of its pool.
 
-use super::Connection;
+use super::traits::Connection;
 
 /// A connection that is discarded when dropped, as after a cancellation, an error or a panic.
 pub(crate) struct Loan<C: Connection>(Option<C>);

@@ -9,7 +9,7 @@ use pilotman_core::{LossReason, Name, Primitive};
 use tokio::sync::Notify;
 
 use crate::driver::Session;
-use crate::session_handle::{SessionHandle, State};
+use crate::pool::session_handle::{SessionHandle, State};
 
 /// An attempt that might hold a lock.
 pub(crate) struct SentAttempt<S: Session> {
