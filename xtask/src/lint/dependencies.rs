@@ -30,6 +30,8 @@ pub(super) enum Role<'a> {
     /// `pilotman-cli`.
     Command,
     Conformance,
+    /// The tests that the session backends share.
+    SessionSuite,
     Testkit,
     /// `pilotman-simulator`, whose checkers the fault runs use.
     Simulator,
@@ -50,6 +52,7 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
             "diesel" | "sqlx" | "sqlx08" => Role::Adapter,
             "cli" => Role::Command,
             "conformance" => Role::Conformance,
+            "session-suite" => Role::SessionSuite,
             "sweep" | "testkit" => Role::Testkit,
             // Stand-ins for servers that tests can't install.
             stand_in if stand_in.starts_with("testkit-") => Role::Testkit,
@@ -64,7 +67,8 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
 /// `for_tests` means a dev-dependency.
 fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
     use Role::{
-        Adapter, Backend, Command, Conformance, Connect, Core, Facade, Session, Simulator, Store, Testkit, Tool,
+        Adapter, Backend, Command, Conformance, Connect, Core, Facade, Session, SessionSuite, Simulator, Store,
+        Testkit, Tool,
     };
     let always_allowed = match from {
         Core => false,
@@ -72,6 +76,7 @@ fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
         Testkit => to == Testkit,
         Connect | Conformance | Store => to == Core,
         Session => matches!(to, Core | Connect | Store),
+        SessionSuite => matches!(to, Core | Session | Testkit),
         // These two have no database sessions.
         Backend("redis" | "zookeeper") => matches!(to, Core | Connect),
         Backend("kubernetes" | "s3") => matches!(to, Core | Connect | Store),
@@ -82,7 +87,7 @@ fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
         Simulator | Tool => to != Tool,
     };
     let allowed_in_tests = match to {
-        Conformance | Testkit => true,
+        Conformance | SessionSuite | Testkit => true,
         // The facade's and the command's tests may use the lower layers directly.
         Core | Backend(_) => matches!(from, Facade | Command | Conformance),
         Facade => from == Adapter,
@@ -195,6 +200,8 @@ mod tests {
         assert_eq!(violations("pilotman-mssql", "pilotman-testkit-mssql", None), 1);
         assert_eq!(violations("pilotman-testkit-mssql", "pilotman-testkit", None), 0);
         assert_eq!(violations("pilotman-testkit-mssql", "pilotman-core", None), 1);
+        assert_eq!(violations("pilotman-mysql", "pilotman-session-suite", Some("dev")), 0);
+        assert_eq!(violations("pilotman-session-suite", "pilotman-mysql", None), 1);
     }
 
     #[test]

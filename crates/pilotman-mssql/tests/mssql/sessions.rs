@@ -8,7 +8,7 @@ use pilotman_mssql::{SessionOptions, TlsMode};
 use pilotman_session::{CertificateCheck, Certificates, Host, Source, connect_any};
 use pilotman_testkit_mssql::{Fault, SqlError, StandIn};
 
-use crate::common::{TIMEOUT, assert_error, locks, locks_with, options, server, until, with_timeout};
+use crate::common::{TIMEOUT, assert_error, locks, locks_with, options, server, with_timeout};
 
 fn limited(server: &StandIn, limit: usize) -> Locks {
     let mut sessions = SessionOptions::default();
@@ -43,17 +43,6 @@ async fn waiter_in_a_full_pool_gets_the_error_of_a_poll() {
     }
     let error = with_timeout("the wait fails", full.mutex("b").acquire()).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["permission"]);
-}
-
-#[tokio::test]
-async fn session_limits_may_be_huge() {
-    let server = server();
-    let (one, other) = (limited(&server, usize::MAX), limited(&server, usize::MAX));
-    let guard = one.mutex("m").try_acquire().await.unwrap().unwrap();
-    let waiter = tokio::spawn(async move { other.mutex("m").acquire().await.map(drop) });
-    until("the other waits", || server.locks().iter().any(|row| !row.granted)).await;
-    guard.release().await.unwrap();
-    with_timeout("the waiter gets the lock", waiter).await.unwrap().unwrap();
 }
 
 #[tokio::test]

@@ -34,7 +34,7 @@ async fn queue(server: &StandIn, tls: TlsMode) -> (Proxy, JoinHandle<Guard>) {
 /// grant that doesn't expire.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: waits for four turns to expire"]
-async fn stopped_waiter_loses_its_turn_and_queues_again() {
+async fn waiter_keeps_its_grant_after_three_missed_turns() {
     keep_defaults();
     let server = server();
     let mutex = locks(&server).mutex(NAME);
@@ -58,7 +58,7 @@ async fn stopped_waiter_loses_its_turn_and_queues_again() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: outlasts a turn"]
-async fn stopped_holder_keeps_the_lock_that_it_waited_for() {
+async fn waiter_claims_its_first_turn_with_and_without_tls() {
     keep_defaults();
     for tls in [TlsMode::Disable, TlsMode::Require] {
         let server = server();

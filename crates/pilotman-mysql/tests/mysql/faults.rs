@@ -1,32 +1,16 @@
-//! Tests killed sessions, and servers that hang or stop.
+//! Tests sessions that end, and servers that hang or stop.
 
 use std::time::{Duration, Instant};
 
-use pilotman_core::{ErrorKind, HoldState, LossReason, Primitive, Release};
+use pilotman_core::{ErrorKind, LossReason, Primitive};
 use pilotman_mysql::{SessionOptions, TlsMode};
 use pilotman_testkit::client::keep_defaults;
-use pilotman_testkit::proxy::{Cut, Proxy};
+use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 
 use crate::common::{
-    SqlSession, TIMEOUT, is_timeout, locks, locks_with, mariadb, options, server_ports, unique, until, with_timeout,
+    SqlSession, TIMEOUT, is_timeout, locks, locks_with, mariadb, options, unique, until, with_timeout,
 };
-
-#[tokio::test]
-async fn killed_session_loses_all_its_holds() {
-    for port in server_ports() {
-        let (locks, name) = (locks(port), unique("killed"));
-        let (one, two) = (locks.mutex(&name), locks.mutex(format!("{name}-2")));
-        let (one, two) = (one.acquire().await.unwrap(), two.acquire().await.unwrap());
-        SqlSession::admin(port).await.kill_holder(&name).await;
-        for guard in [&one, &two] {
-            assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
-            assert_eq!(guard.state(), HoldState::Lost);
-        }
-        assert!(matches!(one.release().await.unwrap(), Release::AlreadyLost(_)));
-        with_timeout("the lock is reacquired", locks.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
-    }
-}
 
 #[tokio::test]
 async fn frozen_server_does_not_block_callers() {
@@ -58,24 +42,6 @@ async fn locks_work_again_after_a_server_crash() {
     assert!(error.kind() == ErrorKind::Unavailable && error.is_retryable(), "{error}");
     server.restart().unwrap();
     with_timeout("the server is back", locks.mutex("n").acquire()).await.unwrap().release().await.unwrap();
-}
-
-#[tokio::test]
-async fn cut_connection_loses_its_hold() {
-    let port = mariadb();
-    for cut in [Cut::Close, Cut::Reset] {
-        let proxy = Proxy::in_front_of(port).unwrap();
-        let (locks, name) = (locks_with(options(proxy.port()).tls(TlsMode::Disable)), unique("cut"));
-        let guard = locks.mutex(&name).acquire().await.unwrap();
-        proxy.cut(cut);
-        assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
-        with_timeout("a new session gets the lock", locks.mutex(&name).acquire())
-            .await
-            .unwrap()
-            .release()
-            .await
-            .unwrap();
-    }
 }
 
 #[tokio::test]

@@ -1,10 +1,9 @@
 //! Tests killed sessions, hanging servers, and waits that are dropped at the worst moment.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pilotman_core::{ErrorKind, HoldState, Locks, LossReason, Primitive, Release};
 use pilotman_postgres::PostgresBackend;
-use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Cut, Proxy};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
@@ -17,46 +16,6 @@ const HEARTBEAT: Duration = Duration::from_millis(2000);
 
 fn with_short_heartbeat(postgres: pilotman_postgres::Postgres) -> pilotman_postgres::Postgres {
     postgres.sessions(session_options(|options| options.heartbeat = HEARTBEAT))
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn all_holds_of_a_killed_session_are_reported_at_once() {
-    let (server, name) = (Server::get(), unique("killed"));
-    let (admin, locks) = (server.admin().await, locks(server.options(&name)));
-    let mut guards = Vec::new();
-    for nth in 0..20 {
-        // A slow wait would open a second session to probe the server.
-        guards.push(locks.mutex(format!("{name}-{nth}")).try_acquire().await.unwrap().unwrap());
-    }
-    assert_eq!(count_sessions(&admin, &name).await, 1, "the holds share one session");
-    terminate_sessions(&admin, &name).await;
-    for guard in &guards {
-        // The heartbeat is 5 s, so only the socket can report the loss this early.
-        assert_eq!(within("the loss is reported", TIMEOUT, guard.lost()).await, LossReason::SessionEnded);
-    }
-    assert_eq!(guards.pop().unwrap().release().await.unwrap(), Release::AlreadyLost(LossReason::SessionEnded));
-    // The next acquire succeeds.
-    locks.mutex(format!("{name}-0")).acquire().await.unwrap().release().await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn frozen_server_is_reported_within_twice_the_heartbeat_in_real_time() {
-    keep_defaults();
-    let mut server = Cluster::start(&[]).unwrap();
-    let locks = locks(with_short_heartbeat(options_for_port(server.port())));
-    let guard = locks.mutex("m").acquire().await.unwrap();
-    server.freeze().unwrap();
-    let start = Instant::now();
-    let reason = within("the loss is reported", HEARTBEAT * 2 + ms(1500), guard.lost()).await;
-    assert_eq!(reason, LossReason::SessionEnded);
-    assert!(start.elapsed() >= HEARTBEAT, "the loss was reported too early: {:?}", start.elapsed());
-    // Calls must not hang on the frozen server.
-    let attempt = within("the attempt returns", ms(4000), locks.mutex("n").try_acquire_for(ms(300))).await;
-    assert_eq!(attempt.unwrap_err().kind(), ErrorKind::Unavailable);
-    let start = Instant::now();
-    locks.close().await;
-    assert!(start.elapsed() < ms(8000), "closing took {:?}", start.elapsed());
-    server.thaw().unwrap();
 }
 
 /// A batch of attempts has the time limit of one statement, so it must not need a round trip per attempt.
@@ -113,19 +72,6 @@ fn pause_of_the_process_loses_nothing() {
     runtime.spawn(async { std::thread::sleep(ms(2200)) });
     std::thread::sleep(ms(2800));
     assert_eq!(guard.state(), HoldState::Held);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn cut_network_is_reported_and_its_session_ended() {
-    let server = Cluster::start(&[]).unwrap();
-    let proxy = Proxy::in_front_of(server.port()).unwrap();
-    let (behind_proxy, other) =
-        (locks(with_short_heartbeat(options_for_port(proxy.port()))), locks(options_for_port(server.port())));
-    let guard = behind_proxy.mutex("m").acquire().await.unwrap();
-    proxy.cut(Cut::Reset);
-    assert_eq!(within("the loss is reported", TIMEOUT, guard.lost()).await, LossReason::SessionEnded);
-    let next = within("it is free", TIMEOUT, other.mutex("m").acquire()).await.unwrap();
-    next.release().await.unwrap();
 }
 
 /// A server or its directory service may lock an account after a few refused logins.
