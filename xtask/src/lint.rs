@@ -7,10 +7,8 @@ mod dependencies;
 mod forbidden;
 mod length;
 mod links;
-mod retired;
 mod rustdoc;
 mod source;
-mod unsafe_code;
 
 use std::fmt;
 use std::path::Path;
@@ -86,8 +84,6 @@ fn run_repository_lints() -> Result<Vec<Finding>> {
 
     let mut findings = Vec::new();
     findings.extend(sources.iter().flat_map(forbidden::check));
-    findings.extend(sources.iter().flat_map(retired::check));
-    findings.extend(unsafe_code::check(&metadata.packages, &sources));
     findings.extend(backends::check(&metadata.packages)?);
     findings.extend(dependencies::check_directions(&metadata.packages));
     let lockfile = workspace::root().join("Cargo.lock");

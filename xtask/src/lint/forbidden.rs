@@ -1,4 +1,4 @@
-//! Rejects unfinished code and disabled tests.
+//! Rejects disabled tests, and comments that mark broken code. Clippy rejects `todo!` and `unimplemented!`.
 
 use proc_macro2::TokenTree;
 
@@ -32,11 +32,6 @@ pub(super) fn check(source: &Source) -> Vec<Finding> {
 }
 
 fn violation_at(list: &[TokenTree], index: usize) -> Option<String> {
-    for name in ["todo", "unimplemented"] {
-        if is_ident(list.get(index), name) && is_punct(list.get(index + 1), '!') {
-            return Some(format!("`{name}!` is not allowed: finish the implementation"));
-        }
-    }
     if is_punct(list.get(index), '#') {
         let attribute = bracketed(list.get(index + 1))?;
         let is_conditionally_ignored = is_ident(attribute.first(), "cfg_attr")
@@ -60,10 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn unfinished_code_is_found_everywhere() {
-        assert_eq!(count_findings("fn f() { todo!() }"), 1);
-        assert_eq!(count_findings("fn f() { std::unimplemented!(\"later\") }"), 1);
-        assert_eq!(count_findings("macro_rules! m { () => { todo!() } }"), 1);
+    fn marker_of_broken_code_is_found() {
         assert_eq!(count_findings(&format!("// {FIX_MARKER}: wrong\nfn f() {{}}")), 1);
     }
 
@@ -78,12 +70,12 @@ mod tests {
 
     #[test]
     fn identifiers_and_strings_are_not_flagged() {
-        assert_eq!(count_findings("fn todo() { let ignore = \"todo!()\"; }"), 0);
+        assert_eq!(count_findings("fn f() { let ignore = \"#[ignore]\"; }"), 0);
         assert_eq!(count_findings("#[allow(unused)] fn ignore(list: [u8; 2]) {}"), 0);
     }
 
     #[test]
     fn finding_has_the_correct_line_number() {
-        assert_eq!(check(&source::sample("\nfn f() {\n    todo!()\n}"))[0].line, 3);
+        assert_eq!(check(&source::sample("\n#[test]\n#[ignore]\nfn f() {}"))[0].line, 3);
     }
 }

@@ -1,4 +1,4 @@
-//! A Rust file, as text, as tokens and as a syntax tree.
+//! A Rust file, as text and as tokens.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,6 @@ pub(super) struct Source {
     pub(super) path: PathBuf,
     pub(super) text: String,
     pub(super) tokens: TokenStream,
-    pub(super) tree: syn::File,
 }
 
 impl Source {
@@ -31,12 +30,10 @@ impl Source {
     ///
     /// Fails if it is not Rust.
     pub(super) fn parse(path: &Path, text: String) -> Result<Self> {
-        let parse_error = |line: usize, message: String| anyhow!("{}:{line}: syntax error: {message}", path.display());
-        let tokens: TokenStream = text
-            .parse()
-            .map_err(|error: proc_macro2::LexError| parse_error(error.span().start().line, error.to_string()))?;
-        let tree = syn::parse_file(&text).map_err(|error| parse_error(error.span().start().line, error.to_string()))?;
-        Ok(Self { path: path.to_owned(), text, tokens, tree })
+        let tokens: TokenStream = text.parse().map_err(|error: proc_macro2::LexError| {
+            anyhow!("{}:{}: syntax error: {error}", path.display(), error.span().start().line)
+        })?;
+        Ok(Self { path: path.to_owned(), text, tokens })
     }
 }
 
