@@ -25,7 +25,7 @@ pub(crate) struct Options {
     /// Run a third of the usual rounds, however noisy the figures are.
     #[arg(long, conflicts_with_all = ["check", "record"])]
     short: bool,
-    /// Fail if a figure is past its limit in budgets.toml. A missed goal is only shown.
+    /// Fail if a figure is past its limit in benches/budgets.toml. A missed goal is only shown.
     #[arg(long)]
     check: bool,
     /// Save the figures to benches/figures.json, from which `cargo xtask docs` generates its tables. Use an idle
@@ -111,7 +111,8 @@ pub(crate) fn chart() -> Result<String> {
 }
 
 fn read_budgets() -> Result<Budgets> {
-    let text = fs::read_to_string(workspace::root().join("budgets.toml")).context("cannot read budgets.toml")?;
+    let path = workspace::root().join("benches/budgets.toml");
+    let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
     Budgets::parse(&text).context("budgets.toml is invalid")
 }
 

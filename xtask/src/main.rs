@@ -37,7 +37,7 @@ enum Task {
     Lint(lint::Options),
     /// List the servers that tests use, or start one.
     Servers(servers::Options),
-    /// Run the benchmarks and compare the results with budgets.toml.
+    /// Run the benchmarks and compare the results with benches/budgets.toml.
     Bench(bench::Options),
     /// Run real processes against real servers under faults, and update the table in testing/faults/README.md.
     Faults(faults::Options),
