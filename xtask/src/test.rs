@@ -12,11 +12,10 @@ mod running;
 pub(crate) mod selection;
 mod skips;
 
-use std::path::Path;
 use std::sync::mpsc;
-use std::{fs, thread};
+use std::thread;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Result, bail};
 use clap::Args;
 use pilotman_testkit::servers::{SERVERS, SKIP_VARIABLE};
 use pilotman_testkit::{BackendNeeds, needs, servers};
@@ -66,7 +65,6 @@ impl Options {
 
 pub(crate) fn run(options: &Options) -> Result<()> {
     let packages = selection::packages(options)?;
-    let record = programs::target_directory()?.join("default-tests.txt");
     let interrupt = Interrupt::catch()?;
     #[cfg(unix)]
     raise_file_limit()?;
@@ -78,17 +76,13 @@ pub(crate) fn run(options: &Options) -> Result<()> {
             let sender = sender;
             build::build(&packages, &sender, &interrupt)
         });
-        let tests = run_tests(options, &record, built_programs, &interrupt);
+        let tests = run_tests(options, built_programs, &interrupt);
         (build.join().expect("the build thread panicked"), tests)
     });
     build?;
     let (mut summary, missing) = tests?;
     if options.full {
         summary.add(run_doctests(&packages));
-    }
-    if options.is_default() {
-        fs::write(&record, summary.completed.join("\n"))
-            .with_context(|| format!("cannot write {}", record.display()))?;
     }
     println!("\n{} passed, {} failed, {} skipped", summary.passed, summary.failed, summary.ignored);
     print_omissions(options, &summary, &missing);
@@ -101,7 +95,6 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 /// Sets up the prerequisites and servers, then runs each test binary as soon as it is built.
 fn run_tests(
     options: &Options,
-    record: &Path,
     built_programs: mpsc::Receiver<build::Program>,
     interrupt: &Interrupt,
 ) -> Result<(Summary, Missing)> {
@@ -113,16 +106,13 @@ fn run_tests(
     let skipped = SERVERS.iter().map(|kind| kind.name).filter(|name| needed.iter().all(|kind| kind.name != *name));
     let mut environment = servers.environment()?;
     environment.push((SKIP_VARIABLE.to_owned(), Vec::from_iter(skipped).join(",").into()));
-    // Without a record, `--rest` only runs more tests.
-    let completed = fs::read_to_string(record).unwrap_or_default();
-    let completed = completed.lines().collect();
     let settings = Settings {
         // Quick-tier tests mostly wait. Full-tier tests keep two CPUs busy.
         concurrency: if options.full { 2 } else { 3 },
         real_time_concurrency: if options.full { 1 } else { 3 },
         tests_per_call: if options.full { 1000 } else { usize::MAX },
         arguments: if options.full { &["--include-ignored"] } else { &[] },
-        includes: &|test| !options.rest || selection::rest_includes(test, &completed),
+        includes: &|test| !options.rest || selection::rest_includes(test),
         may_lack: &|name| options.may_lack(&backends, name),
         environment: &environment,
         interrupt,
@@ -133,6 +123,7 @@ fn run_tests(
 /// Gives the tests the 1 024 descriptors that are usual on Linux. macOS starts with 256.
 #[cfg(unix)]
 fn raise_file_limit() -> Result<()> {
+    use anyhow::Context;
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.current.map(|current| current.max(1024).min(limit.maximum.unwrap_or(u64::MAX)));

@@ -31,8 +31,6 @@ pub(super) struct Summary {
     pub(super) ignored: usize,
     /// The number of reported skips for each reason.
     pub(super) skips: BTreeMap<String, usize>,
-    /// The tests that neither failed nor reported a skip, as `PROGRAM TEST`.
-    pub(super) completed: Vec<String>,
     /// The programs that failed.
     pub(super) failed_programs: Vec<String>,
 }
@@ -192,8 +190,6 @@ fn run_batch(batch: &Batch, settings: &Settings<'_>) -> Result<Summary> {
     } else if summary.passed + skips.len() > 0 {
         let skipped = if skips.is_empty() { String::new() } else { format!(", {} skipped", skips.len()) };
         println!("{name}: ok, {} ran in {seconds} s{skipped}", summary.passed);
-        let completed = tests.iter().filter(|test| !skips.contains_key(test.as_str()));
-        summary.completed = completed.map(|test| format!("{} {test}", program.name)).collect();
     }
     Ok(summary)
 }
@@ -240,7 +236,6 @@ impl Summary {
         for (reason, count) in other.skips {
             *self.skips.entry(reason).or_default() += count;
         }
-        self.completed.extend(other.completed);
         self.failed_programs.extend(other.failed_programs);
     }
 }
@@ -295,7 +290,6 @@ mod tests {
                       echo 'test result: ok. 2 passed; 0 failed; 0 ignored'";
         let (summary, _) = run_scripts(&[("skips", script)], &["--quiet"]);
         assert_eq!((summary.passed, summary.ignored), (1, 1));
-        assert_eq!(summary.completed, ["skips m::b"]);
         assert_eq!(summary.skips, [("needs root".to_owned(), 1)].into());
     }
 
@@ -308,7 +302,6 @@ mod tests {
                  echo 'test result: FAILED. 0 passed; 2 failed; 0 ignored'; exit 101"
             );
             let (summary, _) = run_scripts(&[("lacks", &script)], &[]);
-            assert!(summary.completed.is_empty());
             (summary.ignored, summary.failed, summary.failed_programs.len())
         };
         assert_eq!(run("missing prerequisite `optional`"), (2, 0, 0));
@@ -338,7 +331,7 @@ mod tests {
         let (summary, calls) = run_scripts(&[("one", script), ("two", script), ("three", script)], &["--quiet"]);
         let (first, last) = ("--quiet --skip _in_real_time\n", "--quiet _in_real_time --test-threads=1\n");
         assert_eq!(calls, first.repeat(3) + &last.repeat(3));
-        assert_eq!((summary.passed, summary.completed.len()), (6, 6));
+        assert_eq!(summary.passed, 6);
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Divides the quick tier between the default run and `--rest`.
 //!
 //! The default run leaves out whole backends. `--rest` tests their crates, and builds the library and the command again
-//! with all backends. It omits those tests of the two that the last default run has passed.
+//! with all backends. Of their tests, it runs those that are named after one of its backends or
+//! listed in [`REST_TESTS`].
 
 use std::collections::BTreeSet;
 
@@ -25,8 +26,27 @@ pub(super) const UNSUPPORTED: &[&str] = if cfg!(unix) { &[] } else { &["pilotman
 /// The argument with which builds share their dependencies. The package explains how.
 pub(crate) const SHARED_FEATURES: &str = "--package=pilotman-features";
 
-/// The starts of the names of tests that cover every backend that is built. Both runs include them.
-const REPEATED: &[&str] = &[
+/// The starts of the names of other tests of the library and the command that `--rest` runs.
+const REST_TESTS: &[&str] = &[
+    // These need one of its backends, so the default run doesn't build them.
+    "pilotman::facade corrected_clock::",
+    "pilotman::facade observers::",
+    "pilotman-cli::cli bad_replies::",
+    "pilotman-cli::cli elect::candidates_outlast_a_read_only_server",
+    "pilotman-cli::cli elections::",
+    "pilotman-cli::cli labels::",
+    "pilotman-cli::cli nested::outer_lock_and_its_wrapper_are_recognized_on_stores",
+    "pilotman-cli::cli nested::outer_lock_is_recognized_under_other_spellings",
+    "pilotman-cli::cli prune::",
+    "pilotman-cli::cli rollback::",
+    "pilotman-cli::cli round_trips::sql::",
+    "pilotman-cli::cli sql::",
+    "pilotman-cli::cli stores::",
+    "pilotman-cli::cli table::",
+    "pilotman-cli::cli ticks::fleet::",
+    "pilotman-cli::cli top::",
+    // These cover every backend that is built, so both runs include them.
+    "pilotman ",
     "pilotman::facade addresses::",
     "pilotman::facade exit::ordinary_programs",
     "pilotman::facade properties::",
@@ -92,11 +112,12 @@ fn default_features_without_rest(package: &workspace::Package) -> Vec<String> {
     kept.into_iter().map(|feature| format!("{}/{feature}", package.name)).collect()
 }
 
-/// Returns whether `--rest` runs a test. `completed` has the tests of the last default run. Both are `PROGRAM TEST`.
-pub(super) fn rest_includes(test: &str, completed: &BTreeSet<&str>) -> bool {
+/// Returns whether `--rest` runs the test `PROGRAM TEST`.
+pub(super) fn rest_includes(test: &str) -> bool {
     match test.split([':', ' ']).next().unwrap_or(test) {
         "pilotman" | "pilotman-cli" => {
-            !completed.contains(test) || REPEATED.iter().any(|start| test.starts_with(start))
+            let names_backend = test.split([':', ' ', '_']).any(|word| is_rest(word) || word == "mariadb");
+            names_backend || REST_TESTS.iter().any(|start| test.starts_with(start))
         }
         package => is_rest(package),
     }
@@ -156,8 +177,8 @@ mod tests {
             };
             let argument = format!("--package={}", package.name);
             let program = package.directory().file_name().unwrap().display();
-            for test in [format!("{program} a::b"), format!("{program}::target a::b")] {
-                let is_in_rest = rest.contains(&argument) && rest_includes(&test, &BTreeSet::new());
+            for test in [format!("{program} azure::b"), format!("{program}::target azure::b")] {
+                let is_in_rest = rest.contains(&argument) && rest_includes(&test);
                 assert_eq!(u8::from(default.contains(&argument)) + u8::from(is_in_rest), expected, "{test}");
             }
         }
@@ -172,27 +193,61 @@ mod tests {
     }
 
     #[test]
-    fn rest_omits_completed_tests_unless_they_cover_every_backend() {
-        let (plain, repeated) = ("pilotman-cli::cli jobs::a", "pilotman::facade registry::a");
-        let completed = BTreeSet::from([plain, repeated]);
-        assert!(!rest_includes(plain, &completed));
-        assert!(rest_includes(repeated, &completed));
-        assert!(rest_includes("pilotman-cli::cli jobs::ab", &completed));
+    fn rest_runs_only_the_named_and_the_listed_tests_of_the_command() {
+        assert!(!rest_includes("pilotman-cli::cli jobs::a"));
+        for test in ["jobs::a_on_s3", "distant::mariadb::a", "sql::a"] {
+            assert!(rest_includes(&format!("pilotman-cli::cli {test}")), "{test}");
+        }
+    }
+
+    /// Returns each test file of the library and the command: the start of the names of its tests, and its text.
+    fn test_files() -> Vec<(String, String)> {
+        let describe = |path: &std::path::PathBuf| {
+            let name = workspace::display(&path.with_extension(""));
+            let parts: Vec<&str> = name.split('/').filter(|part| !["main", "mod"].contains(part)).collect();
+            let ["crates", package, "tests", target @ ("busy" | "cli" | "facade" | "fencing"), ..] = parts[..] else {
+                return None;
+            };
+            let modules: String = parts[4..].iter().flat_map(|module| [module, "::"]).collect();
+            Some((format!("{package}::{target} {modules}"), std::fs::read_to_string(path).unwrap()))
+        };
+        workspace::files("rs").unwrap().iter().filter_map(describe).collect()
     }
 
     #[test]
     fn modules_that_ask_which_backends_are_built_are_repeated() {
         let mut questions = REST.map(|name| format!("cfg!(feature = \"{name}\")")).to_vec();
         questions.extend(["::backends()", " backends()", "[\"backends\""].map(str::to_owned));
-        for path in workspace::files("rs").unwrap() {
-            let name = workspace::display(&path.with_extension(""));
-            let parts: Vec<&str> = name.split('/').collect();
-            let ["crates", package, "tests", target @ ("cli" | "facade" | "fencing"), module, ..] = parts[..] else {
-                continue;
-            };
-            let (text, module) = (std::fs::read_to_string(&path).unwrap(), format!("{package}::{target} {module}::"));
+        for (module, text) in test_files() {
             if questions.iter().any(|question| text.contains(question)) {
-                assert!(REPEATED.iter().any(|start| start.starts_with(&module)), "add the test in {name} to REPEATED");
+                let is_listed = rest_includes(&module) || REST_TESTS.iter().any(|start| start.starts_with(&module));
+                assert!(is_listed, "add the test in `{module}` to REST_TESTS");
+            }
+        }
+    }
+
+    #[test]
+    fn rest_runs_the_tests_that_the_default_run_does_not_build() {
+        let needs_rest = |attribute: &syn::Attribute| {
+            let Ok(list) = attribute.meta.require_list() else { return false };
+            // Only `--full` builds the library and the command with Oracle.
+            let mut features = REST.iter().filter(|name| **name != "oracle");
+            features.any(|name| list.tokens.to_string().contains(&format!("feature = \"{name}\"")))
+        };
+        let is_test = |attribute: &syn::Attribute| attribute.path().segments.iter().any(|part| part.ident == "test");
+        let files = test_files();
+        // This leaves out `sas`, a helper whose file belongs to another crate.
+        let has_file = |module: &str| files.iter().any(|(name, _)| name == module);
+        for (module, text) in &files {
+            for item in syn::parse_file(text).unwrap().items {
+                let (name, attributes) = match item {
+                    syn::Item::Fn(f) if f.attrs.iter().any(is_test) => (format!("{module}{}", f.sig.ident), f.attrs),
+                    syn::Item::Mod(m) if m.content.is_some() || has_file(&format!("{module}{}::", m.ident)) => {
+                        (format!("{module}{}::", m.ident), m.attrs)
+                    }
+                    _ => continue,
+                };
+                assert!(!attributes.iter().any(needs_rest) || rest_includes(&name), "add `{name}` to REST_TESTS");
             }
         }
     }
