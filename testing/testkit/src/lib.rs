@@ -3,7 +3,7 @@
 //! - [`needs`](mod@needs): the programs and servers that each backend's tests need, and the packages to install.
 //! - [`servers`]: the servers that tests can start, and those that `cargo xtask test` has started.
 //! - [`process`]: a child process that tests can freeze and kill, and that never outlives them.
-//! - [`proxy`]: a TCP proxy that drops, delays, throttles and cuts traffic.
+//! - [`proxy`]: a TCP proxy that drops, delays, throttles, rewrites and cuts traffic.
 //! - [`certificates`]: a certificate authority for tests.
 //! - [`client`]: the settings of the `Locks` under test.
 //! - [`harness`]: skipping a test, and running one in a child process.

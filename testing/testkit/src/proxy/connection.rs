@@ -8,7 +8,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::{Cut, Direction, Flow, POLL_INTERVAL, State, Throttle};
+use super::{Client, Cut, Direction, Flow, POLL_INTERVAL, Rewriter, State, Throttle, Traffic, lock};
 
 /// A reply is considered complete once the server has been silent for this long.
 const QUIET_PERIOD: Duration = Duration::from_millis(20);
@@ -20,6 +20,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_millis(20);
 pub(super) struct Connection {
     client: TcpStream,
     server: TcpStream,
+    rewriter: Option<Rewriter>,
     is_cut: AtomicBool,
     /// Whether all traffic is blocked, regardless of the proxy's [`Flow`] settings.
     is_stalled: AtomicBool,
@@ -51,7 +52,12 @@ enum Chunk {
 }
 
 /// Starts to forward traffic.
-pub(super) fn start(state: Arc<State>, client: TcpStream, server: TcpStream) -> io::Result<Arc<Connection>> {
+pub(super) fn start(
+    state: Arc<State>,
+    client: TcpStream,
+    server: TcpStream,
+    rewriter: Option<Rewriter>,
+) -> io::Result<Arc<Connection>> {
     for stream in [&client, &server] {
         stream.set_nonblocking(false)?;
         stream.set_nodelay(true)?;
@@ -66,6 +72,7 @@ pub(super) fn start(state: Arc<State>, client: TcpStream, server: TcpStream) -> 
     let connection = Arc::new(Connection {
         client,
         server,
+        rewriter,
         is_cut,
         is_stalled,
         is_dropping_replies,
@@ -106,6 +113,16 @@ impl Connection {
 
     pub(super) fn set_stalled(&self, is_stalled: bool) {
         self.is_stalled.store(is_stalled, Ordering::SeqCst);
+    }
+
+    pub(super) fn send_to_client(&self, bytes: &[u8]) {
+        // The reader notices a client that has left.
+        let _ = self.write_all(Direction::Replies, bytes);
+    }
+
+    pub(super) fn close_client(&self) {
+        // An error means that the client has already closed the connection.
+        let _ = self.client.shutdown(Shutdown::Both);
     }
 
     fn flow(&self, direction: Direction) -> Flow {
@@ -152,6 +169,7 @@ impl Connection {
 
     fn write(&self, direction: Direction, chunks: &Receiver<Chunk>) {
         let mut search = NeedleSearch::default();
+        let mut pending = Vec::new();
         let mut has_discarded_reply = false;
         loop {
             // Only time out while discarding a reply, to detect its end.
@@ -172,13 +190,16 @@ impl Connection {
                             // Set this before the server gets the request, and so before it can reply.
                             self.is_dropping_replies.store(true, Ordering::SeqCst);
                         }
-                        if self.forward(direction, &bytes, read_at).is_err() {
+                        if self.rewrite_and_forward(direction, &bytes, &mut pending, read_at).is_err() {
                             return self.cut(Cut::Reset);
                         }
                     }
                 }
                 Ok(Chunk::End) => {
                     if self.wait_until_flowing(direction) {
+                        if let (Some(rewriter), Direction::Requests) = (&self.rewriter, direction) {
+                            lock(&rewriter.hook)(Traffic::EndOfRequests, Client(self));
+                        }
                         // This fails if the peer has already closed the connection.
                         let _ = self.destination(direction).shutdown(Shutdown::Write);
                     }
@@ -224,6 +245,27 @@ impl Connection {
             thread::sleep(POLL_INTERVAL);
         }
         !self.is_cut()
+    }
+
+    /// Passes each complete message through the hook, if there is one. `pending` keeps the start of the next message.
+    fn rewrite_and_forward(
+        &self,
+        direction: Direction,
+        bytes: &[u8],
+        pending: &mut Vec<u8>,
+        read_at: Instant,
+    ) -> io::Result<()> {
+        let Some(rewriter) = &self.rewriter else { return self.forward(direction, bytes, read_at) };
+        pending.extend_from_slice(bytes);
+        while let Some(mut message) = rewriter.take_message(pending) {
+            let traffic = match direction {
+                Direction::Requests => Traffic::Request(&mut message),
+                Direction::Replies => Traffic::Reply(&mut message),
+            };
+            lock(&rewriter.hook)(traffic, Client(self));
+            self.forward(direction, &message, read_at)?;
+        }
+        Ok(())
     }
 
     /// Writes the bytes that were read at `read_at`, as fast as the throttle allows.

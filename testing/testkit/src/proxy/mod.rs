@@ -1,6 +1,7 @@
-//! A TCP proxy with which a test drops, delays, throttles and cuts the traffic between a client and a server.
+//! A TCP proxy with which a test drops, delays, throttles, rewrites and cuts the traffic between a client and a server.
 
 mod connection;
+mod rewrite;
 mod round_trips;
 mod throttle;
 
@@ -12,6 +13,8 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use connection::Connection;
+use rewrite::Rewriter;
+pub use rewrite::{Client, Framing, Traffic, unframed};
 pub use round_trips::RoundTrips;
 use throttle::Throttle;
 
@@ -73,6 +76,8 @@ struct State {
     /// The connections that may still be open.
     connections: Mutex<Vec<Weak<Connection>>>,
     listener: Mutex<Option<TcpListener>>,
+    /// The server that replaces the first one, after [`Proxy::redirect`].
+    new_target: Mutex<Option<SocketAddr>>,
     should_stop: AtomicBool,
     accepted_connections: AtomicUsize,
     open_connections: AtomicUsize,
@@ -107,11 +112,32 @@ impl Proxy {
     ///
     /// Fails if no port can be bound.
     pub fn start(target: SocketAddr) -> io::Result<Self> {
+        Self::spawn(target, || None)
+    }
+
+    /// Starts a proxy for the server on this port on 127.0.0.1, which passes each message through a hook.
+    ///
+    /// `new_hook` creates the hook of each connection. A hook may block, which pauses its connection in both
+    /// directions.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no port can be bound.
+    pub fn rewriting<H>(port: u16, framing: Framing, new_hook: impl Fn() -> H + Send + 'static) -> io::Result<Self>
+    where
+        H: FnMut(Traffic<'_>, Client<'_>) + Send + 'static,
+    {
+        let new_rewriter = move || Some(Rewriter { framing, hook: Mutex::new(Box::new(new_hook())) });
+        Self::spawn((Ipv4Addr::LOCALHOST, port).into(), new_rewriter)
+    }
+
+    fn spawn(target: SocketAddr, new_rewriter: impl Fn() -> Option<Rewriter> + Send + 'static) -> io::Result<Self> {
         let listener = listen(0)?;
         let port = listener.local_addr()?.port();
         let state = Arc::new(State { listener: Mutex::new(Some(listener)), ..State::default() });
         let shared = state.clone();
-        let acceptor = thread::Builder::new().name("proxy".to_owned()).spawn(move || accept(&shared, target))?;
+        let accept = move || accept(&shared, target, &new_rewriter);
+        let acceptor = thread::Builder::new().name("proxy".to_owned()).spawn(accept)?;
         Ok(Self { state, port, acceptor: Some(acceptor) })
     }
 
@@ -217,6 +243,11 @@ impl Proxy {
         lock(&self.state.connections).iter().filter_map(Weak::upgrade).for_each(|connection| change(&connection));
     }
 
+    /// Connects new clients to the server on this port on 127.0.0.1, like a virtual IP. Existing connections continue.
+    pub fn redirect(&self, port: u16) {
+        *lock(&self.state.new_target) = Some((Ipv4Addr::LOCALHOST, port).into());
+    }
+
     /// Refuses new connections, as if nothing listened on the port. Existing ones continue.
     pub fn refuse(&self) {
         lock(&self.state.listener).take();
@@ -313,21 +344,22 @@ fn listen(port: u16) -> io::Result<TcpListener> {
     Ok(listener)
 }
 
-fn accept(state: &Arc<State>, target: SocketAddr) {
+fn accept(state: &Arc<State>, target: SocketAddr, new_rewriter: &dyn Fn() -> Option<Rewriter>) {
     while !state.should_stop.load(Ordering::SeqCst) {
-        if !accept_one(state, target) {
+        if !accept_one(state, target, new_rewriter) {
             thread::sleep(POLL_INTERVAL);
         }
     }
 }
 
 /// Accepts one client, and connects it to the server. Returns `false` if no client was waiting.
-fn accept_one(state: &Arc<State>, target: SocketAddr) -> bool {
+fn accept_one(state: &Arc<State>, target: SocketAddr, new_rewriter: &dyn Fn() -> Option<Rewriter>) -> bool {
     let listener = lock(&state.listener);
     let Some(Ok((client, _))) = listener.as_ref().map(TcpListener::accept) else { return false };
     state.accepted_connections.fetch_add(1, Ordering::SeqCst);
+    let target = lock(&state.new_target).unwrap_or(target);
     let connection = TcpStream::connect_timeout(&target, TIMEOUT)
-        .and_then(|server| connection::start(state.clone(), client, server));
+        .and_then(|server| connection::start(state.clone(), client, server, new_rewriter()));
     // If the server is down, the client connection is dropped.
     if let Ok(connection) = connection {
         let mut connections = lock(&state.connections);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use pilotman_testkit::proxy::{Cut, Flow, Proxy, RoundTrips};
+use pilotman_testkit::proxy::{Cut, Flow, Proxy, RoundTrips, Traffic};
 use pilotman_testkit::wait::eventually;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -329,4 +329,43 @@ fn throttle_is_shared_by_all_connections() {
     proxy.throttle(1);
     proxy.pass().unwrap();
     clients[0].request(line.trim());
+}
+
+fn line_length(bytes: &[u8]) -> Option<usize> {
+    bytes.iter().position(|byte| *byte == b'\n').map(|end| end + 1)
+}
+
+#[test]
+fn hook_changes_drops_and_answers_whole_messages() {
+    let server = Server::start();
+    let proxy = Proxy::rewriting(server.port, line_length, || {
+        |traffic, client| match traffic {
+            Traffic::Request(line) if line == b"old\n" => *line = b"new\n".to_vec(),
+            Traffic::Request(line) if line == b"local\n" => client.send(&std::mem::take(line)),
+            Traffic::Reply(line) if line == b"LOST\n" => line.clear(),
+            Traffic::Reply(line) if line == b"LAST\n" => client.close(),
+            _ => {}
+        }
+    })
+    .unwrap();
+    let mut client = Client::connect(&proxy);
+    client.send("local\nlost\nol");
+    assert_eq!(client.receive(6, TIMEOUT).unwrap(), "local\n");
+    client.send("d\nlast\n");
+    assert_eq!(client.receive(4, TIMEOUT).unwrap(), "NEW\n");
+    assert!(!matches!(client.receive(1, TIMEOUT).unwrap_err().kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut));
+    assert_eq!(server.lines(), ["lost", "new", "last"]);
+}
+
+#[test]
+fn redirect_affects_only_new_connections() {
+    let (old, new) = (Server::start(), Server::start());
+    let proxy = Proxy::in_front_of(old.port).unwrap();
+    let mut existing = Client::connect(&proxy);
+    existing.request("a");
+    proxy.redirect(new.port);
+    existing.request("b");
+    Client::connect(&proxy).request("c");
+    assert_eq!(old.lines(), ["a", "b"]);
+    assert_eq!(new.lines(), ["c"]);
 }
