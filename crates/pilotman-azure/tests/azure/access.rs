@@ -421,7 +421,7 @@ async fn doctor_finds_no_fault_with_a_container_sas_and_checks_the_clock() {
 #[tokio::test]
 async fn sas_is_judged_by_the_clock_of_the_service() {
     let endpoint = azurite();
-    let front = StubProxy::in_front_of(port_of(&endpoint)).await;
+    let front = StubProxy::in_front_of(port_of(&endpoint));
     let respond_in_2000 = |status: &str, code: &str| {
         let rest = "date: Sat, 01 Jan 2000 00:00:00 GMT\r\ncontent-length: 0\r\n\r\n";
         front.respond_with(format!("HTTP/1.1 {status}\r\nx-ms-error-code: {code}\r\n{rest}").into());

@@ -100,7 +100,7 @@ async fn invalid_responses_cause_no_panic_and_no_hang() {
     let (direct, container) = (&endpoint, &name);
     let cases = answers.map(|answer| async move {
         let shown = String::from_utf8_lossy(&answer).into_owned();
-        let front = StubProxy::in_front_of(port).await;
+        let front = StubProxy::in_front_of(port);
         let proxied = direct.replace(&format!(":{port}/"), &format!(":{}/", front.port));
         front.respond_with(answer);
         let locks = locks_with(key_options(&proxied, container));
@@ -141,7 +141,7 @@ async fn queries_time_out_if_service_is_silent() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "silent").await;
     let port = crate::faults::port_of(&endpoint);
-    let front = StubProxy::in_front_of(port).await;
+    let front = StubProxy::in_front_of(port);
     front.respond_with(Vec::new());
     let (clock, skip) = clock();
     let azure = key_options(&endpoint.replace(&format!(":{port}/"), &format!(":{}/", front.port)), &name);
@@ -173,7 +173,7 @@ async fn https_to_a_plain_port_is_misconfigured() {
 #[tokio::test]
 async fn rejection_error_mentions_an_expired_sas_or_a_wrong_clock() {
     let endpoint = azurite();
-    let front = StubProxy::in_front_of(crate::faults::port_of(&endpoint)).await;
+    let front = StubProxy::in_front_of(crate::faults::port_of(&endpoint));
     front.respond_with(
         b"HTTP/1.1 403 Forbidden\r\nx-ms-error-code: AuthenticationFailed\r\n\
           date: Sat, 01 Jan 2000 00:00:00 GMT\r\ncontent-length: 0\r\n\r\n"
@@ -235,7 +235,7 @@ async fn unknown_account_is_misconfigured() {
 #[tokio::test]
 async fn rejection_error_says_what_to_change() {
     let endpoint = azurite();
-    let front = StubProxy::in_front_of(crate::faults::port_of(&endpoint)).await;
+    let front = StubProxy::in_front_of(crate::faults::port_of(&endpoint));
     for (code, advice) in [
         ("AuthorizationFailure", "firewall"),
         ("KeyBasedAuthenticationNotPermitted", "auth=entra"),
@@ -254,7 +254,7 @@ async fn rejection_error_says_what_to_change() {
 async fn endpoint_of_another_service_does_not_show_a_lock_as_free() {
     let endpoint = azurite();
     for code in ["WebContentNotFound", "ShareNotFound", "FilesystemNotFound", "PathNotFound"] {
-        let front = StubProxy::in_front_of(crate::faults::port_of(&endpoint)).await;
+        let front = StubProxy::in_front_of(crate::faults::port_of(&endpoint));
         front.respond_with(format!("HTTP/1.1 404 No\r\nx-ms-error-code: {code}\r\ncontent-length: 0\r\n\r\n").into());
         let locks = locks_with(key_options(&crate::faults::with_port(&endpoint, front.port), "locks"));
         for error in [

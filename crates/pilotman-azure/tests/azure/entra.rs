@@ -82,7 +82,7 @@ async fn managed_identity_needs_no_system_certificates_and_uses_no_proxy() {
         return assert!(error.to_string().contains("doesn't use TLS"), "{error}");
     }
     let port = port_of(&azurite());
-    let (identity, proxy) = (StubProxy::in_front_of(port).await, StubProxy::in_front_of(port).await);
+    let (identity, proxy) = (StubProxy::in_front_of(port), StubProxy::in_front_of(port));
     let token = r#"{"access_token":"a","expires_on":"9999999999","token_type":"Bearer","resource":"r"}"#;
     for server in [&identity, &proxy] {
         server.respond_with(format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{token}", token.len()).into());
@@ -106,7 +106,7 @@ async fn outage_of_a_configured_managed_identity_is_transient() {
         let error = locks_with(azure.entra().unwrap()).check().await.unwrap_err();
         return assert!(error.kind() == ErrorKind::Unavailable && error.is_retryable(), "{error}");
     }
-    let identity = StubProxy::in_front_of(port_of(&azurite())).await;
+    let identity = StubProxy::in_front_of(port_of(&azurite()));
     identity.respond_with(error_response("503 Service Unavailable", "Busy"));
     let url = format!("http://127.0.0.1:{}", identity.port);
     // As above, the two IDENTITY variables keep all requests on loopback.

@@ -148,7 +148,7 @@ async fn hold_survives_errors_of_busy_service_in_real_time() {
     keep_defaults();
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "storm").await;
-    let front = StubProxy::in_front_of(port_of(&endpoint)).await;
+    let front = StubProxy::in_front_of(port_of(&endpoint));
     let locks =
         locks_with(key_options(&with_port(&endpoint, front.port), &name).lease(AzureBackend::SHORTEST_LEASE).unwrap());
     let guard = locks.mutex("held").acquire().await.unwrap();
@@ -183,7 +183,7 @@ fn intermediary_page() -> Vec<u8> {
 async fn renewal_fails_if_an_intermediary_reports_success() {
     let endpoint = azurite();
     let (_, name) = new_container(&endpoint, "page").await;
-    let (front, clock) = (StubProxy::in_front_of(port_of(&endpoint)).await, ManualClock::new());
+    let (front, clock) = (StubProxy::in_front_of(port_of(&endpoint)), ManualClock::new());
     let azure = key_options(&with_port(&endpoint, front.port), &name).lease(AzureBackend::SHORTEST_LEASE).unwrap();
     let locks = locks_with_clock(&clock, azure);
     let guard = locks.mutex("a").acquire().await.unwrap();
@@ -199,7 +199,7 @@ async fn renewal_fails_if_an_intermediary_reports_success() {
 async fn acquire_and_release_fail_if_an_intermediary_reports_success() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "page").await;
-    let front = StubProxy::in_front_of(port_of(&endpoint)).await;
+    let front = StubProxy::in_front_of(port_of(&endpoint));
     for keep_blobs in [false, true] {
         let locks = locks_with(key_options(&with_port(&endpoint, front.port), &name).keep_blobs(keep_blobs));
         let guard = locks.mutex("a").acquire().await.unwrap();
@@ -248,7 +248,7 @@ async fn hold_is_lost_when_sas_expires() {
 async fn denied_release_is_retried() {
     let endpoint = azurite();
     let (container, name) = new_container(&endpoint, "refused").await;
-    let front = StubProxy::in_front_of(port_of(&endpoint)).await;
+    let front = StubProxy::in_front_of(port_of(&endpoint));
     for (status, code) in [("403 Forbidden", "AuthorizationFailure"), ("401 Unauthorized", "InvalidAuthenticationInfo")]
     {
         let locks = locks_with(

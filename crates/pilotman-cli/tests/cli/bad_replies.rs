@@ -1,7 +1,5 @@
 //! Tests that one broken exchange costs neither a run, nor its record, nor a campaign, and leaves no lock.
 
-use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -9,6 +7,7 @@ use std::thread;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use pilotman_testkit::proxy::{Client, Proxy, Traffic, unframed};
 use pilotman_testkit::servers::redis::Node;
 use pilotman_testkit::servers::{Shared, shared};
 
@@ -36,6 +35,7 @@ struct Relay {
     urls: [String; 2],
     name: String,
     has_fired: Arc<AtomicBool>,
+    _proxy: Proxy,
     _server: Shared,
 }
 
@@ -46,22 +46,15 @@ impl Relay {
             "mariadb" => Some("ssl-mode=disabled"),
             _ => None,
         };
-        let (server, listener) = (shared(server).unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
-        let (target, port) = (server.ports()[0], listener.local_addr().unwrap().port());
+        let server = shared(server).unwrap();
+        let target = server.ports()[0];
         let url = option.map_or(server.url().to_owned(), |option| with_option(server.url(), option));
         let has_fired = Arc::new(AtomicBool::new(false));
         let fired = has_fired.clone();
-        thread::spawn(move || {
-            while let Ok((client, _)) = listener.accept()
-                && !(fault == Fault::Outage && fired.load(SeqCst))
-            {
-                let fired = fired.clone();
-                let is_target = move |request: &str| request.contains(needle) && !fired.swap(true, SeqCst);
-                thread::spawn(move || forward(&client, target, is_target, fault));
-            }
-        });
+        let proxy = Proxy::rewriting(target, unframed, move || new_hook(needle, fault, fired.clone())).unwrap();
+        let port = proxy.port();
         let urls = [url.clone(), url.replace(&format!(":{target}"), &format!(":{port}"))];
-        Self { urls, name: format!("relayed-{}-{port}", std::process::id()), has_fired, _server: server }
+        Self { urls, name: format!("relayed-{}-{port}", std::process::id()), has_fired, _proxy: proxy, _server: server }
     }
 
     fn command(&self, is_relayed: bool, options: &str) -> Command {
@@ -86,39 +79,30 @@ impl Relay {
     }
 }
 
-fn forward(mut client: &TcpStream, port: u16, is_target: impl Fn(&str) -> bool, fault: Fault) {
-    let mut server = &TcpStream::connect(("127.0.0.1", port)).unwrap();
-    let is_broken = &AtomicBool::new(false);
-    thread::scope(|scope| {
-        scope.spawn(move || {
-            let mut reply = vec![0; 1 << 16];
-            while let Ok(length @ 1..) = server.read(&mut reply) {
-                if !is_broken.load(SeqCst) {
-                    let _ = client.write_all(&reply[..length]);
-                } else if fault == Fault::Reset {
-                    break;
-                }
-            }
-            if fault == Fault::Reset || !is_broken.load(SeqCst) {
-                let _ = client.shutdown(Shutdown::Both);
-            }
-        });
-        let mut request = vec![0; 1 << 16];
-        while let Ok(length @ 1..) = client.read(&mut request) {
-            let mut is_lost = is_broken.load(SeqCst);
-            if is_target(&String::from_utf8_lossy(&request[..length]).to_lowercase()) {
-                is_broken.store(true, SeqCst);
-                is_lost = fault == Fault::RequestLost;
-            }
-            if !is_lost {
-                let _ = server.write_all(&request[..length]);
+fn new_hook(needle: &'static str, fault: Fault, fired: Arc<AtomicBool>) -> impl FnMut(Traffic<'_>, Client<'_>) {
+    let is_refused = fault == Fault::Outage && fired.load(SeqCst);
+    let mut is_broken = false;
+    move |traffic, client| match traffic {
+        Traffic::Request(request) if is_refused => {
+            request.clear();
+            client.close();
+        }
+        Traffic::Request(request) if is_broken => request.clear(),
+        Traffic::Request(request) => {
+            is_broken = String::from_utf8_lossy(request).to_lowercase().contains(needle) && !fired.swap(true, SeqCst);
+            if is_broken && fault == Fault::RequestLost {
+                request.clear();
             }
         }
-        if is_broken.load(SeqCst) {
-            thread::sleep(Duration::from_secs(1));
+        Traffic::Reply(reply) if is_broken => {
+            reply.clear();
+            if fault == Fault::Reset {
+                client.close();
+            }
         }
-        let _ = server.shutdown(Shutdown::Both);
-    });
+        Traffic::EndOfRequests if is_broken => thread::sleep(Duration::from_secs(1)),
+        _ => {}
+    }
 }
 
 #[test]

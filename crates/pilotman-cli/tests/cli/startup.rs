@@ -2,17 +2,15 @@
 //! the start of a scheduled job or of a leader's term.
 
 use std::fs::File;
-use std::io::{Read, Write};
-use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Child, Output, Stdio};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, mpsc};
+use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use pilotman_testkit::proxy::{Proxy, Traffic, unframed};
 
 use crate::common::*;
 
@@ -85,44 +83,28 @@ fn assert_becomes_free(redis_port: u16, name: &str) {
 
 /// Starts the command behind a proxy that drops all replies from the first request that contains `needle`. Returns
 /// after that request.
-fn start_with_hung_request(redis_port: u16, needle: &'static str, arguments: &str) -> Child {
+fn start_with_hung_request(redis_port: u16, needle: &'static str, arguments: &str) -> (Child, Proxy) {
     // Load the scripts: behind the proxy, the command wouldn't learn that the server lacks them.
     assert_eq!(code(&finish(start(&redis_url(redis_port), "run scripts true"))), 0);
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = redis_url(listener.local_addr().unwrap().port());
     let (sender, dropped) = mpsc::channel();
-    thread::spawn(move || {
-        while let Ok((mut client, _)) = listener.accept() {
-            let (mut server, sender) = (TcpStream::connect(("127.0.0.1", redis_port)).unwrap(), sender.clone());
-            let (mut from, mut to) = (server.try_clone().unwrap(), client.try_clone().unwrap());
-            let is_hung = Arc::new(AtomicBool::new(false));
-            let drops_replies = is_hung.clone();
-            thread::spawn(move || {
-                let mut reply = vec![0; 1 << 16];
-                while let Ok(length @ 1..) = from.read(&mut reply) {
-                    if !drops_replies.load(Ordering::SeqCst) {
-                        let _ = to.write_all(&reply[..length]);
-                    }
-                }
-            });
-            thread::spawn(move || {
-                let mut request = vec![0; 1 << 16];
-                while let Ok(length @ 1..) = client.read(&mut request) {
-                    if String::from_utf8_lossy(&request[..length]).contains(needle) {
-                        is_hung.store(true, Ordering::SeqCst);
-                        let _ = sender.send(());
-                    }
-                    server.write_all(&request[..length]).unwrap();
-                }
-            });
+    let proxy = Proxy::rewriting(redis_port, unframed, move || {
+        let (sender, mut is_hung) = (sender.clone(), false);
+        move |traffic, _| match traffic {
+            Traffic::Request(request) if String::from_utf8_lossy(request).contains(needle) => {
+                is_hung = true;
+                let _ = sender.send(());
+            }
+            Traffic::Reply(reply) if is_hung => reply.clear(),
+            _ => {}
         }
-    });
-    let child = start(&url, arguments);
+    })
+    .unwrap();
+    let child = start(&redis_url(proxy.port()), arguments);
     dropped.recv_timeout(TEST_TIMEOUT).unwrap();
-    child
+    (child, proxy)
 }
 
-fn start_with_hung_record_request(redis_port: u16, arguments: &str) -> Child {
+fn start_with_hung_record_request(redis_port: u16, arguments: &str) -> (Child, Proxy) {
     start_with_hung_request(redis_port, ":pilotman:record:", arguments)
 }
 
@@ -131,7 +113,7 @@ fn signal_frees_a_lock_whose_grant_is_not_answered() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
     let port = server.ports()[0];
     for arguments in ["run unanswered echo ran", "run --all unanswered,unused -- echo ran"] {
-        let child = start_with_hung_request(port, "unanswered", arguments);
+        let (child, _proxy) = start_with_hung_request(port, "unanswered", arguments);
         signal(child.id() as i32, Signal::SIGTERM);
         let output = finish(child);
         assert_eq!(out(&output), "", "{output:?}");
@@ -143,7 +125,7 @@ fn signal_frees_a_lock_whose_grant_is_not_answered() {
 fn signal_interrupts_hung_record_request() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
     for (arguments, name) in [("run --at-least 1m job echo ran", "job"), ("elect leader echo ran", "leader")] {
-        let child = start_with_hung_record_request(server.ports()[0], arguments);
+        let (child, _proxy) = start_with_hung_record_request(server.ports()[0], arguments);
         signal(child.id() as i32, Signal::SIGTERM);
         let output = finish(child);
         assert_eq!((output.status.signal(), out(&output).as_str()), (Some(Signal::SIGTERM as i32), ""), "{output:?}");
@@ -155,7 +137,8 @@ fn signal_interrupts_hung_record_request() {
 #[ignore = "long: waits for a timeout of 1 s"]
 fn wait_limit_covers_hung_record_request() {
     let server = pilotman_testkit::servers::shared("redis").unwrap();
-    let output = finish(start_with_hung_record_request(server.ports()[0], "run -w 1s --at-least 1m late echo ran"));
+    let (child, _proxy) = start_with_hung_record_request(server.ports()[0], "run -w 1s --at-least 1m late echo ran");
+    let output = finish(child);
     assert_eq!((code(&output), out(&output).as_str()), (69, ""), "{output:?}");
     assert!(err(&output).contains("timed out recording"), "{output:?}");
     assert!(err(&output).contains("the lock is not released yet"), "{output:?}");

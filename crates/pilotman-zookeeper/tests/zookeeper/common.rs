@@ -86,3 +86,16 @@ pub(crate) async fn wait_for_grant(waiter: tokio::task::JoinHandle<Result<(Guard
         .expect("the waiter should not panic")
         .expect("the acquire should succeed")
 }
+
+/// Splits a proxy's traffic into packets. Each starts with four bytes for the length of the rest. A request continues
+/// with its id and its opcode. A reply continues with the request's id, an 8-byte transaction id and an error code.
+pub(crate) fn packet_length(bytes: &[u8]) -> Option<usize> {
+    let length = u32::from_be_bytes(*bytes.first_chunk()?) as usize;
+    // A larger "length" is really the text of a four-letter command, or of its answer.
+    Some(if length < 1 << 24 { 4 + length } else { bytes.len() })
+}
+
+/// Returns whether this packet is a request with this opcode.
+pub(crate) fn has_opcode(request: &[u8], opcode: i32) -> bool {
+    request.get(8..12) == Some(&opcode.to_be_bytes())
+}

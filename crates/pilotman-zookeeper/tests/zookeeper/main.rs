@@ -12,7 +12,6 @@ mod dotnet;
 mod ensemble;
 mod faults;
 mod hand_off;
-mod history;
 mod lost_replies;
 mod other_clients;
 mod packet_size;

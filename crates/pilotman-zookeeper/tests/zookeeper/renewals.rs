@@ -1,10 +1,8 @@
 //! Tests heartbeats, and how much traffic an idle hold causes.
 
-use pilotman_testkit::proxy::Proxy;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use pilotman_testkit::proxy::{Proxy, Traffic};
 
-use crate::common::{locks, ms, unique, zookeeper};
+use crate::common::{locks, ms, packet_length, unique, zookeeper};
 
 /// The default lease starts at the last confirmed heartbeat, about a third of the lease ago. So a renewal is almost
 /// always due, and renewals would run in a busy loop if they didn't wait for the next heartbeat.
@@ -27,30 +25,26 @@ async fn renewals_wait_for_heartbeats() {
 /// shows no error.
 #[tokio::test(flavor = "multi_thread")]
 async fn heartbeat_of_an_expired_session_fails() {
-    const REPLY_HEADER: usize = 16;
+    const REPLY_HEADER: usize = 20;
     const CHECK_OPCODE: i32 = 13;
     const EXPIRED: i32 = -112;
     let header =
         |opcode: i32, is_last: u8, error: i32| [&opcode.to_be_bytes()[..], &[is_last], &error.to_be_bytes()].concat();
     let success_body = [header(CHECK_OPCODE, 0, 0), header(-1, 1, -1)].concat();
     let expired_body = [header(-1, 0, EXPIRED), EXPIRED.to_be_bytes().to_vec(), header(-1, 1, -1)].concat();
-    let (port, relay) = (zookeeper(), TcpListener::bind("127.0.0.1:0").await.unwrap());
-    let locks = locks(relay.local_addr().unwrap().port());
-    tokio::spawn(async move {
-        let (mut from_client, mut to_client) = relay.accept().await?.0.into_split();
-        let (mut from_server, mut to_server) = TcpStream::connect(("127.0.0.1", port)).await?.into_split();
-        tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to_server).await });
-        while let Ok(length) = from_server.read_u32().await {
-            let mut reply = vec![0; length as usize];
-            from_server.read_exact(&mut reply).await?;
-            if reply[REPLY_HEADER..] == success_body {
-                reply = [&reply[..REPLY_HEADER], &expired_body].concat();
+    let proxy = Proxy::rewriting(zookeeper(), packet_length, move || {
+        let (success_body, expired_body) = (success_body.clone(), expired_body.clone());
+        move |traffic, _| {
+            if let Traffic::Reply(reply) = traffic
+                && reply.get(REPLY_HEADER..) == Some(&success_body)
+            {
+                let packet = [&reply[4..REPLY_HEADER], &expired_body].concat();
+                *reply = [&(packet.len() as u32).to_be_bytes(), &packet[..]].concat();
             }
-            to_client.write_u32(reply.len().try_into().unwrap()).await?;
-            to_client.write_all(&reply).await?;
         }
-        std::io::Result::Ok(())
-    });
+    })
+    .unwrap();
+    let locks = locks(proxy.port());
     let error = locks.check().await.unwrap_err();
     assert!(error.to_string().contains("the session has ended"), "{error}");
 }

@@ -2,14 +2,12 @@
 
 use pilotman_core::{Locks, Primitive, Release};
 use pilotman_testkit::client::keep_defaults;
-use pilotman_testkit::proxy::{Cut, Proxy};
+use pilotman_testkit::proxy::{Cut, Proxy, Traffic};
 use pilotman_testkit::servers::zookeeper::{SASL_PASSWORD, SASL_USER, Security, ZooKeeper as Server};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::{
-    WAIT_LIMIT, client, eventually, locks, locks_with, ms, options, unique, wait_for_grant, wait_for_queue, waiter,
-    zookeeper,
+    WAIT_LIMIT, client, eventually, locks, locks_with, ms, options, packet_length, unique, wait_for_grant,
+    wait_for_queue, waiter, zookeeper,
 };
 
 /// Cuts the connection while `ours` is watching its holds, waiting for locks and observing an election.
@@ -85,34 +83,21 @@ async fn waiter_with_lower_permit_count_does_not_spin() {
     wait_for_grant(waiting).await.0.release().await.unwrap();
 }
 
-/// Returns the port of a relay that drops all watch events, as newer servers do while a SASL login is incomplete.
-async fn relay_without_events() -> u16 {
+/// Starts a proxy that drops all watch events, as newer servers do while a SASL login is incomplete.
+fn proxy_without_events() -> Proxy {
     const EVENT_ID: [u8; 4] = (-1i32).to_be_bytes();
-    let (server, relay) = (zookeeper(), TcpListener::bind("127.0.0.1:0").await.unwrap());
-    let port = relay.local_addr().unwrap().port();
-    tokio::spawn(async move {
-        while let Ok((stream, _)) = relay.accept().await {
-            tokio::spawn(async move {
-                let (mut from_client, mut to_client) = stream.into_split();
-                let (mut from_server, mut to_server) = TcpStream::connect(("127.0.0.1", server)).await?.into_split();
-                tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to_server).await });
-                while let Ok(length) = from_server.read_u32().await {
-                    let mut reply = length.to_be_bytes().to_vec();
-                    (&mut from_server).take(length.into()).read_to_end(&mut reply).await?;
-                    if !reply[4..].starts_with(&EVENT_ID) {
-                        to_client.write_all(&reply).await?;
-                    }
-                }
-                std::io::Result::Ok(())
-            });
+    let proxy = Proxy::rewriting(zookeeper(), packet_length, || {
+        |traffic, _| match traffic {
+            Traffic::Reply(reply) if reply[4..].starts_with(&EVENT_ID) => reply.clear(),
+            _ => {}
         }
     });
-    port
+    proxy.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changes_without_an_event_are_noticed_after_a_reconnection() {
-    let proxy = Proxy::in_front_of(relay_without_events().await).unwrap();
+    let proxy = proxy_without_events();
     let (ours, others) = (locks_with(options(proxy.port()).session_timeout(ms(20_000))), locks(zookeeper()));
     let client = client(zookeeper()).await;
     let mut waits = Vec::new();
@@ -152,7 +137,8 @@ async fn changes_without_an_event_are_noticed_after_a_reconnection() {
 #[ignore = "long: the waiter checks its queue after 30 s"]
 async fn waiter_gets_the_lock_without_an_event() {
     keep_defaults();
-    let (ours, others, name) = (locks(relay_without_events().await), locks(zookeeper()), unique("timer"));
+    let proxy = proxy_without_events();
+    let (ours, others, name) = (locks(proxy.port()), locks(zookeeper()), unique("timer"));
     let guard = others.mutex(&name).acquire().await.unwrap();
     let waiting = waiter(&ours.mutex(&name));
     wait_for_queue(&client(zookeeper()).await, &format!("/{name}"), 2).await;
