@@ -1,16 +1,13 @@
 //! Tests that incidents (restarts, promotions, flushes, clock steps and disconnects) are detected and reported.
 
-use std::io::{Read, Write};
-use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::thread;
 use std::time::Instant;
 
 use pilotman_core::Locks;
 use pilotman_redis::{Incident, IncidentKind, RedisNode};
 use pilotman_testkit::client::keep_defaults;
-use pilotman_testkit::proxy::{Cut, Flow, Proxy};
+use pilotman_testkit::proxy::{Cut, Flow, Proxy, Traffic, unframed};
 use pilotman_testkit::servers::redis::{Node, Replicated};
 
 use crate::common::{LONG, at, locks, ms, replica_set};
@@ -100,51 +97,37 @@ async fn flush_is_reported_once() {
     assert_eq!(log.kinds(), [IncidentKind::Flushed]);
 }
 
-/// Starts a proxy, and returns its port and a flag. While the flag is set, the proxy shifts the times in the server's
-/// replies forward.
-fn start_clock_proxy(port: u16) -> (u16, Arc<AtomicBool>) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let proxy_port = listener.local_addr().unwrap().port();
+/// Starts a proxy, and returns it and a flag. While the flag is set, the proxy shifts the times in the server's replies
+/// forward.
+fn start_clock_proxy(port: u16) -> (Proxy, Arc<AtomicBool>) {
     let ahead = Arc::new(AtomicBool::new(false));
     let is_ahead = ahead.clone();
-    thread::spawn(move || {
-        for client in listener.incoming() {
-            let (Ok(client), Ok(server)) = (client, TcpStream::connect(("127.0.0.1", port))) else { return };
-            let (requests, replies) = (client.try_clone().unwrap(), server.try_clone().unwrap());
-            thread::spawn(move || relay(requests, server, None));
-            let is_ahead = is_ahead.clone();
-            thread::spawn(move || relay(replies, client, Some(is_ahead)));
+    let proxy = Proxy::rewriting(port, unframed, move || {
+        let is_ahead = is_ahead.clone();
+        move |traffic, _| match traffic {
+            Traffic::Reply(bytes) if is_ahead.load(Ordering::Relaxed) => shift_times(bytes),
+            _ => {}
         }
     });
-    (proxy_port, ahead)
+    (proxy.unwrap(), ahead)
 }
 
-fn relay(mut from: TcpStream, mut to: TcpStream, ahead: Option<Arc<AtomicBool>>) {
-    let mut buffer = [0; 64 * 1024];
-    while let Ok(length @ 1..) = from.read(&mut buffer) {
-        let bytes = &mut buffer[..length];
-        if ahead.as_ref().is_some_and(|ahead| ahead.load(Ordering::Relaxed)) {
-            // Timestamps in seconds are the only ten-digit strings in these replies. Change their leading 1 to a 2.
-            let seconds = b"$10\r\n1";
-            for at in 0..bytes.len().saturating_sub(seconds.len()) {
-                if bytes[at..].starts_with(seconds) {
-                    bytes[at + seconds.len() - 1] = b'2';
-                }
-            }
-        }
-        if to.write_all(bytes).is_err() {
-            break;
+/// Timestamps in seconds are the only ten-digit strings in these replies. Changes their leading 1 to a 2.
+fn shift_times(bytes: &mut [u8]) {
+    let seconds = b"$10\r\n1";
+    for at in 0..bytes.len().saturating_sub(seconds.len()) {
+        if bytes[at..].starts_with(seconds) {
+            bytes[at + seconds.len() - 1] = b'2';
         }
     }
-    let _ = to.shutdown(Shutdown::Both);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clock_step_is_reported() {
     let node = Node::start(&[]).unwrap();
-    let (port, ahead) = start_clock_proxy(node.port());
+    let (proxy, ahead) = start_clock_proxy(node.port());
     let log = IncidentLog::default();
-    let locks = log.locks_on(at(port));
+    let locks = log.locks_on(at(proxy.port()));
     let stepped = |forwards: bool| move |kind: &IncidentKind| matches!(kind, IncidentKind::ClockStepped { forward, by } if *forward == forwards && *by > LONG);
     for _ in 0..2 {
         locks.mutex("m").acquire().await.unwrap().release().await.unwrap();

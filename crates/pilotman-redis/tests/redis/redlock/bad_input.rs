@@ -33,7 +33,9 @@ fn refused(redlock: Redlock) -> Error {
 
 #[test]
 fn a_quorum_without_nodes_is_refused() {
-    assert_error(&refused(Redlock::new([])), ErrorKind::Misconfigured, &["without nodes"]);
+    let error = refused(Redlock::new([]));
+    assert_error(&error, ErrorKind::Misconfigured, &["without nodes", "redlock://"]);
+    assert_eq!(error.backend(), Some("redlock"));
 }
 
 #[test]
@@ -427,4 +429,13 @@ async fn first_use_with_a_missing_node_reports_quarantine() {
     quorum.0[2].kill().unwrap();
     let locks = quorum_locks(quorum.redlock().quarantine(false));
     assert!(within("an answer", SHORT_TIMEOUT, locks.mutex("m").try_acquire()).await.unwrap().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: it starts three servers"]
+async fn reading_a_record_reports_a_configuration_error() {
+    let quorum = TestNodes::start_initialized(3).await;
+    let locks = quorum_locks(quorum.redlock().name("another"));
+    let error = locks.election("e").leader().await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["another set of nodes"]);
 }

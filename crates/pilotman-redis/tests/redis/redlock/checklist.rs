@@ -1,7 +1,8 @@
 //! A checklist of Redlock scenarios: those that RedLock.net tests, and those that other libraries leave untested.
 //!
-//! - `parity`: only three of five (or six) nodes are up; overlapping, sequential and racing acquires; renewal counts; a
-//!   crashed holder; cancellation; password, database, key format and TLS; a user-supplied client; an empty node list.
+//! - `votes`: only three of five (or six) nodes are up; overlapping and racing acquires.
+//! - `nodes`: password, database, key format and TLS; a user-supplied client.
+//! - The conformance suite: sequential acquires, renewals, a crashed holder and cancellation.
 //! - [`hung`]: one node hangs.
 //! - [`renewal`]: a lock acquired on the second attempt is renewed (RedLock.net #97); a renewal never re-creates a hold
 //!   (RedLock.net #48); a node is out of memory or read-only during a renewal; the shortest lease; 10 000 holds; a

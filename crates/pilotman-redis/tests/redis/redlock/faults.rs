@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use pilotman_core::{Guard, Locks, Release};
+use pilotman_core::{Guard, HoldState, Locks, Release};
 use pilotman_redis::Redlock;
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::redis::{Node, Reply};
@@ -378,4 +378,62 @@ async fn a_hundred_new_holds_survive_losing_two_of_five_nodes() {
     }
     let kept = survivors_of_losing_two_of_five_nodes(100, false).await;
     assert!(kept >= 90, "{kept}");
+}
+
+/// One node's clock is behind from the start. Whichever nodes a client reaches, the client must neither treat that
+/// clock as stepped nor use it as the median time.
+#[tokio::test(flavor = "multi_thread")]
+async fn clock_that_was_always_behind_causes_no_quarantine() {
+    let nodes = TestNodes(start(3, |_| Node::start_with_clock(&[]).unwrap()));
+    nodes.0[0].step_clock(-2).unwrap();
+    let quorum = nodes.initialize().await;
+    let existing_client = quorum.ready().await;
+    for _ in 0..3 {
+        let proxies = quorum.proxies();
+        proxies.cut(2);
+        let partitioned_client = proxies.locks();
+        for locks in [&quorum.ready().await, &partitioned_client, &existing_client] {
+            let guard = within("the lock is free", LONG, locks.mutex("m").acquire()).await.unwrap();
+            guard.release().await.unwrap();
+        }
+    }
+}
+
+/// Under load with a node down, retried releases crowded out the renewals.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: load for three leases"]
+async fn load_with_a_node_down_loses_no_hold_in_real_time() {
+    if !run_isolated(module_path!(), "load_with_a_node_down_loses_no_hold_in_real_time") {
+        return;
+    }
+    const LEASE: Duration = Duration::from_millis(3000);
+    let mut quorum = TestNodes::start_initialized(3).await;
+    let locks = quorum.ready().await;
+    quorum.0[2].kill().unwrap();
+    let held = locks.mutex("held").lease(LEASE).acquire().await.unwrap();
+    let stop = Arc::new(AtomicBool::new(false));
+    let tasks: Vec<_> = (0..16)
+        .map(|task| {
+            let (locks, stop) = (locks.clone(), stop.clone());
+            tokio::spawn(async move {
+                let mut pairs = 0;
+                while !stop.load(Ordering::Relaxed) {
+                    let guard = locks.mutex(format!("m{task}")).acquire().await.unwrap();
+                    guard.release().await.unwrap();
+                    pairs += 1;
+                }
+                pairs
+            })
+        })
+        .collect();
+    let start = Instant::now();
+    while start.elapsed() < LEASE * 3 {
+        assert_ne!(held.state(), HoldState::Lost, "after {:?}", start.elapsed());
+        tokio::time::sleep(ms(20)).await;
+    }
+    stop.store(true, Ordering::Relaxed);
+    for task in tasks {
+        assert!(within("the task ends", LONG, task).await.unwrap() > 0);
+    }
+    assert!(held.renewals() > 3, "{}", held.renewals());
 }

@@ -12,6 +12,6 @@ mod dotnet;
 mod duplicates;
 mod existing;
 mod faults;
+mod nodes;
 mod outages;
-mod parity;
-mod regressions;
+mod votes;

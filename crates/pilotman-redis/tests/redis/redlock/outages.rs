@@ -217,3 +217,38 @@ async fn doctor_knows_that_a_new_node_is_quarantined_once_the_others_can_vote() 
     tokio::time::sleep(ms(2100)).await;
     assert_eq!(quorum_finding(quorum_locks(redlock)).await, Severity::Warning);
 }
+
+/// A client that has quarantine disabled must not end a node's quarantine for other clients.
+#[tokio::test(flavor = "multi_thread")]
+async fn disabling_quarantine_does_not_affect_other_clients() {
+    let mut quorum = TestNodes::start_initialized(3).await;
+    for node in &mut quorum.0[..2] {
+        node.restart().unwrap();
+    }
+    let refused = async || {
+        let locks = quorum.locks();
+        // On a busy machine, connecting may take longer than one attempt.
+        let _ = locks.check().await;
+        locks.mutex("m").try_acquire().await.unwrap_err()
+    };
+    assert_error(&refused().await, ErrorKind::NoQuorum, &["quarantined"]);
+    let without_quarantine = quorum_locks(quorum.redlock().quarantine(false));
+    let guard = without_quarantine.mutex("m").try_acquire().await.unwrap().expect("this client ignores the quarantine");
+    guard.release().await.unwrap();
+    assert_error(&refused().await, ErrorKind::NoQuorum, &["quarantined"]);
+}
+
+/// A corrupt membership record counts as a loss of data, and the node recovers.
+#[tokio::test(flavor = "multi_thread")]
+async fn corrupt_membership_record_is_rewritten() {
+    let quorum = TestNodes::start_initialized(3).await;
+    let locks = quorum.ready().await;
+    quorum.0[0].cli(&["SET", "pilotman:quorum", "garbage"]).unwrap();
+    let record = || quorum.0[0].cli(&["GET", "pilotman:quorum"]).unwrap();
+    let start = Instant::now();
+    while !record().text().is_some_and(|record| record.starts_with("test/3|")) {
+        assert!(start.elapsed() < LONG, "{:?}", record());
+        let guard = within("two nodes are enough", LONG, locks.mutex("m").acquire()).await.unwrap();
+        guard.release().await.unwrap();
+    }
+}

@@ -347,3 +347,37 @@ async fn promoted_replica_rejoins() {
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     drop(granted("the lock is handed off", LONG, next).await);
 }
+
+/// A flushed node rejoins the quorum, and renewals restore the hold on it even if there are no new acquires.
+#[tokio::test(flavor = "multi_thread")]
+async fn renewals_restore_hold_on_a_flushed_node() {
+    let quorum = TestNodes::start_initialized(3).await;
+    let locks = quorum.ready().await;
+    let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
+    quorum.held_on("m", 3).await;
+    eventually("the hold is renewed", LONG, || guard.renewals() >= 1).await;
+    quorum.0[1].cli(&["FLUSHALL"]).unwrap();
+    quorum.held_on("m", 3).await;
+    guard.ensure_held().unwrap();
+}
+
+/// New holds that are missing from one node are renewed early, in one batch (a follow-up renewal). Each hold must keep
+/// its own lease.
+#[tokio::test(flavor = "multi_thread")]
+async fn follow_up_keeps_the_lease_of_each_hold() {
+    let quorum = TestNodes::start_initialized(3).await;
+    let locks = quorum.ready().await;
+    let leases = [20_000, 60_000].repeat(5);
+    let name = |nth: usize| format!("m{nth}");
+    for nth in 0..leases.len() {
+        quorum.0[2].cli(&["SET", &name(nth), "theirs", "PX", "60000"]).unwrap();
+    }
+    let mutexes: Vec<_> =
+        leases.iter().enumerate().map(|(nth, lease)| locks.mutex(name(nth)).lease(ms(*lease))).collect();
+    let _guards = futures_util::future::join_all(mutexes.iter().map(|mutex| mutex.try_acquire())).await;
+    for (nth, lease) in leases.into_iter().enumerate() {
+        queued(&quorum.0[2], &name(nth), 1).await;
+        let left = quorum.0[0].cli(&["PTTL", &name(nth)]).unwrap().integer().unwrap();
+        assert!(left > 0 && (left > 20_000) == (lease > 20_000), "{left} ms are left of {lease}");
+    }
+}

@@ -122,3 +122,20 @@ async fn tokens_increase_when_one_counter_is_far_ahead() {
         assert!(last[0] > before[0] + 1);
     }
 }
+
+/// An oversized token counter disables only the node that stores it.
+#[tokio::test(flavor = "multi_thread")]
+async fn oversized_counter_does_not_spread() {
+    let quorum = TestNodes::start_initialized(3).await;
+    let locks = quorum.ready().await;
+    let key = "pilotman:quorum:token:mutex:{m}";
+    assert_eq!(quorum.0[0].cli(&["SET", key, "9007199254740990"]).unwrap(), Reply::Text("OK".to_owned()));
+    let mut last = 0;
+    for _ in 0..3 {
+        let guard = within("two nodes are enough", LONG, locks.mutex("m").acquire()).await.unwrap();
+        let token = guard.token().unwrap();
+        assert!(token > last && token < 9_000_000_000_000_000, "{token}");
+        last = token;
+        guard.release().await.unwrap();
+    }
+}
