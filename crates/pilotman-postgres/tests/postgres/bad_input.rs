@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, Primitive};
 use pilotman_postgres::{Postgres, PostgresBackend, Scope, TlsMode};
@@ -236,4 +236,22 @@ async fn names_are_case_sensitive_unless_they_are_keys() {
     let exact = locks(server.options("exact").names(pilotman_core::NameRule::Exact));
     assert_error(&exact.mutex("not a key").try_acquire().await.unwrap_err(), ErrorKind::InvalidName, &["key"]);
     exact.mutex("00000000075bcd15").acquire().await.unwrap().release().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn zero_idle_timeout_does_not_spin() {
+    let server = Cluster::start(&[]).unwrap();
+    let admin = client(server.port()).await;
+    let locks =
+        locks(options_for_port(server.port()).sessions(session_options(|options| options.idle = Duration::ZERO)));
+    locks.check().await.unwrap();
+    let count_commits = || async {
+        value(&admin, "select pg_stat_clear_snapshot()").await;
+        let sql = "select xact_commit from pg_stat_database where datname=current_database()";
+        value(&admin, sql).await.unwrap().parse::<i64>().unwrap()
+    };
+    let before = count_commits().await;
+    tokio::time::sleep(ms(3000)).await;
+    let transactions = count_commits().await - before;
+    assert!(transactions < 100, "{transactions} transactions in 3 s of doing nothing");
 }

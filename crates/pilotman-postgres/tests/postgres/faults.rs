@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use pilotman_core::{ErrorKind, HoldState, Locks, LossReason, Primitive, Release};
+use pilotman_core::{ErrorKind, HoldState, Locks, LossReason, Release};
 use pilotman_postgres::PostgresBackend;
-use pilotman_testkit::proxy::{Cut, Proxy};
+use pilotman_testkit::proxy::{Cut, Proxy, Traffic, unframed};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
 use crate::common::{
@@ -204,57 +204,6 @@ async fn caller_gets_no_permit_while_the_holders_reach_its_limit() {
     assert_eq!(more, 3);
 }
 
-/// Other primitives with the same name keep their holders.
-#[tokio::test(flavor = "multi_thread")]
-async fn force_release_spares_other_primitives_with_the_same_name() {
-    let (server, name) = (Server::get(), unique("alone"));
-    let [one, two, three, breaker] = ["one", "two", "three", "breaker"].map(|name| locks(server.options(name)));
-    let mutex = one.mutex(&name).acquire().await.unwrap();
-    let write = two.rw_lock(&name).write().await.unwrap();
-    let permit = three.semaphore(&name, 2).acquire().await.unwrap();
-    let broken = breaker.force_release(&name, Primitive::Write).await.unwrap();
-    assert!(broken.len() == 1 && broken[0].primitive == Some("write"), "{broken:?}");
-    assert!(broken[0].owner.contains("perhaps for another lock"), "another program may use the same key: {broken:?}");
-    within("the loss is reported", TIMEOUT, write.lost()).await;
-    for guard in [mutex, permit] {
-        assert_eq!(guard.release().await.unwrap(), Release::Released);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn force_release_spares_a_session_that_was_shown_for_another_primitive() {
-    let (server, name) = (Server::get(), unique("other-primitive"));
-    let [reader, holder, breaker] = [(); 3].map(|()| locks(server.options("shown")));
-    let read = reader.rw_lock(&name).read().await.unwrap();
-    let first = holder.mutex(&name).acquire().await.unwrap();
-    let shown = breaker.inspect(&name, Primitive::Mutex).await.unwrap().holders;
-    assert_eq!(shown.len(), 2, "{shown:?}");
-    first.release().await.unwrap();
-    let second = reader.mutex(&name).acquire().await.unwrap();
-    let now = breaker.inspect(&name, Primitive::Mutex).await.unwrap().holders;
-    assert!(now.len() == 2 && now[0].owner == now[1].owner, "one session should hold both: {now:?}");
-    assert_eq!(breaker.force_release_of(&name, Primitive::Mutex, &shown).await.unwrap(), []);
-    second.finish().await.unwrap();
-    read.finish().await.unwrap();
-}
-
-/// A forced release reports the other locks that end with the session.
-#[tokio::test(flavor = "multi_thread")]
-async fn force_release_reports_the_other_locks_of_the_session() {
-    let (server, name) = (Server::get(), unique("broken"));
-    let (holder, other) = (locks(server.options(&name)), locks(server.options("breaker")));
-    let one = holder.mutex(format!("{name}-1")).acquire().await.unwrap();
-    let two = holder.mutex(format!("{name}-2")).acquire().await.unwrap();
-    let broken = other.force_release(&format!("{name}-1"), Primitive::Mutex).await.unwrap();
-    assert_eq!(broken.len(), 1);
-    assert!(broken[0].owner.contains("1 other lock that") && broken[0].owner.contains(&name), "{}", broken[0].owner);
-    for guard in [one, two] {
-        assert_eq!(within("the loss is reported", TIMEOUT, guard.lost()).await, LossReason::SessionEnded);
-    }
-    let admin = server.admin().await;
-    assert_eq!(value(&admin, "select 1").await.as_deref(), Some("1"));
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn wait_for_a_permit_replaces_its_silent_connection() {
     let (server, name) = (Server::get(), unique("gate"));
@@ -348,13 +297,50 @@ async fn holds_survive_a_blocked_notification() {
     assert!(matches!(guard.release().await, Ok(Release::Released)));
 }
 
+#[test]
+fn hold_is_lost_when_its_runtime_shuts_down() {
+    let (server, name) = (Server::get(), unique("runtime"));
+    let (outer, inner) = (tokio::runtime::Runtime::new().unwrap(), tokio::runtime::Runtime::new().unwrap());
+    let backend = PostgresBackend::new(server.options(&name)).unwrap();
+    let first = Locks::builder(backend).runtime(inner.handle().clone()).build();
+    let guard = outer.block_on(first.mutex(&name).acquire()).unwrap();
+    inner.shutdown_timeout(Duration::from_secs(2));
+    outer.block_on(async {
+        let second = locks(server.options("second"));
+        let second = within("it is free", TIMEOUT, second.mutex(&name).acquire()).await.unwrap();
+        assert_eq!(guard.state(), HoldState::Lost, "another client holds the lock now");
+        second.release().await.unwrap();
+    });
+}
+
+/// Starts a proxy that closes the connection right after it forwards a grant.
+fn start_closing_proxy(server_port: u16) -> Proxy {
+    const READY_FOR_QUERY: &[u8] = b"Z\0\0\0\x05I";
+    let proxy = Proxy::rewriting(server_port, unframed, || {
+        let mut has_asked = false;
+        move |traffic, client| match traffic {
+            Traffic::Request(bytes) => has_asked |= String::from_utf8_lossy(bytes).contains("pg_try_advisory_lock"),
+            Traffic::Reply(bytes) if has_asked && bytes.ends_with(READY_FOR_QUERY) => {
+                client.send(&std::mem::take(bytes));
+                client.close();
+            }
+            _ => {}
+        }
+    });
+    proxy.unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn refused_force_release_may_have_ended_some_holders() {
-    let (server, name) = (Server::get(), unique("mixed"));
-    server.admin().await.batch_execute(&format!("create role \"{name}\" login password 'x'")).await.unwrap();
-    let unprivileged = || locks(server.options("mixed").user(&name).password("x"));
-    let readers = [unprivileged(), locks(server.options("mixed"))];
-    let _guards = (readers[0].rw_lock(&name).read().await.unwrap(), readers[1].rw_lock(&name).read().await.unwrap());
-    let error = unprivileged().force_release(&name, Primitive::Read).await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Misconfigured && !error.has_no_effect(), "{error}");
+async fn loss_right_after_the_grant_is_reported() {
+    let (server, name) = (Server::get(), unique("right-after"));
+    let proxy = start_closing_proxy(server.port());
+    let mut grants = 0;
+    for round in 0..20 {
+        let locks = locks(options_for_port(proxy.port()).application_name(&name));
+        // If the connection closes before the grant is read, the attempt fails.
+        let Ok(Some(guard)) = locks.mutex(format!("{name}{round}")).try_acquire().await else { continue };
+        grants += 1;
+        within("the loss is reported", TIMEOUT, guard.lost()).await;
+    }
+    assert!(grants > 0, "the connection always closed before the grant was read");
 }

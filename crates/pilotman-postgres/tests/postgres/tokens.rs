@@ -7,8 +7,8 @@ use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
 use crate::common::{
-    Server, TIMEOUT, assert_error, client, eventually, locks, ms, options_for_port, session_options, unique, value,
-    within,
+    Server, TIMEOUT, assert_error, client, count_locks, eventually, locks, ms, options_for_port, session_options,
+    unique, value, within,
 };
 
 async fn token(locks: &Locks, name: &str) -> u64 {
@@ -218,5 +218,24 @@ async fn tokens_increase_across_a_restore_into_the_running_server() {
         value(&admin, &format!("select setval('\"{sequence}\"',{backup})")).await;
         let next = token(&running, &sequence).await;
         assert!(next > later, "{next} after {later}, {scope:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unsuitable_sequence_is_refused_and_leaves_no_lock() {
+    let (server, name) = (Server::get(), unique("sequence"));
+    let admin = server.admin().await;
+    for (nth, definition) in
+        ["minvalue -10 start -10", "increment -1 minvalue 0 maxvalue 9 start 9", "cache 20", "maxvalue 9 cycle"]
+            .iter()
+            .enumerate()
+    {
+        let sequence = format!("public.s{}_{nth}", std::process::id());
+        admin.batch_execute(&format!("create sequence {sequence} {definition}")).await.unwrap();
+        let locks = locks(server.options(&name).token_sequence(&sequence).unwrap());
+        let error = locks.mutex(&name).fenced().unwrap().try_acquire().await.unwrap_err();
+        assert!(error.to_string().contains("cache of 1"), "{definition}: {error}");
+        eventually("nothing is left", || async { count_locks(&admin, &name).await == 0 }).await;
+        admin.batch_execute(&format!("drop sequence {sequence}")).await.unwrap();
     }
 }
