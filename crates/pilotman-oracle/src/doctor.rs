@@ -29,7 +29,7 @@ pub(crate) async fn diagnose(session: &mut OracleSession, max_sessions: usize) -
     findings.push(check_rights(session, has_privilege("ALTER SYSTEM")).await);
     findings.push(Finding::note(
         "verified",
-        "this backend was never run on a real Oracle Database, only on stand-ins that behave as documented",
+        "this backend was never run on a real Oracle Database, only on a stand-in that behaves as documented",
     ));
     // The checks above treat a failed query as a missing permission. Make sure that the cause wasn't a broken session.
     session.ensure_usable()?;

@@ -70,6 +70,8 @@ mod control;
 mod doctor;
 #[doc(hidden)]
 pub mod driver;
+#[cfg(all(test, feature = "thin"))]
+mod failover_tests;
 mod failure;
 pub mod fence;
 mod inspect;

@@ -1,73 +1,80 @@
-//! Runs the conformance suite on a fake database. The full test tier also runs the suite with the thin driver over a
-//! socket, on a stand-in that speaks Oracle's protocol. If `PILOTMAN_TEST_ORACLE_URL` is set, the suite runs on the
-//! real database at that URL instead.
+//! Runs the conformance suite with the thin driver, on a stand-in that speaks Oracle's protocol. If
+//! `PILOTMAN_TEST_ORACLE_URL` is set, the suite runs on the real database at that URL instead.
 
-mod fake;
 mod real;
-#[cfg(feature = "thin")]
-mod stand_in;
 
 use std::any::Any;
 use std::collections::BTreeMap;
+use std::process::ExitCode;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pilotman_conformance::{LoseHold, UnderTest};
 use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
+use pilotman_testkit_oracle::StandIn;
 
-use fake::{Database, FakeDriver};
-
-/// The database of each running case, keyed by the case's namespace (`place`), such as `p4711` for port 4711. Empty in
+/// The stand-in of each running case, keyed by the case's namespace (`place`), such as `p4711` for port 4711. Empty in
 /// the suite's child processes.
-static DATABASES: Mutex<BTreeMap<String, Weak<Database>>> = Mutex::new(BTreeMap::new());
+static STAND_INS: Mutex<BTreeMap<String, Weak<StandIn>>> = Mutex::new(BTreeMap::new());
 
-fn main() -> std::process::ExitCode {
+fn main() -> ExitCode {
     if real::url().is_some() {
         return pilotman_conformance::main(real::under_test());
     }
-    let fake = UnderTest::new("oracle", connect)
+    if cfg!(not(feature = "thin")) {
+        println!("skipped: the stand-in needs the feature 'thin'");
+        return ExitCode::SUCCESS;
+    }
+    let under_test = UnderTest::new("oracle", connect)
         .each_case(|| {
-            let running = Database::start();
-            let place = format!("p{}", running.port);
-            DATABASES.lock().unwrap().insert(place.clone(), Arc::downgrade(&running));
-            (place, Box::new(running) as Box<dyn Any>)
+            let stand_in = Arc::new(StandIn::start().expect("a port"));
+            let place = format!("p{}", stand_in.address().port());
+            STAND_INS.lock().unwrap().insert(place.clone(), Arc::downgrade(&stand_in));
+            (place, Box::new(stand_in) as Box<dyn Any>)
         })
         // The number of locks that the load test holds at once.
         .names(1000)
-        // Starting a thread for each session takes a while on a busy machine.
-        .settle(Duration::from_millis(300))
+        // A new waiter is slow to join the queue: its login takes several messages and many hashes.
+        .settle(Duration::from_millis(700))
         .lose(kill_holder)
         .leak_check(check_leftovers);
-    #[cfg(feature = "thin")]
-    return pilotman_conformance::main_all([fake, stand_in::under_test()]);
-    #[cfg(not(feature = "thin"))]
-    pilotman_conformance::main_all([fake])
+    pilotman_conformance::main(under_test)
 }
 
 fn connect(place: &str) -> OracleBackend {
-    // Before the database starts, `place` has no port. The suite then only reads the capabilities, so any port will do.
-    let port = place.trim_start_matches('p').parse().unwrap_or(1);
-    let oracle = Oracle::new("localhost/TESTS").expect("a valid connect string").user("APP").password("app");
+    // Before the stand-in starts, `place` has no port. The suite then only reads the capabilities, so any port will do.
+    let port = place.trim_start_matches('p').parse().unwrap_or(1u16);
+    let oracle = Oracle::new(format!("127.0.0.1:{port}/STANDIN")).expect("a valid connect string");
+    let oracle = oracle.user("pilotman").password("a-password").connect_timeout(Duration::from_secs(20));
     // Each upgradeable read needs its own session, and one case holds many such reads at once.
     let mut sessions = SessionOptions::default();
     sessions.max_sessions = 256;
-    OracleBackend::with_driver(oracle.sessions(sessions), Arc::new(FakeDriver::new(port))).expect("valid options")
+    OracleBackend::new(oracle.sessions(sessions)).expect("valid options")
 }
 
-fn database(place: &str) -> Arc<Database> {
-    DATABASES.lock().unwrap().get(place).and_then(Weak::upgrade).expect("the case is running")
+fn stand_in(place: &str) -> Arc<StandIn> {
+    STAND_INS.lock().unwrap().get(place).and_then(Weak::upgrade).expect("the case is running")
 }
 
 /// Ends the session of the holder, as an administrator would.
 fn kill_holder(hold: &LoseHold<'_>) -> bool {
-    let database = database(hold.place);
-    let holders = database.holders(hold.physical);
-    let [session] = holders[..] else { return false };
-    database.kill(session);
-    true
+    let stand_in = stand_in(hold.place);
+    let locks = stand_in.locks();
+    let holders: Vec<_> =
+        locks.iter().filter(|entry| entry.name.as_deref() == Some(hold.physical) && entry.held.is_some()).collect();
+    let [holder] = holders[..] else { return false };
+    stand_in.kill(holder.sid)
 }
 
 /// Checks that no session has a lock or waits for one.
 fn check_leftovers(place: &str) {
-    database(place).until("nothing is held", |database| database.locks.in_use() == 0);
+    let (stand_in, start) = (stand_in(place), Instant::now());
+    loop {
+        let locks = stand_in.locks();
+        if locks.is_empty() {
+            return;
+        }
+        assert!(start.elapsed() < Duration::from_secs(30), "left behind: {locks:?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
 }

@@ -6,6 +6,7 @@ use std::net::{Shutdown, TcpStream};
 use std::sync::mpsc::{self, Receiver};
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use crate::builtin::Builtin;
 use crate::database::{OraError, Outcome};
@@ -166,9 +167,8 @@ impl Connection {
             Call::DataTypes => (Reply::DataTypes, message::data_types()),
             Call::Login { is_second: false, user, pairs } => (Reply::Challenge, self.challenge(&user, pairs)),
             Call::Login { is_second: true, pairs, .. } => match self.login(&pairs) {
-                Some(answer) => (Reply::Login, answer),
-                None => {
-                    let error = OraError::new(1017, "invalid username/password; logon denied");
+                Ok(answer) => (Reply::Login, answer),
+                Err(error) => {
                     self.reply(Reply::Login, message::failed(&error, 0))?;
                     return Err(Disconnected);
                 }
@@ -247,24 +247,28 @@ impl Connection {
         answer
     }
 
-    /// Checks the password, opens the session and returns the reply. Returns `None` if the password is wrong.
-    fn login(&mut self, pairs: &HashMap<String, String>) -> Option<Writer> {
+    /// Returns the key that client and server now share, or `None` if the password is wrong.
+    fn check_password(&mut self, pairs: &HashMap<String, String>) -> Option<[u8; 32]> {
         let challenge = self.challenge.take()?;
         let binary = |key: &str| pairs.get(key).and_then(|value| password::unhex(value));
         let verifier = self.shared.verifier(self.login_pairs.get("user")?);
         let key = verifier.shared_key(&challenge, &binary("AUTH_SESSKEY")?)?;
         let password = password::decrypt_password(&key, &binary("AUTH_PASSWORD")?)?;
-        if password != self.shared.settings.password.as_bytes() {
-            return None;
-        }
-        let sid = self.shared.database.locks.open();
-        let serial = Builtin::serial(sid);
+        (password == self.shared.settings.password.as_bytes()).then_some(key)
+    }
+
+    /// Checks the password, opens the session and returns the reply.
+    fn login(&mut self, pairs: &HashMap<String, String>) -> Result<Writer, OraError> {
+        let denied = || OraError::new(1017, "invalid username/password; logon denied");
+        let key = self.check_password(pairs).ok_or_else(denied)?;
         let label = |key: &str| self.login_pairs.get(key).cloned().unwrap_or_default();
-        let session =
-            Session { sid, serial, user: label("user"), program: label("AUTH_PROGRAM_NM"), labels: HashMap::new() };
+        let (user, program) = (label("user"), label("AUTH_PROGRAM_NM"));
+        let sid = self.shared.database.open(user.clone(), program.clone())?;
+        let serial = Builtin::serial(sid);
+        let session = Session { sid, serial, user, program, labels: HashMap::new() };
         self.shared.begin_session(self.connection_id, session);
-        self.sid.set(sid).ok()?;
-        Some(message::login(&[
+        self.sid.set(sid).map_err(|_| denied())?;
+        Ok(message::login(&[
             ("AUTH_SVR_RESPONSE", password::hex(&password::proof(&key)), 0),
             // Oracle Database 19.3
             ("AUTH_VERSION_NO", (19 << 24 | 3 << 16).to_string(), 0),
@@ -300,6 +304,7 @@ impl Connection {
             }
         })?;
         let statement = self.cursors.get_mut(&cursor).ok_or_else(|| OraError::new(1001, "invalid cursor"))?;
+        self.shared.injector.stall_if_triggered(self.connection_id, &statement.sql);
         Ok(match outcome {
             Outcome::Block { outs, inputs } => {
                 statement.inputs = inputs;
@@ -337,7 +342,8 @@ impl Connection {
                     Err(ReadError::Incomplete) => {}
                 }
             }
-            let packet = self.packets.recv().map_err(|_| Disconnected)?;
+            let idle_limit = self.shared.database.state().catalog.idle_limit.unwrap_or(Duration::MAX);
+            let packet = self.packets.recv_timeout(idle_limit).map_err(|_| Disconnected)?;
             match packet.kind {
                 packet::DATA if packet.flags & packet::END_OF_STREAM != 0 => return Err(Disconnected),
                 packet::DATA => self.received.extend_from_slice(&packet.body),

@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// A value of a bind or a column. TRUE and FALSE are the numbers 1 and 0.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Value {
     /// NULL, which includes the empty string.
     Null,

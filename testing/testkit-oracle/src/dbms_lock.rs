@@ -34,6 +34,8 @@ pub const LONGEST_NAME: usize = 128;
 /// The highest lock id that a user may choose. `ALLOCATE_UNIQUE` assigns the ids above it.
 const HIGHEST_USER_ID: i64 = 1_073_741_823;
 const HIGHEST_ID: i64 = 1_999_999_999;
+/// The number of digits of an allocated id.
+const ID_DIGITS: usize = 10;
 
 /// The mode of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -81,7 +83,7 @@ impl Mode {
 pub enum Lock<'a> {
     /// By a number that the users have agreed on.
     Id(i64),
-    /// By the handle that `ALLOCATE_UNIQUE` gave for a name.
+    /// By the handle that `ALLOCATE_UNIQUE` gave this session for a name.
     Handle(&'a str),
 }
 
@@ -109,6 +111,8 @@ pub struct Entry {
     pub held: Option<Mode>,
     /// The mode that the session waits for.
     pub wanted: Option<Mode>,
+    /// How long the session has held the lock; zero if it is only waiting.
+    pub held_for: Duration,
 }
 
 /// The locks of a database and its sessions.
@@ -123,7 +127,10 @@ struct State {
     last_sid: Sid,
     /// The open sessions. The value is `None` while a session can make calls, and otherwise says why it can't.
     sessions: HashMap<Sid, Option<Ended>>,
+    /// The names that have not expired.
     names: HashMap<String, i64>,
+    /// The name for which each id was allocated.
+    allocated: HashMap<i64, String>,
     locks: BTreeMap<i64, Queue>,
 }
 
@@ -138,6 +145,7 @@ struct Owner {
     sid: Sid,
     mode: Mode,
     until_commit: bool,
+    since: Instant,
 }
 
 impl fmt::Debug for LockTable {
@@ -174,6 +182,14 @@ impl LockTable {
         true
     }
 
+    /// Frees a session's locks, but lets it continue.
+    pub(crate) fn release_all(&self, sid: Sid) {
+        for queue in self.lock_state().locks.values_mut() {
+            queue.owners.retain(|owner| owner.sid != sid);
+        }
+        self.changed.notify_all();
+    }
+
     /// Interrupts a session's current wait, and fails its later calls until [`LockTable::resume`].
     pub fn interrupt(&self, sid: Sid) {
         if let Some(ended @ None) = self.lock_state().sessions.get_mut(&sid) {
@@ -197,15 +213,26 @@ impl LockTable {
         self.lock_state().check(sid)
     }
 
-    /// Implements `ALLOCATE_UNIQUE`. Returns the handle for a name, or `None` if the name is empty or too long.
-    pub fn allocate_unique(&self, name: &str) -> Option<String> {
+    /// Implements `ALLOCATE_UNIQUE`. Returns a session's handle for a name, or `None` if it is empty or too long.
+    pub fn allocate_unique(&self, sid: Sid, name: &str) -> Option<String> {
         if name.is_empty() || name.len() > LONGEST_NAME {
             return None;
         }
         let mut state = self.lock_state();
-        let next = HIGHEST_USER_ID + 1 + i64::try_from(state.names.len()).ok()?;
+        let next = HIGHEST_USER_ID + 1 + i64::try_from(state.allocated.len()).ok()?;
         let id = *state.names.entry(name.into()).or_insert(next);
-        Some(handle(id))
+        state.allocated.insert(id, name.into());
+        Some(handle(sid, id))
+    }
+
+    /// Forgets a name, as the database may do after ten days. Its lock remains, but the name then gets another.
+    pub fn expire(&self, name: &str) {
+        self.lock_state().names.remove(name);
+    }
+
+    /// Returns the allocated names with their ids.
+    pub(crate) fn names(&self) -> HashMap<String, i64> {
+        self.lock_state().names.clone()
     }
 
     /// Implements `REQUEST`. Blocks the calling thread while it waits.
@@ -215,7 +242,7 @@ impl LockTable {
     pub fn request(&self, sid: Sid, lock: Lock<'_>, mode: i64, timeout: i64, until_commit: bool) -> Result<i64, Ended> {
         let mut state = self.lock_state();
         state.check(sid)?;
-        let (id, mode) = match state.parameters(lock, mode, timeout) {
+        let (id, mode) = match state.parameters(sid, lock, mode, timeout) {
             Ok(parameters) => parameters,
             Err(answer) => return Ok(answer),
         };
@@ -225,7 +252,9 @@ impl LockTable {
         }
         queue.waiting.push((sid, mode));
         let wait_result = self.wait(state, sid, id, timeout);
-        self.finish_wait(sid, id, wait_result, |queue| queue.owners.push(Owner { sid, mode, until_commit }))
+        self.finish_wait(sid, id, wait_result, |queue| {
+            queue.owners.push(Owner { sid, mode, until_commit, since: Instant::now() })
+        })
     }
 
     /// Implements `CONVERT`. Blocks the calling thread while it waits, and keeps the old mode on failure.
@@ -235,7 +264,7 @@ impl LockTable {
     pub fn convert(&self, sid: Sid, lock: Lock<'_>, mode: i64, timeout: i64) -> Result<i64, Ended> {
         let mut state = self.lock_state();
         state.check(sid)?;
-        let (id, mode) = match state.parameters(lock, mode, timeout) {
+        let (id, mode) = match state.parameters(sid, lock, mode, timeout) {
             Ok(parameters) => parameters,
             Err(answer) => return Ok(answer),
         };
@@ -257,7 +286,7 @@ impl LockTable {
     pub fn release(&self, sid: Sid, lock: Lock<'_>) -> Result<i64, Ended> {
         let mut state = self.lock_state();
         state.check(sid)?;
-        let id = match state.id(lock) {
+        let id = match state.id(sid, lock) {
             Ok(id) => id,
             Err(answer) => return Ok(answer),
         };
@@ -288,13 +317,14 @@ impl LockTable {
         let state = self.lock_state();
         let mut entries = Vec::new();
         for (id, queue) in &state.locks {
-            let name = state.names.iter().find(|(_, named)| *named == id).map(|(name, _)| name.clone());
-            let entry = |sid, held, wanted| Entry { sid, id: *id, name: name.clone(), held, wanted };
+            let name = state.allocated.get(id);
+            let entry =
+                |sid, held, wanted, held_for| Entry { sid, id: *id, name: name.cloned(), held, wanted, held_for };
             for owner in &queue.owners {
                 let wanted = queue.converting.iter().find(|(sid, _)| *sid == owner.sid).map(|(_, mode)| *mode);
-                entries.push(entry(owner.sid, Some(owner.mode), wanted));
+                entries.push(entry(owner.sid, Some(owner.mode), wanted, owner.since.elapsed()));
             }
-            entries.extend(queue.waiting.iter().map(|(sid, mode)| entry(*sid, None, Some(*mode))));
+            entries.extend(queue.waiting.iter().map(|(sid, mode)| entry(*sid, None, Some(*mode), Duration::ZERO)));
         }
         entries
     }
@@ -362,17 +392,20 @@ impl State {
     }
 
     /// Validates the parameters of a call. Returns the lock id and the mode, or the return code of the failure.
-    fn parameters(&self, lock: Lock<'_>, mode: i64, timeout: i64) -> Result<(i64, Mode), i64> {
-        let id = self.id(lock)?;
+    fn parameters(&self, sid: Sid, lock: Lock<'_>, mode: i64, timeout: i64) -> Result<(i64, Mode), i64> {
+        let id = self.id(sid, lock)?;
         let mode = Mode::from_number(mode).ok_or(answer::PARAMETER)?;
         if timeout < 0 { Err(answer::PARAMETER) } else { Ok((id, mode)) }
     }
 
-    fn id(&self, lock: Lock<'_>) -> Result<i64, i64> {
+    fn id(&self, sid: Sid, lock: Lock<'_>) -> Result<i64, i64> {
         match lock {
             Lock::Id(id) if (0..=HIGHEST_USER_ID).contains(&id) => Ok(id),
             Lock::Id(_) => Err(answer::PARAMETER),
-            Lock::Handle(text) => self.names.values().copied().find(|id| handle(*id) == text).ok_or(answer::HANDLE),
+            Lock::Handle(text) => {
+                let id = text.get(..ID_DIGITS).and_then(|digits| digits.parse().ok());
+                id.filter(|id| self.allocated.contains_key(id) && handle(sid, *id) == text).ok_or(answer::HANDLE)
+            }
         }
     }
 
@@ -421,7 +454,8 @@ impl State {
     }
 }
 
-fn handle(id: i64) -> String {
+/// Returns a handle that is valid only in one session, because Oracle's documentation forbids sharing handles.
+fn handle(sid: Sid, id: i64) -> String {
     debug_assert!((HIGHEST_USER_ID + 1..=HIGHEST_ID).contains(&id), "the id is outside the range for named locks");
-    format!("{id}{id}{:03}", id % 1000)
+    format!("{id}{sid:013}")
 }

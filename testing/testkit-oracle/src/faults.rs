@@ -39,6 +39,17 @@ pub enum Fault {
     Stall(usize),
 }
 
+/// When an [injected error](crate::StandIn::fail) occurs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Moment {
+    /// Instead of the next statement that contains the text.
+    Before,
+    /// Inside a block, instead of the next `EXECUTE IMMEDIATE` whose statement ends with the text.
+    Inside,
+    /// After the next statement that contains the text has run.
+    After,
+}
+
 /// Stores the pending faults. Blocks stalled connections, or all connections while the server is frozen.
 #[derive(Default)]
 pub(crate) struct FaultInjector {
@@ -52,6 +63,8 @@ struct State {
     is_frozen: bool,
     stalled: BTreeSet<u64>,
     faults: VecDeque<(Reply, Fault)>,
+    /// The connection that next runs a statement with this text is stalled.
+    stall_trigger: Option<String>,
 }
 
 impl FaultInjector {
@@ -79,6 +92,17 @@ impl FaultInjector {
 
     pub(crate) fn stall(&self, connection: u64) {
         self.lock().stalled.insert(connection);
+    }
+
+    pub(crate) fn stall_after(&self, text: &str) {
+        self.lock().stall_trigger = Some(text.into());
+    }
+
+    pub(crate) fn stall_if_triggered(&self, connection: u64, sql: &str) {
+        let mut state = self.lock();
+        if state.stall_trigger.take_if(|text| sql.contains(text.as_str())).is_some() {
+            state.stalled.insert(connection);
+        }
     }
 
     /// Returns the number of stalled connections.

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod builtin;
+mod catalog;
 mod connection;
 pub mod database;
 pub mod dbms_lock;
@@ -13,6 +14,6 @@ mod plsql;
 mod server;
 mod ttc;
 
-pub use builtin::Privilege;
-pub use faults::{Fault, Reply};
+pub use catalog::{Catalog, Privilege, Sequence};
+pub use faults::{Fault, Moment, Reply};
 pub use server::{Session, Settings, StandIn};

@@ -10,8 +10,8 @@
 //!   ORA-01017. `Settings::has_old_password` and `Settings::demands_encryption` make the server require features that
 //!   some drivers lack.
 //! - **Execute, re-execute.** Runs anonymous blocks with IN, OUT and IN OUT binds of VARCHAR2, CHAR and NUMBER (64-bit
-//!   integers). Answers queries on DUAL, directly or through a `REF CURSOR`. Also runs ALTER SESSION SET, CREATE
-//!   SEQUENCE, ALTER SEQUENCE and ALTER SYSTEM KILL SESSION.
+//!   integers). Answers queries on DUAL and a few system views, directly or through a `REF CURSOR`. Also runs ALTER
+//!   SESSION SET, CREATE SEQUENCE, ALTER SEQUENCE and ALTER SYSTEM KILL SESSION.
 //! - **Ping, commit, rollback, logoff.** Answers all four. There are no transactions, so commit and rollback only free
 //!   the locks requested with `release_on_commit`.
 //! - **Piggybacks (data sent along with a call).** Reads the list of closed cursors, and session labels such as the
@@ -28,10 +28,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::{io, mem};
 
-use crate::builtin::{Builtin, Privilege};
+use crate::builtin::Builtin;
+use crate::catalog::{Catalog, Privilege};
 use crate::connection;
-use crate::dbms_lock::{Entry, Sid};
-use crate::faults::{Fault, FaultInjector, Reply};
+use crate::database::OraError;
+use crate::dbms_lock::{Entry, LockTable, Sid};
+use crate::faults::{Fault, FaultInjector, Moment, Reply};
 use crate::password::Verifier;
 
 /// How a stand-in behaves.
@@ -171,13 +173,20 @@ impl StandIn {
         self.shared.database.locks.locks()
     }
 
+    /// The lock table, in which a test can play another client.
+    #[must_use]
+    pub fn lock_table(&self) -> &LockTable {
+        &self.shared.database.locks
+    }
+
     /// The sessions that are logged in.
     #[must_use]
     pub fn sessions(&self) -> Vec<Session> {
         let mut sessions: Vec<Session> =
             self.shared.state().sessions.values().map(|(_, session)| session.clone()).collect();
+        let database = self.shared.database.state();
         for session in &mut sessions {
-            if let Some(module) = self.shared.database.module(session.sid) {
+            if let Some(module) = database.sessions.get(&session.sid).and_then(|state| state.module.clone()) {
                 session.labels.insert("module", module);
             }
         }
@@ -199,13 +208,37 @@ impl StandIn {
         true
     }
 
+    /// Replaces a session by one without locks on the same connection, like a transparent failover.
+    pub fn fail_over(&self, sid: Sid) {
+        if let Some(session) = self.shared.database.state().sessions.get_mut(&sid) {
+            session.failovers += 1;
+        }
+        self.shared.database.locks.release_all(sid);
+    }
+
+    /// Blocks a session's traffic until [`Self::thaw`]. Neither side notices, and its locks remain.
+    pub fn stall(&self, sid: Sid) {
+        if let Some((connection, _)) = self.shared.state().sessions.get(&sid) {
+            self.shared.injector.stall(*connection);
+        }
+    }
+
+    /// Stalls the next session that runs a statement containing `text`, before the reply.
+    pub fn stall_after(&self, text: &str) {
+        self.shared.injector.stall_after(text);
+    }
+
+    /// Makes one statement fail with `error`. Replaces the pending error for the same moment.
+    pub fn fail(&self, moment: Moment, text: &str, error: OraError) {
+        self.shared.database.state().errors.insert(moment, (text.into(), error));
+    }
+
     /// Freezes the server. It answers nothing and notices nothing; new connections get no reply.
     pub fn freeze(&self) {
         self.shared.injector.freeze();
     }
 
-    /// Resumes a frozen server, and every connection that is blocked by a [`Fault::Stall`]. The rest of each stalled
-    /// reply is then sent.
+    /// Resumes a frozen server, and every stalled connection. The rest of each stalled reply is then sent.
     pub fn thaw(&self) {
         self.shared.injector.thaw();
     }
@@ -215,7 +248,7 @@ impl StandIn {
         self.shared.injector.inject(reply, fault);
     }
 
-    /// Returns the number of connections that are blocked by a [`Fault::Stall`].
+    /// Returns the number of stalled connections.
     #[must_use]
     pub fn stalled(&self) -> usize {
         self.shared.injector.stalled()
@@ -223,13 +256,24 @@ impl StandIn {
 
     /// Denies the user a privilege.
     pub fn deny(&self, privilege: Privilege) {
-        self.shared.database.deny(privilege);
+        self.configure(|catalog| catalog.denied.insert(privilege));
+    }
+
+    /// Changes the database's settings or objects, as an administrator would.
+    pub fn configure<T>(&self, change: impl FnOnce(&mut Catalog) -> T) {
+        change(&mut self.shared.database.state().catalog);
+    }
+
+    /// Returns how many of the statements received so far meet a condition.
+    pub fn count_statements(&self, condition: impl Fn(&str) -> bool) -> usize {
+        let state = self.shared.database.state();
+        state.statement_counts.iter().filter(|(text, _)| condition(text)).map(|(_, count)| count).sum()
     }
 
     /// Returns the unrecognized statements received so far. They were answered with an error.
     #[must_use]
     pub fn unknown_statements(&self) -> Vec<String> {
-        self.shared.database.unknown_statements()
+        self.shared.database.state().unknown_statements.clone()
     }
 
     /// Returns the protocol errors so far. Each one caused its connection to be closed.

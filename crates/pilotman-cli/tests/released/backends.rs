@@ -142,6 +142,5 @@ fn mssql() {
 #[test]
 fn oracle() {
     let server = Oracle::start().unwrap();
-    // This server lacks the views that show locks.
-    check("oracle", &server.url(), InspectionSupport::Nothing);
+    check("oracle", &server.url(), InspectionSupport::All);
 }

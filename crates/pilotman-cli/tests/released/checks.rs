@@ -42,7 +42,6 @@ pub(crate) enum InspectionSupport {
     All,
     /// `status`, but not `list`.
     OneLock,
-    Nothing,
 }
 
 /// Returns whether the release under test has a backend.
@@ -78,12 +77,10 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
         if capabilities.has("detach") {
             jobs::check_lease_id(first, second, url, &name("lease-id"));
         }
-        if inspection != InspectionSupport::Nothing {
-            let supports_list = capabilities.has("list") && inspection == InspectionSupport::All;
-            status_shows_the_hold(first, second, url, &name("status"), supports_list);
-            if capabilities.has("force_release") {
-                forced_release_breaks_the_hold(first, second, url, &name("forced"), capabilities.short_lease());
-            }
+        let supports_list = capabilities.has("list") && inspection == InspectionSupport::All;
+        status_shows_the_hold(first, second, url, &name("status"), supports_list);
+        if capabilities.has("force_release") {
+            forced_release_breaks_the_hold(first, second, url, &name("forced"), capabilities.short_lease());
         }
     }
     if capabilities.has("records") {

@@ -3,22 +3,19 @@
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::num::NonZeroU32;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, Locks, NameRule, Primitive};
 use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
+use pilotman_testkit_oracle::database::OraError;
+use pilotman_testkit_oracle::{Moment, Privilege};
 
-use crate::common::{TEST_TIMEOUT, backend_with, locks, locks_with, options, with_timeout};
-use crate::fake::{Database, FakeDriver};
+use crate::common::{Database, TEST_TIMEOUT, locks, locks_with, options_for, until, with_timeout};
 
 #[tokio::test]
 async fn login_error_does_not_reveal_the_password() {
     let database = Database::start();
-    let mut driver = FakeDriver::new(database.port);
-    driver.password = "hunter2".into();
-    let backend = OracleBackend::with_driver(options().password("hunter2"), Arc::new(driver)).unwrap();
-    let error = Locks::new(backend).mutex("m").acquire().await.unwrap_err();
+    let error = locks_with(database.options().password("hunter2")).mutex("m").acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured);
     let text = format!("{error} {error:?}");
     assert!(text.contains("ORA-01017") && !text.contains("hunter2"), "{text}");
@@ -28,7 +25,7 @@ async fn login_error_does_not_reveal_the_password() {
 #[tokio::test]
 async fn missing_login_permission_error_shows_grant_statement() {
     let database = Database::start();
-    database.configure(|rights| rights.create_session = false);
+    database.deny(Privilege::CreateSession);
     let error = locks(&database).mutex("m").acquire().await.unwrap_err();
     assert!(error.to_string().contains("GRANT CREATE SESSION TO APP"), "{error}");
 }
@@ -36,7 +33,7 @@ async fn missing_login_permission_error_shows_grant_statement() {
 #[tokio::test]
 async fn missing_package_permission_error_shows_grant_statement() {
     let database = Database::start();
-    database.configure(|rights| rights.dbms_lock = false);
+    database.deny(Privilege::DbmsLock);
     let locks = locks(&database);
     for error in [
         locks.mutex("m").try_acquire().await.unwrap_err(),
@@ -48,16 +45,16 @@ async fn missing_package_permission_error_shows_grant_statement() {
         assert!(error.to_string().contains("GRANT EXECUTE ON SYS.DBMS_LOCK TO APP"), "{error}");
         assert!(error.has_no_effect());
     }
-    assert!(database.locks.entries().is_empty());
+    assert!(database.locks().is_empty());
     // The session is still usable.
-    database.configure(|rights| rights.dbms_lock = true);
+    database.configure(|catalog| catalog.denied.clear());
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
 async fn standby_is_rejected() {
     let database = Database::start();
-    database.configure(|rights| rights.role = "PHYSICAL STANDBY");
+    database.configure(|catalog| catalog.role = "PHYSICAL STANDBY");
     let error = locks(&database).mutex("m").acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured);
     assert!(error.to_string().contains("standby") && error.to_string().contains("primary"), "{error}");
@@ -71,7 +68,7 @@ async fn unsupported_semaphore_is_explained() {
     assert!(error.to_string().contains("sleeps on one permit"), "{error}");
     let permit = Primitive::Permit(NonZeroU32::new(3).unwrap());
     assert!(locks(&database).physical_name("s", permit).is_err());
-    assert_eq!(database.sessions(), 0, "no session should be opened");
+    assert_eq!(database.sessions().len(), 0, "no session should be opened");
 }
 
 #[test]
@@ -80,7 +77,7 @@ fn invalid_options_are_rejected() {
     let error_with = |change: fn(&mut SessionOptions)| {
         let mut sessions = SessionOptions::default();
         change(&mut sessions);
-        OracleBackend::with_driver(options().sessions(sessions), Arc::new(FakeDriver::new(database.port))).unwrap_err()
+        OracleBackend::new(database.options().sessions(sessions)).unwrap_err()
     };
     for error in [
         error_with(|sessions| sessions.heartbeat = Duration::from_millis(1999)),
@@ -94,10 +91,10 @@ fn invalid_options_are_rejected() {
 #[tokio::test]
 async fn long_exact_name_is_rejected_without_a_connection() {
     let database = Database::start();
-    let locks = locks_with(&database, options().names(NameRule::Exact));
+    let locks = locks_with(database.options().names(NameRule::Exact));
     let error = locks.mutex("x".repeat(129)).acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidName);
-    assert_eq!(database.sessions(), 0);
+    assert_eq!(database.sessions().len(), 0);
     locks.mutex("x".repeat(128)).acquire().await.unwrap().release().await.unwrap();
 }
 
@@ -107,15 +104,15 @@ async fn failed_attempt_leaves_no_lock() {
     let locks = locks(&database);
     locks.mutex("warm").acquire().await.unwrap().release().await.unwrap();
     // ORA-20001 leaves the session usable. ORA-00600 ends the session, so a new one is opened.
-    database.fail_next(20_001, "ORA-20001: raised by a trigger");
+    database.fail_at("", 20_001);
     let error = locks.mutex("m").try_acquire().await.unwrap_err();
     assert!(error.has_no_effect() && error.to_string().contains("ORA-20001"), "{error}");
-    database.fail_next(600, "ORA-00600: internal error code");
+    database.fail_at("", 600);
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
-    // Name the call, because the block that ends the old session may still be on its way.
-    database.fail_at_with_message("DBMS_LOCK.REQUEST", 60, "ORA-00060: deadlock detected while waiting for resource");
+    // ORA-00060 is a deadlock. Name the call, because the block that ends the old session may still be on its way.
+    database.fail_at("DBMS_LOCK.REQUEST", 60);
     assert_eq!(locks.mutex("m").try_acquire().await.unwrap_err().kind(), ErrorKind::Deadlock);
-    database.until("nothing is held", |database| database.locks.entries().is_empty());
+    until("nothing is held", || database.locks().is_empty()).await;
 }
 
 #[tokio::test]
@@ -125,7 +122,7 @@ async fn attempt_that_fails_after_its_grant_leaves_no_lock() {
     let other = locks.mutex("other").acquire().await.unwrap();
     locks.mutex("known").acquire().await.unwrap().release().await.unwrap();
     for name in ["known", "new"] {
-        database.fail_next_after_running(2393, "ORA-02393: exceeded call limit on CPU usage");
+        database.fail(Moment::After, "", OraError::new(2393, "exceeded call limit on CPU usage"));
         locks.mutex(name).try_acquire().await.unwrap_err();
         assert!(database.holders(name).is_empty(), "{name}");
     }
@@ -137,18 +134,18 @@ async fn failed_release_ends_the_session() {
     let database = Database::start();
     let locks = locks(&database);
     let guard = locks.mutex("m").acquire().await.unwrap();
-    database.fail_next(3113, "ORA-03113: end-of-file on communication channel");
-    // The result doesn't matter: the hold ends with its session.
+    database.fail_at("", 3113);
+    // ORA-03113 means that the connection has ended. The result doesn't matter: the hold ends with its session.
     let released = guard.release().await;
     println!("{released:?}");
-    database.until("nothing is held", |database| database.locks.entries().is_empty());
+    until("nothing is held", || database.locks().is_empty()).await;
     with_timeout("the lock is free", locks.mutex("m").acquire()).await.unwrap().release().await.unwrap();
 }
 
 #[tokio::test]
 async fn unreachable_database_is_a_retryable_error() {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let backend = OracleBackend::with_driver(options(), Arc::new(FakeDriver::new(port))).unwrap();
+    let backend = OracleBackend::new(options_for(format!("127.0.0.1:{port}/S"))).unwrap();
     let error = Locks::new(backend).mutex("m").acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.is_retryable() && error.has_no_effect());
@@ -159,8 +156,8 @@ async fn unreachable_database_is_a_retryable_error() {
 async fn connecting_to_a_silent_listener_times_out() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let oracle = options().connect_timeout(Duration::from_millis(300));
-    let locks = Locks::new(OracleBackend::with_driver(oracle, Arc::new(FakeDriver::new(port))).unwrap());
+    let oracle = options_for(format!("127.0.0.1:{port}/S")).connect_timeout(Duration::from_millis(300));
+    let locks = Locks::new(OracleBackend::new(oracle).unwrap());
     for nth in 0..12 {
         let start = Instant::now();
         let error = locks.mutex("m").acquire().await.unwrap_err();
@@ -178,7 +175,6 @@ async fn connecting_to_a_silent_listener_times_out() {
 }
 
 /// The thin driver connects to a server that is not a database. The attempt must fail, whatever that server responds.
-#[cfg(feature = "thin")]
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_response_is_an_error_with_thin_driver() {
     let answers: [&[u8]; 6] = [
@@ -214,7 +210,7 @@ async fn garbage_response_is_an_error_with_thin_driver() {
 #[test]
 fn check_fails_if_backend_was_not_started() {
     let database = Database::start();
-    let backend = backend_with(&database, options());
+    let backend = OracleBackend::new(database.options()).unwrap();
     let error = block_on(pilotman_core::backend::Backend::check(&backend)).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Internal);
 }
@@ -223,7 +219,6 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
 }
 
-#[cfg(feature = "thin")]
 #[test]
 fn pooled_server_behind_an_alias_is_rejected() {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/oracle");
@@ -246,7 +241,7 @@ async fn huge_limits_do_not_overflow() {
     let database = Database::start();
     let mut sessions = SessionOptions::default();
     (sessions.max_sessions, sessions.heartbeat) = (usize::MAX / 2, Duration::MAX);
-    let locks = locks_with(&database, options().connect_timeout(Duration::MAX).sessions(sessions));
+    let locks = locks_with(database.options().connect_timeout(Duration::MAX).sessions(sessions));
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
 }
 
@@ -255,10 +250,10 @@ fn connect_string_may_start_with_a_byte_order_mark() {
     assert_eq!(Oracle::new("\u{feff}db/SHOP\r\n").unwrap().connect_string(), "db/SHOP");
 }
 
-#[cfg(feature = "thin")]
 #[tokio::test]
 async fn outage_of_the_password_source_is_not_a_misconfiguration() {
-    let oracle = options().password_from(|| Err(pilotman_core::Error::unavailable("the vault is down")));
+    let database = Database::start();
+    let oracle = database.options().password_from(|| Err(pilotman_core::Error::unavailable("the vault is down")));
     let error = Locks::new(OracleBackend::new(oracle).unwrap()).check().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
 }

@@ -2,12 +2,13 @@
 
 use pilotman_core::backend::{Backend, Finding, Severity};
 use pilotman_core::{ErrorKind, Locks, Primitive};
+use pilotman_oracle::OracleBackend;
 use pilotman_testkit::findings::assert_all_findings_listed;
+use pilotman_testkit_oracle::{Catalog, Privilege};
 
-use crate::common::{backend_with, locks, locks_with, locks_with_driver_name, options, token, with_timeout};
-use crate::fake::{Database, Rights};
+use crate::common::{Database, locks, locks_with, token, with_timeout};
 
-async fn findings(change: impl FnOnce(&mut Rights)) -> Vec<Finding> {
+async fn findings<T>(change: impl FnOnce(&mut Catalog) -> T) -> Vec<Finding> {
     let database = Database::start();
     database.configure(change);
     locks(&database).diagnose().await.unwrap()
@@ -26,40 +27,41 @@ async fn correct_configuration_has_no_warnings() {
 
 #[tokio::test]
 async fn problems_are_reported() {
-    let grant = findings(|rights| rights.dbms_lock = false).await;
+    let grant = findings(|catalog| catalog.denied.insert(Privilege::DbmsLock)).await;
     let grant = find_finding(&grant, "grant");
     assert_eq!(grant.severity, Severity::Problem);
     assert!(grant.advice.as_deref().unwrap_or_default().contains("GRANT EXECUTE ON SYS.DBMS_LOCK TO APP"), "{grant:?}");
 
-    let failover = findings(|rights| rights.failover = "SELECT").await;
+    let failover = findings(|catalog| catalog.failover_type = "SELECT").await;
     assert_eq!(find_finding(&failover, "failover").severity, Severity::Problem);
 
     for (server, severity) in [("SHARED", Severity::Warning), ("POOLED", Severity::Problem)] {
-        let findings = findings(|rights| rights.server = server).await;
+        let findings = findings(|catalog| catalog.server = server).await;
         assert_eq!(find_finding(&findings, "server").severity, severity);
     }
 
-    let tokens = findings(|rights| rights.create_sequence = false).await;
+    let tokens = findings(|catalog| catalog.denied.insert(Privilege::CreateSequence)).await;
     assert!(find_finding(&tokens, "tokens").what.contains("no tokens"), "{tokens:?}");
 
-    let limits = findings(|rights| rights.limits = ["60", "1", "10", "6000", "UNLIMITED", "UNLIMITED"]).await;
+    let limits = [("CONNECT_TIME", 60), ("IDLE_TIME", 1), ("SESSIONS_PER_USER", 10), ("CPU_PER_SESSION", 6000)];
+    let limits = findings(|catalog| catalog.limits = limits.into()).await;
     for code in ["connect time", "sessions", "work"] {
         assert_eq!(find_finding(&limits, code).severity, Severity::Warning, "{code}");
     }
     // An idle limit is harmless: only sessions without holds become idle, and the backend replaces them.
     assert_eq!(find_finding(&limits, "idle time").severity, Severity::Fine);
 
-    let names = findings(|rights| rights.character_set = "WE8MSWIN1252").await;
+    let names = findings(|catalog| catalog.character_set = "WE8MSWIN1252").await;
     assert_eq!(find_finding(&names, "names").severity, Severity::Warning);
 
-    let views = findings(|rights| rights.views = false).await;
+    let views = findings(|catalog| catalog.denied.insert(Privilege::Views)).await;
     assert_eq!(find_finding(&views, "rights").severity, Severity::Note);
 }
 
 #[tokio::test]
 async fn missing_view_permission_error_shows_grant_statement() {
     let database = Database::start();
-    database.configure(|rights| rights.views = false);
+    database.deny(Privilege::Views);
     let locks = locks(&database);
     for error in [
         locks.inspect("m", Primitive::Mutex).await.unwrap_err(),
@@ -73,8 +75,8 @@ async fn missing_view_permission_error_shows_grant_statement() {
 #[tokio::test]
 async fn missing_kill_permission_error_shows_grant_statement() {
     let database = Database::start();
-    database.configure(|rights| rights.alter_system = false);
-    let locks: Locks = locks_with(&database, options());
+    database.deny(Privilege::AlterSystem);
+    let locks: Locks = locks_with(database.options());
     let guard = locks.mutex("m").acquire().await.unwrap();
     let error = locks.force_release("m", Primitive::Mutex).await.unwrap_err();
     assert!(error.to_string().contains("GRANT ALTER SYSTEM TO APP"), "{error}");
@@ -85,12 +87,12 @@ async fn missing_kill_permission_error_shows_grant_statement() {
 #[test]
 fn capabilities_report_the_backend_as_unverified() {
     let database = Database::start();
-    let capabilities = backend_with(&database, options()).capabilities();
+    let capabilities = OracleBackend::new(database.options()).unwrap().capabilities();
     assert!(capabilities.unverified.unwrap().contains("unverified against a real server"));
 }
 
 /// Each row has a finding's code, what triggers the finding, and what clears it. Semicolons separate alternative
-/// triggers. The findings are tested on the fake database, which has the views that Oracle documents.
+/// triggers. The findings are tested on the stand-in, which has the views that Oracle documents.
 const FINDINGS: [(&str, &str, &str); 13] = [
     ("connect time", "CONNECT_TIME 60 in the profile", "UNLIMITED"),
     ("driver", "the thin driver", "Oracle's client library"),
@@ -137,7 +139,7 @@ async fn force_release_ends_and_returns_exactly_the_shown_holders() {
     let evicted = admin.force_release_of("r", Primitive::Read, &shown).await.unwrap();
     assert!(evicted.len() == 1 && evicted[0].is_among(&shown), "{evicted:?}");
     with_timeout("the loss is reported", first.lost()).await;
-    assert_eq!(database.locks.entries().len(), 1);
+    assert_eq!(database.locks().len(), 1);
 }
 
 /// In the .NET layout, a reader blocks the mutex of the same name. An inspection of the mutex must not label that
@@ -145,7 +147,7 @@ async fn force_release_ends_and_returns_exactly_the_shown_holders() {
 #[tokio::test]
 async fn reader_in_the_dotnet_layout_is_a_holder_of_the_mutex() {
     let database = Database::start();
-    let locks = locks_with(&database, options().dotnet_rw(true));
+    let locks = locks_with(database.options().dotnet_rw(true));
     let _guard = locks.rw_lock("m").read().await.unwrap();
     assert_eq!(locks.inspect("m", Primitive::Mutex).await.unwrap().holders[0].primitive, None);
     assert_eq!(locks.inspect("m", Primitive::Read).await.unwrap().holders[0].primitive, Some("read"));
@@ -155,22 +157,25 @@ async fn reader_in_the_dotnet_layout_is_a_holder_of_the_mutex() {
 async fn sequence_settings_are_checked_by_doctor_and_when_creating_a_token() {
     let database = Database::start();
     token(&locks(&database)).await.unwrap();
-    // The settings are the increment, the maximum, the CYCLE flag and the ORDER flag.
+    const LARGE: i128 = 9_999_999_999_999_999_999;
+    // The settings are the increment, the maximum, CYCLE and ORDER.
     for (settings, severity, expected_text, is_usable) in [
-        ("1 9999999999999999999 Y Y", Severity::Warning, "can't be used", false),
-        ("-1 9999999999999999999 N Y", Severity::Warning, "can't be used", false),
-        ("1 9999 N Y", Severity::Warning, "maximum", true),
-        ("1700000000000000 9999999999999999999 N Y", Severity::Warning, "increment", true),
-        ("1 9999999999999999999 N N", Severity::Warning, "RAC", true),
-        ("1 9999999999999999999 N Y", Severity::Fine, "ORDER", true),
+        ((1, LARGE, true, true), Severity::Warning, "can't be used", false),
+        ((-1, LARGE, false, true), Severity::Warning, "can't be used", false),
+        ((1, 9999, false, true), Severity::Warning, "maximum", true),
+        ((1_700_000_000_000_000, LARGE, false, true), Severity::Warning, "increment", true),
+        ((1, LARGE, false, false), Severity::Warning, "RAC", true),
+        ((1, LARGE, false, true), Severity::Fine, "ORDER", true),
     ] {
-        database.configure(|rights| rights.sequence = settings);
+        database.change_sequences(|sequence| {
+            (sequence.increment, sequence.maximum, sequence.cycles, sequence.is_ordered) = settings;
+        });
         let locks = locks(&database);
         let error = token(&locks).await.err().map(|error| error.kind());
-        assert_eq!(error, (!is_usable).then_some(ErrorKind::Misconfigured), "{settings}");
+        assert_eq!(error, (!is_usable).then_some(ErrorKind::Misconfigured), "{settings:?}");
         let findings = locks.diagnose().await.unwrap();
         let finding = find_finding(&findings, "tokens");
-        assert!(finding.severity == severity && finding.what.contains(expected_text), "{settings}: {finding:?}");
+        assert!(finding.severity == severity && finding.what.contains(expected_text), "{settings:?}: {finding:?}");
     }
 }
 
@@ -178,7 +183,7 @@ async fn sequence_settings_are_checked_by_doctor_and_when_creating_a_token() {
 async fn user_can_create_the_sequence_only_in_its_own_schema() {
     let database = Database::start();
     for (sequence, expected_text) in [("APP.T", "is created"), ("OTHER.T", "no tokens")] {
-        let findings = locks_with(&database, options().token_sequence(sequence).unwrap()).diagnose().await.unwrap();
+        let findings = locks_with(database.options().token_sequence(sequence).unwrap()).diagnose().await.unwrap();
         assert!(find_finding(&findings, "tokens").what.contains(expected_text), "{findings:?}");
     }
 }
@@ -186,10 +191,10 @@ async fn user_can_create_the_sequence_only_in_its_own_schema() {
 #[tokio::test]
 async fn missing_optional_permissions_are_noted() {
     let database = Database::start();
-    database.configure(|rights| rights.views = false);
-    let unchecked = locks_with_driver_name(&database, "thin").diagnose().await.unwrap();
+    database.deny(Privilege::Views);
+    let unchecked = locks(&database).diagnose().await.unwrap();
     assert_eq!(find_finding(&unchecked, "server").severity, Severity::Note);
-    let kill = findings(|rights| rights.alter_system = false).await;
+    let kill = findings(|catalog| catalog.denied.insert(Privilege::AlterSystem)).await;
     assert!(find_finding(&kill, "rights").advice.as_deref().unwrap().contains("rdsadmin"), "{kill:?}");
 }
 

@@ -1,24 +1,17 @@
-//! Oracle-specific tests. They cover faults, invalid input, claims made in the documentation, and the fake database
-//! that they use.
-
-#[path = "../fake/mod.rs"]
-mod fake;
+//! Oracle-specific tests, which run the thin driver on the stand-in. They cover faults, invalid input, and claims made
+//! in the documentation.
+#![cfg(feature = "thin")]
 
 mod bad_input;
-mod busy;
 mod common;
-#[cfg(feature = "thin")]
 mod connect_strings;
 mod doctor;
 mod dotnet;
-mod dropped;
+mod driver;
 mod faults;
-mod loss;
-mod matrix;
+mod names;
 mod physical;
 mod rw;
-#[cfg(feature = "thin")]
-mod stand_in;
-mod table;
+mod suite;
 mod tokens;
 mod waits;

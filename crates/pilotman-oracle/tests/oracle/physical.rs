@@ -1,12 +1,9 @@
 //! Tests that physical names match those of the .NET library, and that they can select other programs' locks.
 
-use std::sync::Arc;
-
 use pilotman_core::Primitive;
-use pilotman_oracle::driver::{Call, Driver};
+use pilotman_oracle::oracledb;
 
-use crate::common::{TEST_TIMEOUT, locks, locks_with, options};
-use crate::fake::{Database, FakeDriver};
+use crate::common::{Database, locks, locks_with};
 
 /// `dotnet-names.jsonl` has the names that the .NET library gives to 511 locks, as rows of `[name, physical name]`.
 /// If the two are equal, the row contains only the name.
@@ -26,17 +23,14 @@ fn names_match_the_dotnet_library() {
 #[tokio::test]
 async fn physical_name_selects_the_lock_of_another_program() {
     let database = Database::start();
-    let locks = locks_with(&database, options().prefix("shop.")).with_physical_names();
-    let driver: Arc<dyn Driver> = Arc::new(FakeDriver::new(database.port));
-    let call = "DECLARE handle VARCHAR2(128); BEGIN \
-                SYS.DBMS_LOCK.ALLOCATE_UNIQUE(lockname => :name, lockhandle => handle); :handle := handle; \
-                :answer := SYS.DBMS_LOCK.REQUEST(lockhandle => handle, lockmode => :lockmode, timeout => :timeout, \
-                release_on_commit => FALSE); END;";
-    let call = Call::new(call).text("name", "Nightly").out_text("handle").out_number("answer");
-    let mut other = driver.connect(TEST_TIMEOUT).unwrap();
-    other.run(&call.number("lockmode", 6).number("timeout", 0), TEST_TIMEOUT).unwrap();
+    let locks = locks_with(database.options().prefix("shop.")).with_physical_names();
+    let config = oracledb::Config::default().set_credentials("APP", "a-password");
+    let mut other = oracledb::connect(config.set_connect_string(database.options().connect_string()).unwrap()).unwrap();
+    let block = "DECLARE handle VARCHAR2(128); answer NUMBER; BEGIN DBMS_LOCK.ALLOCATE_UNIQUE('Nightly', handle); \
+                 answer := DBMS_LOCK.REQUEST(handle); END;";
+    other.execute(block, &[]).unwrap();
     assert!(locks.mutex("Nightly").try_acquire().await.unwrap().is_none());
     assert_eq!(locks.inspect("Nightly", Primitive::Mutex).await.unwrap().holders.len(), 1);
-    other.close();
+    other.close().unwrap();
     locks.mutex("Nightly").acquire().await.unwrap().release().await.unwrap();
 }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use crate::common::{locks, until, with_timeout};
-use crate::fake::Database;
+use pilotman_testkit_oracle::dbms_lock::Mode;
+
+use crate::common::{Database, locks, until, with_timeout};
 
 /// Like `TestWriterTrumpsReader` of the .NET library: a writer in the queue keeps new readers out. Between two slices
 /// the writer briefly leaves the queue, so a reader may get in.
@@ -69,11 +70,11 @@ async fn readers_and_upgradeable_reads_have_their_own_sessions() {
     assert_eq!(sessions.len(), 3);
     // A mutex can share the session of a reader, but not that of an upgradeable read.
     let entries = database.lock_entries(&physical);
-    // Mode 5 is `SSX`, the mode of an upgradeable read.
-    let upgradeable_session = entries.iter().find(|entry| entry.held_mode == Some(5)).unwrap().session;
+    // `SSX` is the mode of an upgradeable read.
+    let upgradeable_session = entries.iter().find(|entry| entry.held == Some(Mode::Ssx)).unwrap().sid;
     assert!(!database.holders("m").contains(&upgradeable_session));
     drop((readers, upgradeable, mutex));
-    until("all locks are released", || database.locks.entries().is_empty()).await;
+    until("all locks are released", || database.locks().is_empty()).await;
 }
 
 #[tokio::test]
@@ -87,15 +88,14 @@ async fn dropped_upgrade_keeps_the_read_lock() {
     let result = tokio::time::timeout(Duration::from_millis(200), upgradeable.upgrade()).await;
     assert!(result.is_err(), "a reader blocks the upgrade");
     until("the upgrade has left the queue", || {
-        database.lock_entries(&physical).iter().all(|entry| entry.requested_mode.is_none())
+        database.lock_entries(&physical).iter().all(|entry| entry.wanted.is_none())
     })
     .await;
     let third = with_timeout("a reader gets the lock", other.rw_lock("x").read()).await.unwrap();
     third.release().await.unwrap();
     reader.release().await.unwrap();
     with_timeout("the upgrade succeeds", upgradeable.upgrade()).await.unwrap();
-    // Mode 6 is `X`, the exclusive mode.
-    assert!(database.lock_entries(&physical).iter().any(|entry| entry.held_mode == Some(6)));
+    assert!(database.lock_entries(&physical).iter().any(|entry| entry.held == Some(Mode::X)));
     drop(upgradeable);
-    until("the lock is released", || database.locks.entries().is_empty()).await;
+    until("the lock is released", || database.locks().is_empty()).await;
 }

@@ -5,12 +5,24 @@
 use std::cmp::Ordering;
 use std::fmt::Debug;
 use std::sync::Mutex;
+use std::time::SystemTime;
 
 use pilotman_core::{ErrorKind, FenceGate};
+use pilotman_testkit_oracle::database::OraError;
+use pilotman_testkit_oracle::{Moment, Privilege};
 use tracing::{Event, Level, Metadata, Subscriber, field, span};
 
-use crate::common::{holder, locks, locks_with, options, token, with_timeout};
-use crate::fake::Database;
+use crate::common::{Database, holder, locks, locks_with, token, until, with_timeout};
+
+/// Sets the sequence back, as a restore does.
+fn rewind(database: &Database, last: i64) {
+    database.change_sequences(|sequence| sequence.last = last);
+}
+
+/// Records that the database was opened just now, as after a restart or a restore.
+fn reopen(database: &Database) {
+    database.configure(|catalog| catalog.open_time = SystemTime::now());
+}
 
 #[tokio::test]
 async fn sequence_is_created_once_and_tokens_increase() {
@@ -24,7 +36,7 @@ async fn sequence_is_created_once_and_tokens_increase() {
         guard.release().await.unwrap();
     }
     assert!(tokens.windows(2).all(|pair| pair[0] < pair[1]), "{tokens:?}");
-    let creations = database.log().iter().filter(|statement| statement.text.contains("CREATE SEQUENCE")).count();
+    let creations = database.statements_with("CREATE SEQUENCE");
     assert_eq!(creations, 1);
 }
 
@@ -40,11 +52,11 @@ async fn tokens_increase_after_sequence_is_dropped_or_reset() {
             last = guard.token();
             guard.release().await.unwrap();
         }
-        database.drop_sequences();
+        database.configure(|catalog| catalog.sequences.clear());
     }
     for number in [5, 0] {
         locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
-        database.rewind_sequences_to(number);
+        rewind(&database, number);
         let guard = locks.mutex("m").fenced().unwrap().acquire().await.unwrap();
         assert!(guard.token() > last, "{} after {last}", guard.token());
         last = guard.token();
@@ -60,28 +72,23 @@ async fn tokens_increase_after_sequence_is_dropped_or_reset() {
 async fn sequence_is_not_created_unless_a_token_is_requested() {
     let database = Database::start();
     locks(&database).mutex("m").acquire().await.unwrap().release().await.unwrap();
-    assert!(
-        !database
-            .log()
-            .iter()
-            .any(|statement| statement.text.contains("SEQUENCE") || statement.text.contains("NEXTVAL"))
-    );
+    assert_eq!(database.statements_with("SEQUENCE") + database.statements_with("NEXTVAL"), 0);
 }
 
 #[tokio::test]
 async fn missing_sequence_error_shows_create_statement_and_leaves_no_lock() {
     let database = Database::start();
-    database.configure(|rights| rights.create_sequence = false);
-    let locks = locks_with(&database, options().token_sequence("LOCKS.TOKEN").unwrap());
+    database.deny(Privilege::CreateSequence);
+    let locks = locks_with(database.options().token_sequence("LOCKS.TOKEN").unwrap());
     let error = locks.mutex("m").fenced().unwrap().acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
     assert!(error.to_string().contains("CREATE SEQUENCE \"LOCKS\".\"TOKEN\""), "{error}");
-    database.until("nothing is held", |database| database.locks.entries().is_empty());
+    until("nothing is held", || database.locks().is_empty()).await;
     // Without a token, the lock can be acquired.
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
 }
 
-/// The fake database has no tables, so a `FenceGate` stands in for the protected resource.
+/// The stand-in has no tables, so a `FenceGate` stands in for the protected resource.
 #[tokio::test]
 async fn write_by_holder_whose_session_ended_is_refused() {
     let database = Database::start();
@@ -98,19 +105,18 @@ async fn write_by_holder_whose_session_ended_is_refused() {
 async fn small_sequence_is_not_raised_beyond_its_maximum() {
     let database = Database::start();
     token(&locks(&database)).await.unwrap();
-    // `INCREMENT_BY`, `MAX_VALUE`, `CYCLE_FLAG` and `ORDER_FLAG`.
-    database.configure(|rights| rights.sequence = "1 9999 N Y");
+    database.change_sequences(|sequence| sequence.maximum = 9999);
     let locks = locks(&database);
-    database.rewind_sequences_to(50);
+    rewind(&database, 50);
     assert_eq!(token(&locks).await.unwrap(), 51);
-    database.rewind_sequences_to(5);
+    rewind(&database, 5);
     assert!((52..=9999).contains(&token(&locks).await.unwrap()));
 }
 
 #[tokio::test]
 async fn sequence_name_taken_by_another_object_is_a_misconfiguration() {
     let database = Database::start();
-    database.configure(|rights| rights.is_sequence_name_taken = true);
+    database.configure(|catalog| catalog.other_objects.insert("APP.PILOTMAN_FENCING_TOKEN".into()));
     assert_eq!(token(&locks(&database)).await.unwrap_err().kind(), ErrorKind::Misconfigured);
 }
 
@@ -119,8 +125,8 @@ async fn sequence_name_taken_by_another_object_is_a_misconfiguration() {
 async fn tokens_of_new_clients_increase_after_a_restore() {
     let database = Database::start();
     let last = token(&locks(&database)).await.unwrap();
-    database.rewind_sequences_to(5);
-    database.reopen();
+    rewind(&database, 5);
+    reopen(&database);
     let mut clients = tokio::task::JoinSet::new();
     for name in ["a", "b", "c", "d"] {
         let mutex = locks(&database).mutex(name).fenced().unwrap();
@@ -133,22 +139,25 @@ async fn tokens_of_new_clients_increase_after_a_restore() {
             "{next} is ahead of the clock"
         );
     }
-    database.until("nothing is held", |database| database.locks.entries().is_empty());
+    until("nothing is held", || database.locks().is_empty()).await;
 }
 
 #[tokio::test]
 async fn tokens_continue_after_a_restart_without_the_optional_permissions() {
-    for (views, alter_sequence) in [(false, true), (true, false)] {
+    for denied in [Privilege::Views, Privilege::AlterSequence] {
         let database = Database::start();
         let last = token(&locks(&database)).await.unwrap();
-        database.reopen();
-        database.configure(|rights| (rights.views, rights.alter_sequence) = (views, alter_sequence));
+        reopen(&database);
+        database.deny(denied);
         let locks = locks(&database);
         assert!(token(&locks).await.unwrap() > last);
-        assert_eq!(format!("{:?}", locks.diagnose().await.unwrap()).contains("V_$CONTAINERS"), !views);
+        assert_eq!(
+            format!("{:?}", locks.diagnose().await.unwrap()).contains("V_$CONTAINERS"),
+            denied == Privilege::Views
+        );
         // A token that is known to be too low is never issued.
-        database.rewind_sequences_to(5);
-        assert_eq!(token(&locks).await.is_ok(), alter_sequence);
+        rewind(&database, 5);
+        assert_eq!(token(&locks).await.is_ok(), denied != Privilege::AlterSequence);
     }
 }
 
@@ -157,8 +166,8 @@ async fn failed_raise_issues_no_token_from_before_the_restore() {
     for code in [4031, 4021, 54] {
         let database = Database::start();
         let last = token(&locks(&database)).await.unwrap();
-        database.rewind_sequences_to(5);
-        database.reopen();
+        rewind(&database, 5);
+        reopen(&database);
         database.fail_at("ALTER SEQUENCE", code);
         // The acquire repeats the failed attempt.
         let next = token(&locks(&database)).await.unwrap();
@@ -170,9 +179,9 @@ async fn failed_raise_issues_no_token_from_before_the_restore() {
 async fn increment_is_reset_after_a_raise_fails_halfway() {
     let database = Database::start();
     token(&locks(&database)).await.unwrap();
-    database.rewind_sequences_to(5);
-    database.reopen();
-    database.fail_inside_block("INCREMENT BY 1", 4021);
+    rewind(&database, 5);
+    reopen(&database);
+    database.fail(Moment::Inside, "INCREMENT BY 1", OraError::new(4021, "timeout"));
     let locks = locks(&database);
     assert_eq!(token(&locks).await.unwrap() + 1, token(&locks).await.unwrap());
 }
@@ -182,7 +191,7 @@ async fn tokens_continue_after_a_restart_if_the_raise_is_refused() {
     for code in [1031, 41_900, 2289, 4088, 20_001, 47_401] {
         let database = Database::start();
         let last = token(&locks(&database)).await.unwrap();
-        database.reopen();
+        reopen(&database);
         database.fail_at("ALTER SEQUENCE", code);
         // `last + 1` was used up before the raise.
         assert_eq!(token(&locks(&database)).await.unwrap(), last + 2);
@@ -194,9 +203,9 @@ async fn ora_00604_is_a_refusal_only_if_it_wraps_the_error_of_a_trigger() {
     for (cause, is_refusal) in [("ORA-20001: no DDL here", true), ("ORA-04031: out of shared memory", false)] {
         let database = Database::start();
         let last = token(&locks(&database)).await.unwrap();
-        database.reopen();
-        let message = format!("ORA-00604: error occurred at recursive SQL level 1\n{cause}");
-        database.fail_at_with_message("ALTER SEQUENCE", 604, &message);
+        reopen(&database);
+        let message = format!("error occurred at recursive SQL level 1\n{cause}");
+        database.fail(Moment::Before, "ALTER SEQUENCE", OraError::new(604, message));
         // After a refusal, the sequence continues where it was (`last + 1` was used up before the raise). Otherwise the
         // repeated attempt raises the sequence.
         let next = token(&locks(&database)).await.unwrap();
@@ -210,11 +219,11 @@ async fn failed_reset_of_the_increment_logs_the_statement_to_run() {
     // The engine logs on its own thread, so the subscriber must be global.
     tracing::subscriber::set_global_default(WarningRecorder).unwrap();
     let database = Database::start();
-    let new_client = || locks_with(&database, options().token_sequence("STUCK").unwrap());
+    let new_client = || locks_with(database.options().token_sequence("STUCK").unwrap());
     token(&new_client()).await.unwrap();
-    database.rewind_sequences_to(5);
-    database.reopen();
-    database.fail_inside_block("INCREMENT BY 1", 4021);
+    rewind(&database, 5);
+    reopen(&database);
+    database.fail(Moment::Inside, "INCREMENT BY 1", OraError::new(4021, "timeout"));
     database.fail_at(r#"BEGIN EXECUTE IMMEDIATE 'ALTER SEQUENCE "STUCK" INCREMENT BY 1';"#, 4021);
     token(&new_client()).await.unwrap();
     let warnings = WARNINGS.lock().unwrap().clone();

@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use pilotman_testkit_oracle::dbms_lock::answer::{DEADLOCK, HANDLE, OWNERSHIP, PARAMETER, SUCCESS, TIMEOUT};
-use pilotman_testkit_oracle::dbms_lock::{Ended, Entry, Lock, LockTable, MAXWAIT, Mode, Sid};
+use pilotman_testkit_oracle::dbms_lock::{Ended, Lock, LockTable, MAXWAIT, Mode, Sid};
 
 use crate::support::wait_until;
 
@@ -83,15 +83,16 @@ fn return_codes_are_as_documented() {
 fn each_valid_name_gets_its_own_handle() {
     let table = LockTable::default();
     let (one, two) = (table.open(), table.open());
-    let handle = table.allocate_unique("name").unwrap();
-    assert_eq!(table.allocate_unique("name").unwrap(), handle, "the same for all sessions");
-    let other = table.allocate_unique("NAME").unwrap();
-    assert_ne!(other, handle, "case matters");
-    assert!(table.allocate_unique(&"x".repeat(128)).is_some());
-    assert_eq!(table.allocate_unique(&"x".repeat(129)), None);
-    assert_eq!(table.allocate_unique(""), None);
+    let handle = table.allocate_unique(one, "name").unwrap();
+    assert_eq!(table.allocate_unique(one, "name").unwrap(), handle);
+    let (same, other) = (table.allocate_unique(two, "name").unwrap(), table.allocate_unique(two, "NAME").unwrap());
+    assert_ne!(other, same, "case matters");
+    assert!(table.allocate_unique(one, &"x".repeat(128)).is_some());
+    assert_eq!(table.allocate_unique(one, &"x".repeat(129)), None);
+    assert_eq!(table.allocate_unique(one, ""), None);
     assert_eq!(table.request(one, Lock::Handle(&handle), X, 0, false), Ok(SUCCESS));
-    assert_eq!(table.request(two, Lock::Handle(&handle), X, 0, false), Ok(TIMEOUT));
+    assert_eq!(table.request(two, Lock::Handle(&handle), X, 0, false), Ok(HANDLE), "sessions can't share handles");
+    assert_eq!(table.request(two, Lock::Handle(&same), X, 0, false), Ok(TIMEOUT));
     assert_eq!(table.request(two, Lock::Handle(&other), X, 0, false), Ok(SUCCESS));
     let ids: Vec<(Option<String>, i64)> = table.locks().into_iter().map(|entry| (entry.name, entry.id)).collect();
     assert_eq!(ids, [(Some("name".into()), 1_073_741_824), (Some("NAME".into()), 1_073_741_825)]);
@@ -152,8 +153,8 @@ fn a_conversion_that_fails_keeps_the_mode() {
     table.request(one, LOCK, 2, 0, false).unwrap();
     table.request(two, LOCK, 2, 0, false).unwrap();
     assert_eq!(table.convert(one, LOCK, X, 1), Ok(TIMEOUT));
-    let entry = |sid| Entry { sid, id: 1, name: None, held: Some(Mode::Ss), wanted: None };
-    assert_eq!(table.locks(), [entry(one), entry(two)]);
+    let entries: Vec<_> = table.locks().iter().map(|entry| (entry.sid, entry.held, entry.wanted)).collect();
+    assert_eq!(entries, [(one, Some(Mode::Ss), None), (two, Some(Mode::Ss), None)]);
 }
 
 #[test]

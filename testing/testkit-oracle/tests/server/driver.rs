@@ -127,8 +127,7 @@ fn runs_the_plsql_blocks_that_the_backend_sends() {
     assert_eq!(release(&connection, "no handle").unwrap(), 5);
     assert_eq!(request(&connection, &handle, 7, 0).unwrap(), 3, "invalid mode");
 
-    let mut result = connection.execute_named(REFRESH, &[("name", &"other"), ("handle", &DB_TYPE_VARCHAR)]).unwrap();
-    let other = result.out_bind_data().get::<String>(0).unwrap();
+    let other = allocate(&connection, "other");
     assert_ne!(other, handle);
     let mut result = connection
         .execute_named(
@@ -167,7 +166,7 @@ fn answers_queries_on_dual() {
 fn unknown_statement_fails_and_is_recorded() {
     let stand_in = StandIn::start().unwrap();
     let connection = connect(&stand_in);
-    let unknown = ["BEGIN SYS.SOMETHING; END;", "BEGIN NULL", "SELECT 1 FROM v$session", "BEGIN :x := 'open; END;"];
+    let unknown = ["BEGIN SYS.SOMETHING; END;", "BEGIN NULL", "SELECT 1 FROM v$missing", "BEGIN :x := 'open; END;"];
     let expected = [6550, 6550, 942, 6550];
     for (sql, expected) in unknown.into_iter().zip(expected) {
         let result =
@@ -224,9 +223,10 @@ fn waiters_get_the_lock_in_queue_order() {
     thread::scope(|scope| {
         let mut waiters = Vec::new();
         for waiter_count in 1..=3 {
-            let (stand_in, handle) = (&stand_in, &handle);
+            let stand_in = &stand_in;
             waiters.push(scope.spawn(move || {
                 let waiter = connect(stand_in);
+                let handle = &allocate(&waiter, "name");
                 assert_eq!(request(&waiter, handle, X, 32_767).unwrap(), 0);
                 let granted = Instant::now();
                 assert_eq!(release(&waiter, handle).unwrap(), 0);
@@ -241,7 +241,7 @@ fn waiters_get_the_lock_in_queue_order() {
     assert_eq!(request(&holder, &handle, X, 1).unwrap(), 0);
     let other = connect(&stand_in);
     let start = Instant::now();
-    assert_eq!(request(&other, &handle, X, 1).unwrap(), 1);
+    assert_eq!(first_request(&other, "name", X, 1).unwrap().1, 1);
     assert!(start.elapsed() >= Duration::from_secs(1));
     assert_all_understood(&stand_in);
 }
@@ -283,8 +283,9 @@ fn a_session_that_ends_frees_its_locks() {
 fn a_waiter_can_be_killed_by_another_session() {
     let stand_in = StandIn::start().unwrap();
     let holder = connect(&stand_in);
-    let (handle, _) = first_request(&holder, "name", X, 0).unwrap();
+    first_request(&holder, "name", X, 0).unwrap();
     let waiter = connect(&stand_in);
+    let handle = allocate(&waiter, "name");
     let (sid, serial) = (waiter.session_id().unwrap(), waiter.serial_num().unwrap());
     thread::scope(|scope| {
         let waiting = scope.spawn(|| request(&waiter, &handle, X, 32_767));
@@ -306,11 +307,22 @@ fn a_waiter_can_be_killed_by_another_session() {
 }
 
 #[test]
+fn idle_limit_ends_a_session() {
+    let stand_in = StandIn::start().unwrap();
+    let connection = connect(&stand_in);
+    stand_in.configure(|catalog| catalog.idle_limit = Some(Duration::from_millis(100)));
+    // The limit applies from the next call on, but may have reached this connection already.
+    let _ = connection.ping();
+    wait_until("the session has ended", || stand_in.sessions().is_empty());
+}
+
+#[test]
 fn dropping_the_stand_in_ends_all_sessions() {
     let stand_in = StandIn::start().unwrap();
     let holder = connect(&stand_in);
-    let (handle, _) = first_request(&holder, "name", X, 0).unwrap();
+    first_request(&holder, "name", X, 0).unwrap();
     let waiter = connect(&stand_in);
+    let handle = allocate(&waiter, "name");
     let waiting = thread::spawn(move || request(&waiter, &handle, X, 32_767).unwrap_err().to_string());
     wait_until("the session is waiting", || stand_in.locks().len() == 2);
     drop(stand_in);

@@ -218,8 +218,9 @@ fn late_reply_is_never_mistaken_for_another() {
 fn a_call_that_takes_too_long_is_interrupted() {
     let stand_in = StandIn::start().unwrap();
     let holder = connect(&stand_in);
-    let (handle, _) = first_request(&holder, "name", X, 0).unwrap();
+    first_request(&holder, "name", X, 0).unwrap();
     let waiter = connect(&stand_in);
+    let handle = allocate(&waiter, "name");
     for round in 0..2 {
         // The answer to the interrupt must also arrive within this timeout, so don't make it too short.
         waiter.set_call_timeout(Some(Duration::from_secs(3))).unwrap();
@@ -230,7 +231,7 @@ fn a_call_that_takes_too_long_is_interrupted() {
         assert_eq!(echo(&waiter, round).unwrap(), round);
         assert_eq!(request(&waiter, &handle, X, 0).unwrap(), 1);
     }
-    release(&holder, &handle).unwrap();
+    release(&holder, &allocate(&holder, "name")).unwrap();
     assert_eq!(request(&waiter, &handle, X, 0).unwrap(), 0);
     assert_eq!(stand_in.protocol_errors(), Vec::<String>::new());
 }
@@ -269,8 +270,9 @@ fn call_takes_effect_even_if_its_reply_is_too_late() {
 fn check_faulty_interrupt_reply(fault: Fault) {
     let stand_in = StandIn::start().unwrap();
     let holder = connect(&stand_in);
-    let (handle, _) = first_request(&holder, "name", X, 0).unwrap();
+    first_request(&holder, "name", X, 0).unwrap();
     let waiter = connect(&stand_in);
+    let handle = allocate(&waiter, "name");
     waiter.set_call_timeout(Some(SHORT_TIMEOUT)).unwrap();
     stand_in.inject(Reply::Reset, fault);
     let result = within(LONG_TIMEOUT, move || (request(&waiter, &handle, X, 32_767), waiter));

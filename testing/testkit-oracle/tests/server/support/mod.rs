@@ -61,6 +61,12 @@ pub fn first_request(connection: &Connection, name: &str, mode: i64, timeout: i6
     Ok((row.get(0)?, row.get(1)?))
 }
 
+/// Returns this session's handle for `name`.
+pub fn allocate(connection: &Connection, name: &str) -> String {
+    let mut result = connection.execute_named(REFRESH, &[("name", &name), ("handle", &DB_TYPE_VARCHAR)]).unwrap();
+    result.out_bind_data().get(0).unwrap()
+}
+
 pub fn request(connection: &Connection, handle: &str, mode: i64, timeout: i64) -> Result<i64, Error> {
     let binds: [(&str, &dyn oracledb::ToDbValue); 4] =
         [("answer", &DB_TYPE_NUMBER), ("handle", &handle), ("lockmode", &mode), ("timeout", &timeout)];

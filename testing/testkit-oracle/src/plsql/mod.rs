@@ -1,12 +1,21 @@
 //! Parses the subset of SQL and PL/SQL that the stand-in executes.
 
+mod sql;
+
+use crate::catalog::Sequence;
 use crate::database::OraError;
+pub(crate) use sql::{Condition, Query};
 
 #[derive(Debug)]
 pub(crate) enum Sql {
     Block(Vec<Statement>),
-    /// The name and expression of each column.
-    Select(Vec<(String, Expression)>),
+    Select(Query),
+    CreateSequence(String, Sequence),
+    /// `ALTER SEQUENCE … INCREMENT BY`.
+    SetIncrement(String, i64),
+    AlterSession,
+    /// `ALTER SYSTEM KILL SESSION`, with the text that identifies the session.
+    KillSession(String),
 }
 
 #[derive(Debug)]
@@ -15,6 +24,8 @@ pub(crate) enum Statement {
     Call(Call),
     /// `EXECUTE IMMEDIATE`, with its optional `INTO` target.
     Immediate(String, Option<Assignable>),
+    /// `OPEN :cursor FOR`, with its query and the values of its `USING` clause.
+    Open(String, Vec<Expression>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,6 +41,7 @@ pub(crate) enum Expression {
     Text(String),
     Number(i64),
     Null,
+    /// A call, or a column.
     Call(Call),
 }
 
@@ -51,12 +63,20 @@ enum Token {
     Symbol(&'static str),
 }
 
-const SYMBOLS: [&str; 8] = [":=", "=>", "(", ")", ",", ";", ".", "="];
+const SYMBOLS: [&str; 9] = [":=", "=>", "||", "(", ")", ",", ";", ".", "="];
 
-/// Parses an anonymous block or a query on DUAL.
+/// Parses an anonymous block, a query or a DDL statement.
 pub(crate) fn parse(sql: &str) -> Result<Sql, OraError> {
     let mut parser = Parser { tokens: tokens(sql)?, position: 0, binds: Vec::new(), variables: Vec::new() };
-    let sql = if parser.eat_word("SELECT") { parser.select()? } else { parser.block()? };
+    let sql = if parser.eat_word("SELECT") {
+        parser.select()?
+    } else if parser.eat_word("CREATE") {
+        parser.create()?
+    } else if parser.eat_word("ALTER") {
+        parser.alter()?
+    } else {
+        parser.block()?
+    };
     parser.expect_end()?;
     Ok(sql)
 }
@@ -161,6 +181,22 @@ impl Parser {
         }
     }
 
+    /// Parses a dotted name, and removes its "SYS.".
+    fn name(&mut self) -> Result<String, OraError> {
+        let mut name = self.word()?;
+        while self.eat_symbol(".") {
+            name = format!("{name}.{}", self.word()?);
+        }
+        Ok(name.strip_prefix("SYS.").unwrap_or(&name).to_owned())
+    }
+
+    fn text(&mut self) -> Result<String, OraError> {
+        match self.next() {
+            Some(Token::Text(text)) => Ok(text),
+            _ => Err(self.unexpected_previous_token()),
+        }
+    }
+
     fn expect_end(&self) -> Result<(), OraError> {
         if self.position == self.tokens.len() { Ok(()) } else { Err(self.unexpected()) }
     }
@@ -172,26 +208,6 @@ impl Parser {
     fn unexpected_previous_token(&mut self) -> OraError {
         self.position -= 1;
         self.unexpected()
-    }
-
-    fn select(&mut self) -> Result<Sql, OraError> {
-        let mut columns = Vec::new();
-        loop {
-            let expression = self.expression()?;
-            columns.push((format!("COLUMN{}", columns.len() + 1), expression));
-            if self.eat_word("AS") {
-                let name = self.word()?;
-                columns.last_mut().expect("just pushed").0 = name;
-            }
-            if !self.eat_symbol(",") {
-                break;
-            }
-        }
-        self.expect_keyword("FROM")?;
-        if !self.eat_word("DUAL") {
-            return Err(OraError::new(942, "table or view does not exist"));
-        }
-        Ok(Sql::Select(columns))
     }
 
     fn block(&mut self) -> Result<Sql, OraError> {
@@ -217,9 +233,17 @@ impl Parser {
     }
 
     fn statement(&mut self) -> Result<Statement, OraError> {
+        if self.eat_word("OPEN") {
+            let Expression::Assignable(Assignable::Bind(0)) = self.expression()? else {
+                return Err(self.unexpected_previous_token());
+            };
+            self.expect_keyword("FOR")?;
+            let query = self.text()?;
+            return Ok(Statement::Open(query, if self.eat_word("USING") { self.expressions()? } else { Vec::new() }));
+        }
         if self.eat_word("EXECUTE") {
             self.expect_keyword("IMMEDIATE")?;
-            let Some(Token::Text(text)) = self.next() else { return Err(self.unexpected_previous_token()) };
+            let text = self.text()?;
             let into = if self.eat_word("INTO") { Some(self.expression()?) } else { None };
             return match into {
                 None => Ok(Statement::Immediate(text, None)),
@@ -237,7 +261,24 @@ impl Parser {
         }
     }
 
+    fn expressions(&mut self) -> Result<Vec<Expression>, OraError> {
+        let mut expressions = vec![self.expression()?];
+        while self.eat_symbol(",") {
+            expressions.push(self.expression()?);
+        }
+        Ok(expressions)
+    }
+
     fn expression(&mut self) -> Result<Expression, OraError> {
+        let left = self.operand()?;
+        if !self.eat_symbol("||") {
+            return Ok(left);
+        }
+        let arguments = vec![(None, left), (None, self.expression()?)];
+        Ok(Expression::Call(Call { routine: "CONCAT".into(), arguments }))
+    }
+
+    fn operand(&mut self) -> Result<Expression, OraError> {
         Ok(match self.next() {
             Some(Token::Text(text)) => Expression::Text(text),
             Some(Token::Number(number)) => Expression::Number(number),
@@ -252,20 +293,20 @@ impl Parser {
                 "NULL" => Expression::Null,
                 "TRUE" => Expression::Number(1),
                 "FALSE" => Expression::Number(0),
-                _ => self.variable_or_call(word)?,
+                _ => {
+                    self.position -= 1;
+                    self.variable_or_call()?
+                }
             },
             _ => return Err(self.unexpected_previous_token()),
         })
     }
 
-    fn variable_or_call(&mut self, mut name: String) -> Result<Expression, OraError> {
-        while self.eat_symbol(".") {
-            name = format!("{name}.{}", self.word()?);
-        }
+    fn variable_or_call(&mut self) -> Result<Expression, OraError> {
+        let name = self.name()?;
         if self.variables.contains(&name) {
             return Ok(Expression::Assignable(Assignable::Variable(name)));
         }
-        let routine = name.strip_prefix("SYS.").unwrap_or(&name).to_owned();
         let mut arguments = Vec::new();
         if self.eat_symbol("(") {
             while !self.eat_symbol(")") {
@@ -281,6 +322,6 @@ impl Parser {
                 }
             }
         }
-        Ok(Expression::Call(Call { routine, arguments }))
+        Ok(Expression::Call(Call { routine: name, arguments }))
     }
 }

@@ -1,25 +1,21 @@
-//! The database behind the stand-in: `DBMS_LOCK`, sequences, and the few other features that the backend uses.
+//! The database behind the stand-in: runs statements, and calls `DBMS_LOCK` and the other packages.
 
-use std::collections::BTreeSet;
-use std::collections::btree_map::{BTreeMap, Entry};
+mod query;
+mod views;
+
+use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::database::{Cell, Column, OraError, Outcome, Value};
+use crate::catalog::{Catalog, Privilege};
+use crate::database::{Cell, OraError, Outcome, Value};
 use crate::dbms_lock::{Ended, Lock, LockTable, MAXWAIT, Sid};
+use crate::faults::Moment;
 use crate::plsql::{self, Assignable, Call, Expression, Sql, Statement};
 
-/// The Julian day number of the Unix epoch.
-const UNIX_EPOCH_JULIAN_DAY: u64 = 2_440_588;
-
-/// A privilege that a test can deny.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Privilege {
-    /// EXECUTE on DBMS_LOCK.
-    DbmsLock,
-    /// ALTER SYSTEM.
-    AlterSystem,
-}
+/// The number of the only instance.
+const INSTANCE: u32 = 1;
+/// The id of the only container.
+const CONTAINER: u32 = 3;
 
 /// The database behind the stand-in.
 #[derive(Debug, Default)]
@@ -30,12 +26,23 @@ pub(crate) struct Builtin {
 }
 
 #[derive(Debug, Default)]
-struct State {
-    denied: BTreeSet<Privilege>,
-    /// The last value and the increment of each sequence, by name.
-    sequences: BTreeMap<String, (i64, i64)>,
-    modules: BTreeMap<Sid, String>,
-    unknown_statements: Vec<String>,
+pub(crate) struct State {
+    pub(crate) catalog: Catalog,
+    pub(crate) sessions: BTreeMap<Sid, SessionState>,
+    /// The injected errors, each with the text that triggers it.
+    pub(crate) errors: HashMap<Moment, (String, OraError)>,
+    /// How often clients have sent each statement.
+    pub(crate) statement_counts: HashMap<String, usize>,
+    pub(crate) unknown_statements: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(crate) struct SessionState {
+    user: String,
+    program: String,
+    /// The application name that the session has set.
+    pub(crate) module: Option<String>,
+    pub(crate) failovers: u32,
 }
 
 /// One execution of a statement.
@@ -48,6 +55,8 @@ struct Execution<'a> {
     /// For each bind, whether the statement has read the value that the client sent.
     inputs: Vec<bool>,
     variables: BTreeMap<String, Value>,
+    /// `None` outside a query.
+    scope: Option<query::Scope>,
 }
 
 impl Builtin {
@@ -56,9 +65,31 @@ impl Builtin {
         1000 + sid
     }
 
-    /// Executes a statement. The binds are in the order in which they first occur in `sql`.
+    pub(crate) fn open(&self, user: String, program: String) -> Result<Sid, OraError> {
+        if self.is_denied(Privilege::CreateSession) {
+            return Err(OraError::new(1045, format!("user {user} lacks CREATE SESSION privilege; logon denied")));
+        }
+        let sid = self.locks.open();
+        self.state().sessions.insert(sid, SessionState { user, program, module: None, failovers: 0 });
+        Ok(sid)
+    }
+
+    /// Executes a client's statement. The binds are in the order in which they first occur in `sql`.
     pub(crate) fn execute(&self, sid: Sid, sql: &str, binds: &[Value]) -> Result<Outcome, OraError> {
         self.locks.check(sid)?;
+        *self.state().statement_counts.entry(sql.into()).or_default() += 1;
+        self.fail_if_injected(Moment::Before, sql)?;
+        let outcome = self.run(sid, sql, binds).inspect_err(|error| {
+            // These codes mean: unknown column, unknown table, and a statement that doesn't compile.
+            if matches!(error.code, 904 | 942 | 6550) {
+                self.state().unknown_statements.push(sql.into());
+            }
+        })?;
+        self.fail_if_injected(Moment::After, sql)?;
+        Ok(outcome)
+    }
+
+    fn run(&self, sid: Sid, sql: &str, binds: &[Value]) -> Result<Outcome, OraError> {
         let mut execution = Execution {
             database: self,
             sid,
@@ -66,41 +97,34 @@ impl Builtin {
             outs: vec![None; binds.len()],
             inputs: vec![false; binds.len()],
             variables: BTreeMap::new(),
+            scope: None,
         };
-        let result = execution.execute(sql);
-        // These codes mean: invalid statement, unknown table, and PL/SQL that doesn't compile.
-        if result.as_ref().is_err_and(|error| matches!(error.code, 900 | 942 | 6550)) {
-            self.state().unknown_statements.push(sql.into());
+        execution.execute(plsql::parse(sql)?)
+    }
+
+    fn fail_if_injected(&self, moment: Moment, sql: &str) -> Result<(), OraError> {
+        let errors = &mut self.state().errors;
+        let is_due = errors.get(&moment).is_some_and(|(text, _)| match moment {
+            Moment::Before | Moment::After => sql.contains(text),
+            Moment::Inside => sql.ends_with(text),
+        });
+        match is_due.then(|| errors.remove(&moment)).flatten() {
+            Some((_, error)) => Err(error),
+            None => Ok(()),
         }
-        result
     }
 
     pub(crate) fn close(&self, sid: Sid) {
-        self.state().modules.remove(&sid);
         self.locks.close(sid);
+        self.state().sessions.remove(&sid);
     }
 
-    /// Denies the user a privilege.
-    pub(crate) fn deny(&self, privilege: Privilege) {
-        self.state().denied.insert(privilege);
-    }
-
-    /// Returns the statements received so far that the stand-in doesn't know.
-    pub(crate) fn unknown_statements(&self) -> Vec<String> {
-        self.state().unknown_statements.clone()
-    }
-
-    /// Returns the `MODULE` (the application name) that a session has set.
-    pub(crate) fn module(&self, sid: Sid) -> Option<String> {
-        self.state().modules.get(&sid).cloned()
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn is_denied(&self, privilege: Privilege) -> bool {
-        self.state().denied.contains(&privilege)
+        !self.state().catalog.allows(privilege)
     }
 }
 
@@ -115,59 +139,34 @@ impl From<Ended> for OraError {
 }
 
 impl Execution<'_> {
-    fn execute(&mut self, sql: &str) -> Result<Outcome, OraError> {
-        let words: Vec<String> = sql.split_whitespace().take(6).map(str::to_uppercase).collect();
-        match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
-            ["ALTER", "SESSION", "SET", ..] => Ok(Outcome::Done),
-            ["ALTER", "SYSTEM", "KILL", "SESSION", ..] => self.kill_session(sql),
-            ["CREATE", "SEQUENCE", name, "START", "WITH", first] => self.create_sequence(name, first),
-            ["CREATE", "SEQUENCE", name, ..] => self.create_sequence(name, "1"),
-            ["ALTER", "SEQUENCE", name, "INCREMENT", "BY", step] => {
-                let mut state = self.database.state();
-                let found = state.sequences.get_mut(name.trim_matches('"'));
-                let found = found.ok_or_else(|| OraError::new(2289, "sequence does not exist"))?;
-                found.1 = step.parse().map_err(|_| OraError::new(1722, "invalid number"))?;
-                Ok(Outcome::Done)
+    fn execute(&mut self, sql: Sql) -> Result<Outcome, OraError> {
+        match sql {
+            Sql::Select(query) => return self.select(&query),
+            Sql::Block(statements) => return self.block(&statements),
+            Sql::AlterSession => {}
+            Sql::KillSession(session) => self.kill_session(&session)?,
+            Sql::CreateSequence(name, sequence) => {
+                let name = self.qualify(&name)?;
+                self.database.state().catalog.create_sequence(name, sequence)?;
             }
-            // Opens a `REF CURSOR` for a quoted query. The first bind is the cursor; the query gets the others.
-            ["BEGIN", "OPEN", _, "FOR", ..] => {
-                let query = sql.split_once('\'').and_then(|(_, rest)| rest.rsplit_once('\'')).unwrap_or_default().0;
-                self.binds = self.binds.get(1..).unwrap_or_default();
-                self.execute(&query.replace("''", "'"))
+            Sql::SetIncrement(name, increment) => {
+                let name = self.qualify(&name)?;
+                let catalog = &mut self.database.state().catalog;
+                catalog.require(Privilege::AlterSequence)?;
+                catalog.sequence(&name)?.increment = increment;
             }
-            ["SELECT", "VERSION", "FROM", "PRODUCT_COMPONENT_VERSION", ..] => {
-                self.select(&[("VERSION".into(), Expression::Text("19.0.0.0.0".into()))])
-            }
-            // The query for the time at which the database was opened. Answer as if V$CONTAINERS were empty.
-            ["SELECT", "TO_CHAR(SYS_EXTRACT_UTC(LEAST(MAX(OPEN_TIME),", ..] => {
-                self.select(&[("COLUMN1".into(), Expression::Null)])
-            }
-            // The query for a sequence's settings. Answer as if ALL_SEQUENCES didn't list the sequence, as happens when
-            // its name is a synonym.
-            ["SELECT", "MAX(INCREMENT_BY", ..] => self.select(&[("COLUMN1".into(), Expression::Null)]),
-            ["SELECT", "TO_CHAR(SYS_EXTRACT_UTC(SYSTIMESTAMP),", "'J", "SSSSS", "FF6')", ..] => {
-                let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-                let (days, seconds) = (time.as_secs() / 86_400 + UNIX_EPOCH_JULIAN_DAY, time.as_secs() % 86_400);
-                let text = format!("{days} {seconds:05} {:06}", time.subsec_micros());
-                let columns = vec![Column { name: "COLUMN1".into(), is_number: false }];
-                Ok(Outcome::Rows { columns, rows: vec![vec![Value::Text(text)]] })
-            }
-            _ => match plsql::parse(sql)? {
-                Sql::Select(columns) => self.select(&columns),
-                Sql::Block(statements) => self.block(&statements),
-            },
         }
+        Ok(Outcome::Done)
     }
 
-    fn select(&mut self, selected: &[(String, Expression)]) -> Result<Outcome, OraError> {
-        let mut columns = Vec::new();
-        let mut row = Vec::new();
-        for (name, expression) in selected {
-            let value = self.evaluate(expression)?;
-            columns.push(Column { name: name.clone(), is_number: matches!(value, Value::Number(_)) });
-            row.push(value);
-        }
-        Ok(Outcome::Rows { columns, rows: vec![row] })
+    /// Adds the user's schema to an object's name that has none.
+    fn qualify(&self, name: &str) -> Result<String, OraError> {
+        Ok(if name.contains('.') { name.into() } else { format!("{}.{name}", self.sys_context("CURRENT_SCHEMA")?) })
+    }
+
+    fn execute_immediate(&self, sql: &str) -> Result<Outcome, OraError> {
+        self.database.fail_if_injected(Moment::Inside, sql)?;
+        self.database.run(self.sid, sql, &[])
     }
 
     fn block(&mut self, statements: &[Statement]) -> Result<Outcome, OraError> {
@@ -187,7 +186,11 @@ impl Execution<'_> {
                     self.assign(target, value);
                 }
                 Statement::Call(call) => self.procedure(call)?,
-                Statement::Immediate(sql, into) => match (self.execute(sql)?, into) {
+                Statement::Open(query, using) => {
+                    let binds = self.evaluate_all(using)?;
+                    return self.database.run(self.sid, query, &binds);
+                }
+                Statement::Immediate(sql, into) => match (self.execute_immediate(sql)?, into) {
                     (Outcome::Rows { rows, .. }, Some(target)) => {
                         let value = rows.into_iter().flatten().next();
                         self.assign(target, value.ok_or_else(|| OraError::new(1403, "no data found"))?);
@@ -253,15 +256,15 @@ impl Execution<'_> {
             }
             "SYS_CONTEXT" => {
                 let arguments = self.arguments(call, &["NAMESPACE", "PARAMETER"])?;
-                return self.sys_context(arguments.text("PARAMETER")?);
+                return self.sys_context(arguments.text("PARAMETER")?).map(Value::Text);
             }
-            sequence => {
-                let name = sequence.strip_suffix(".NEXTVAL").ok_or_else(|| undeclared(sequence))?.to_owned();
+            other => {
+                let Some(name) = other.strip_suffix(".NEXTVAL") else { return self.column_or_function(call) };
+                let name = self.qualify(name)?;
                 let mut state = self.database.state();
-                let value =
-                    state.sequences.get_mut(&name).ok_or_else(|| OraError::new(2289, "sequence does not exist"))?;
-                value.0 += value.1;
-                value.0
+                let sequence = state.catalog.sequence(&name)?;
+                sequence.last += sequence.increment;
+                sequence.last
             }
         };
         Ok(Value::Number(answer))
@@ -277,7 +280,7 @@ impl Execution<'_> {
                 let Some((_, (_, Expression::Assignable(target)))) = handle else { return Err(wrong_arguments(call)) };
                 let arguments = self.arguments(call, &["LOCKNAME", "LOCKHANDLE", "EXPIRATION_SECS"])?;
                 let name = arguments.text("LOCKNAME")?;
-                let handle = self.database.locks.allocate_unique(name).ok_or_else(|| {
+                let handle = self.database.locks.allocate_unique(self.sid, name).ok_or_else(|| {
                     OraError::new(
                         20000,
                         format!("ORU-10003: Unable to find or insert lock {name} into catalog dbms_lock_allocated"),
@@ -290,48 +293,41 @@ impl Execution<'_> {
             "DBMS_APPLICATION_INFO.SET_MODULE" => {
                 let arguments = self.arguments(call, &["MODULE_NAME", "ACTION_NAME"])?;
                 let module = arguments.text("MODULE_NAME")?.to_owned();
-                self.database.state().modules.insert(self.sid, module);
+                self.database.state().sessions.get_mut(&self.sid).ok_or(Ended::Closed)?.module = Some(module);
             }
             other => return Err(undeclared(other)),
         }
         Ok(())
     }
 
-    fn sys_context(&self, parameter: &str) -> Result<Value, OraError> {
-        match parameter.to_uppercase().as_str() {
-            "SID" => Ok(Value::Text(self.sid.to_string())),
-            "INSTANCE" => Ok(Value::Text("1".into())),
-            "DATABASE_ROLE" => Ok(Value::Text("PRIMARY".into())),
-            _ => Err(OraError::new(2003, "invalid USERENV parameter")),
-        }
+    fn sys_context(&self, parameter: &str) -> Result<String, OraError> {
+        let state = self.database.state();
+        let session = state.sessions.get(&self.sid).ok_or(Ended::Closed)?;
+        Ok(match parameter.to_uppercase().as_str() {
+            "SID" => self.sid.to_string(),
+            "SESSIONID" => format!("{}{:03}", self.sid, session.failovers),
+            "INSTANCE" => INSTANCE.to_string(),
+            "CON_ID" => CONTAINER.to_string(),
+            "CURRENT_SCHEMA" => session.user.clone(),
+            "DATABASE_ROLE" => state.catalog.role.into(),
+            _ => return Err(OraError::new(2003, "invalid USERENV parameter")),
+        })
     }
 
-    fn kill_session(&self, sql: &str) -> Result<Outcome, OraError> {
-        if self.database.is_denied(Privilege::AlterSystem) {
-            return Err(OraError::new(1031, "insufficient privileges"));
-        }
-        let mut numbers = sql.split('\'').nth(1).unwrap_or_default().split(',').map(|number| number.trim().parse());
-        let (Some(Ok(sid)), Some(Ok(serial))) = (numbers.next(), numbers.next()) else {
+    /// Kills the session `SID,SERIAL#` or `SID,SERIAL#,@INSTANCE`.
+    fn kill_session(&self, session: &str) -> Result<(), OraError> {
+        self.database.state().catalog.require(Privilege::AlterSystem)?;
+        let session = session.strip_suffix(&format!(",@{INSTANCE}")).unwrap_or(session);
+        let numbers: Vec<_> = session.split(',').map(|number| number.trim().parse::<u32>()).collect();
+        let [Ok(sid), Ok(serial)] = numbers[..] else {
             return Err(OraError::new(26, "missing or invalid session ID"));
         };
         if sid == self.sid {
             Err(OraError::new(27, "cannot kill current session"))
         } else if serial == Builtin::serial(sid) && self.database.locks.kill(sid) {
-            Ok(Outcome::Done)
+            Ok(())
         } else {
             Err(OraError::new(30, "User session ID does not exist."))
-        }
-    }
-
-    fn create_sequence(&self, name: &str, first: &str) -> Result<Outcome, OraError> {
-        let first: i64 = first.parse().map_err(|_| OraError::new(1722, "invalid number"))?;
-        match self.database.state().sequences.entry(name.trim_matches('"').into()) {
-            Entry::Occupied(_) => Err(OraError::new(955, "name is already used by an existing object")),
-            Entry::Vacant(entry) => {
-                // Store the value before `first`, so that the first NEXTVAL returns `first`.
-                entry.insert((first.saturating_sub(1), 1));
-                Ok(Outcome::Done)
-            }
         }
     }
 
