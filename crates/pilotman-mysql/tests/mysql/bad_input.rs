@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::backend::Severity;
 use pilotman_core::{Error, ErrorKind};
 use pilotman_mysql::{MySql, MySqlBackend, SessionOptions, TlsMode};
+use pilotman_testkit::proxy::{Proxy, Traffic, unframed};
 use pilotman_testkit::servers::mysql::{Encryption, Flavour, LOCKER, MySql as Server, PASSWORD};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -365,32 +366,27 @@ async fn one_session_has_many_holds() {
 }
 
 /// Starts a proxy that changes the connection id in the handshake, like proxies that assign their own ids.
-async fn renumbering_proxy(server: u16) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    tokio::spawn(async move {
-        loop {
-            let (mut client, _) = listener.accept().await.unwrap();
-            tokio::spawn(async move {
-                let mut server = TcpStream::connect(("127.0.0.1", server)).await.unwrap();
-                let mut first = [0; 1024];
-                let read = server.read(&mut first).await.unwrap();
+fn renumbering_proxy(server: u16) -> Proxy {
+    let proxy = Proxy::rewriting(server, unframed, || {
+        let mut is_first = true;
+        move |traffic, _| {
+            if let Traffic::Reply(handshake) = traffic
+                && std::mem::take(&mut is_first)
+            {
                 // The id follows the length, the sequence number, the protocol, and the version with its NUL.
-                let version_len = first[5..read].iter().position(|byte| *byte == 0).unwrap();
-                first[5 + version_len + 1] ^= 1;
-                client.write_all(&first[..read]).await.unwrap();
-                let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
-            });
+                let version_len = handshake[5..].iter().position(|byte| *byte == 0).unwrap();
+                handshake[5 + version_len + 1] ^= 1;
+            }
         }
     });
-    port
+    proxy.unwrap()
 }
 
 #[tokio::test]
 async fn proxy_is_refused_unless_trusted() {
     for port in server_ports() {
-        let proxy = renumbering_proxy(port).await;
-        let options = options(proxy);
+        let proxy = renumbering_proxy(port);
+        let options = options(proxy.port());
         assert_error(&expect_connect_error(options.clone()).await, ErrorKind::Misconfigured, "is behind a proxy");
         let (locks, other) = (locks_with(options.trust_proxy(true)), locks(port));
         let guard = locks.mutex(unique("proxy")).try_acquire().await.unwrap().expect("the lock should be free");

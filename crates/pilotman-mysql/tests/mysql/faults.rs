@@ -9,7 +9,7 @@ use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 
 use crate::common::{
-    SqlSession, TIMEOUT, is_timeout, locks, locks_with, mariadb, options, unique, until, with_timeout,
+    SqlSession, TIMEOUT, is_timeout, locks, locks_with, mariadb, options, server_ports, unique, until, with_timeout,
 };
 
 #[tokio::test]
@@ -147,4 +147,80 @@ async fn wait_is_cancelled_even_at_the_connection_limit() {
         }
     })
     .await;
+}
+
+/// Makes the proxy act like a firewall. Existing connections stay open, but never deliver anything again. New
+/// connections are refused until `accept_again` is called.
+fn block(firewall: &Proxy) {
+    firewall.refuse();
+    firewall.stall_existing();
+}
+
+/// Regression: the client stopped trying to end the session after some seconds, and the server kept its locks until the
+/// TCP timeout.
+#[tokio::test]
+#[ignore = "long: many attempts to end a session fail first"]
+async fn disconnected_session_is_ended_when_the_server_is_reachable() {
+    keep_defaults();
+    let port = mariadb();
+    let firewall = Proxy::in_front_of(port).unwrap();
+    let mut sessions = SessionOptions::default();
+    sessions.heartbeat = Duration::from_secs(1);
+    let short_timeouts =
+        options(firewall.port()).tls(TlsMode::Disable).connect_timeout(Duration::from_secs(1)).sessions(sessions);
+    let (locks, other, name) = (locks_with(short_timeouts), locks(port), unique("blocked"));
+    let guard = locks.mutex(&name).acquire().await.unwrap();
+    block(&firewall);
+    with_timeout("the loss is reported", guard.lost()).await;
+    tokio::time::sleep(Duration::from_secs(12)).await;
+    assert!(other.mutex(&name).try_acquire().await.unwrap().is_none(), "the server has already released the lock");
+    firewall.accept_again().unwrap();
+    with_timeout("the lock is free again", other.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
+}
+
+/// Regression: the wait lasted until the TCP timeout, more than ten minutes.
+#[tokio::test]
+async fn disconnected_wait_continues_in_another_session() {
+    let port = mariadb();
+    let firewall = Proxy::in_front_of(port).unwrap();
+    let mut sessions = SessionOptions::default();
+    sessions.heartbeat = Duration::from_secs(1);
+    let short_timeouts = options(firewall.port()).tls(TlsMode::Disable).sessions(sessions);
+    let (locks, other, name) = (locks_with(short_timeouts), locks(port), unique("blocked-wait"));
+    let guard = other.mutex(&name).acquire().await.unwrap();
+    let mutex = locks.mutex(&name);
+    let waiting = tokio::spawn(async move { mutex.acquire().await });
+    let mut admin = SqlSession::admin(port).await;
+    while admin.count_lock_rows(&name, "PENDING").await == 0 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    block(&firewall);
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    firewall.accept_again().unwrap();
+    guard.release().await.unwrap();
+    with_timeout("the lock is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
+}
+
+/// Another program waits for a lock that this session holds. That program also holds a second lock, which this session
+/// tries to acquire.
+#[tokio::test]
+async fn attempt_does_not_deadlock_with_another_program() {
+    for port in server_ports() {
+        let (locks, name) = (locks(port), unique("cross"));
+        let other_name = format!("{name}-other");
+        let guard = locks.mutex(&name).acquire().await.unwrap();
+        let mut sql_session = SqlSession::user(port).await;
+        sql_session.value(&format!("SELECT GET_LOCK('{other_name}',0)")).await;
+        let sql = format!("SELECT GET_LOCK('{name}',20)");
+        let waiting = tokio::spawn(async move { sql_session.value(&sql).await });
+        let mut admin = SqlSession::admin(port).await;
+        while admin.count_lock_rows(&name, "PENDING").await == 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        let result = locks.mutex(&other_name).try_acquire().await;
+        assert!(result.unwrap().is_none());
+        assert!(guard.ensure_held().is_ok());
+        guard.release().await.unwrap();
+        assert_eq!(waiting.await.unwrap().as_deref(), Some("1"));
+    }
 }

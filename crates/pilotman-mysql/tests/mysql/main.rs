@@ -15,7 +15,6 @@ mod prepared;
 mod prototypes;
 mod proxy;
 mod proxysql;
-mod regressions;
 mod sessions;
 mod settings;
 mod stopped;

@@ -1,6 +1,9 @@
 //! Tests how MariaDB and MySQL treat names.
 
-use pilotman_core::{ErrorKind, NameRule, Primitive};
+use std::time::Duration;
+
+use pilotman_core::{ErrorKind, JobOutcome, NameRule, Primitive};
+use pilotman_mysql::MySqlBackend;
 
 use crate::common::{SqlSession, locks, locks_with, mariadb, mysql, options, server_ports, unique};
 
@@ -115,5 +118,39 @@ async fn inspect_counts_only_waiters_for_the_same_name() {
             let _guard = admin.mutex(&long).acquire().await.unwrap();
             assert_eq!(waiters(&long).await, None);
         }
+    }
+}
+
+/// Regression: a name that the server rejected ended the session.
+#[tokio::test]
+async fn refused_name_loses_no_hold() {
+    let Some(port) = mysql() else { return };
+    let locks = locks_with(options(port).names(NameRule::Exact));
+    let guard = locks.mutex(unique("held")).try_acquire().await.unwrap().expect("the lock should be free");
+    for _ in 0..3 {
+        let error = locks.mutex("🚂").try_acquire().await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidName, "{error}");
+        let error = locks.mutex("🚂").acquire_timeout(Duration::from_secs(5)).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidName, "{error}");
+    }
+    assert!(guard.ensure_held().is_ok(), "{:?}", guard.state());
+    guard.release().await.unwrap();
+}
+
+/// Regression: the server truncates names at a NUL, so all names mapped to the same lock.
+#[tokio::test]
+async fn prefix_with_a_nul_is_refused() {
+    let error = MySqlBackend::new(options(3306).prefix("a\0")).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
+}
+
+/// Regression: the applications shared one record, so only the first one's job ran.
+#[tokio::test]
+async fn prefix_separates_the_records_of_jobs() {
+    let (port, name) = (mariadb(), unique("job"));
+    for (prefix, should_run) in [("shop:", true), ("blog:", true), ("shop:", false)] {
+        let job = locks_with(options(port).prefix(prefix)).mutex(&name).job().at_least(Duration::from_secs(3600));
+        let outcome = job.run(|_| async {}).await.unwrap();
+        assert_eq!(matches!(outcome, JobOutcome::Ran(())), should_run, "{prefix} {outcome:?}");
     }
 }

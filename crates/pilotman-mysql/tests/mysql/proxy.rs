@@ -6,9 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use pilotman_core::backend::Severity;
 use pilotman_core::{ErrorKind, NameRule, Primitive};
 use pilotman_mysql::{MySql, TlsMode};
+use pilotman_testkit::proxy::{Client, Proxy, Traffic};
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
 
 use crate::common::{SqlSession, assert_error, locks_with, mariadb, mysql, options, unique, with_timeout};
 use crate::doctor::finding;
@@ -33,30 +34,38 @@ where
     F: Future<Output = String> + Send,
 {
     const QUERY: u8 = 3;
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    tokio::spawn(async move {
-        loop {
-            let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
-            let (mut from_server, mut to_server) =
-                TcpStream::connect(("127.0.0.1", server_port)).await.unwrap().into_split();
-            tokio::spawn(async move { tokio::io::copy(&mut from_server, &mut to_client).await });
-            let rewrite = rewrite.clone();
-            tokio::spawn(async move {
-                while let Ok(mut header) = from_client.read_u32_le().await {
-                    let mut payload = vec![0; header as usize & 0xFF_FFFF];
-                    from_client.read_exact(&mut payload).await?;
-                    if header >> 24 == 0 && payload[0] == QUERY {
-                        payload = rewrite(String::from_utf8(payload).unwrap()).await.into_bytes();
-                        header = payload.len().try_into().unwrap();
+    let (runtime, (test_is_running, running)) = (Handle::current(), watch::channel(()));
+    let new_hook = move || {
+        let (runtime, rewrite, test_is_running) = (runtime.clone(), rewrite.clone(), test_is_running.clone());
+        move |traffic: Traffic<'_>, _: Client<'_>| {
+            // A statement has the sequence number 0.
+            if let Traffic::Request(packet) = traffic
+                && packet[3..].starts_with(&[0, QUERY])
+            {
+                let sql = String::from_utf8(packet.split_off(4)).unwrap();
+                *packet = runtime.block_on(async {
+                    tokio::select! {
+                        sql = rewrite(sql) => [&(sql.len() as u32).to_le_bytes(), sql.as_bytes()].concat(),
+                        () = test_is_running.closed() => Vec::new(),
                     }
-                    to_server.write_all(&[&header.to_le_bytes(), &payload[..]].concat()).await?;
-                }
-                std::io::Result::Ok(())
-            });
+                });
+            }
         }
+    };
+    let proxy = Proxy::rewriting(server_port, packet_length, new_hook).unwrap();
+    let port = proxy.port();
+    // The runtime drops these in order: the proxy can stop only after the hooks that hang have ended.
+    let until_the_test_ends = (running, proxy);
+    tokio::spawn(async move {
+        let _kept = until_the_test_ends;
+        std::future::pending::<()>().await;
     });
     port
+}
+
+/// A packet starts with three bytes for the length of its payload, and a sequence number.
+fn packet_length(bytes: &[u8]) -> Option<usize> {
+    Some(4 + (u32::from_le_bytes(*bytes.first_chunk()?) & 0xFF_FFFF) as usize)
 }
 
 #[tokio::test]

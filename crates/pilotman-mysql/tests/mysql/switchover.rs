@@ -1,13 +1,12 @@
 //! Tests a planned change of the primary, in which the old one becomes read-only and keeps its connections.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::time::Duration;
 
 use pilotman_core::{ErrorKind, Locks, Primitive};
 use pilotman_mysql::{MySql, SessionOptions};
 use pilotman_testkit::client::keep_defaults;
+use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, DATABASE, Flavour, LOCKER, MySql as Server, PASSWORD};
-use tokio::net::{TcpListener, TcpStream};
 
 use crate::common::{SqlSession, assert_error, locks, locks_with, mariadb, options, unique, until, with_timeout};
 
@@ -79,26 +78,13 @@ async fn host_list_without_a_primary_gives_a_retryable_error() {
     assert!(error.is_retryable());
 }
 
-/// Returns a port that acts like a virtual IP: it forwards each new connection to the current `primary` port.
-async fn start_virtual_ip(primary: Arc<AtomicU16>) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let port = listener.local_addr().unwrap().port();
-    tokio::spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            let mut server = TcpStream::connect(("127.0.0.1", primary.load(Ordering::SeqCst))).await.unwrap();
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
-        }
-    });
-    port
-}
-
 #[tokio::test]
 #[ignore = "long: starts its own server"]
 async fn queries_follow_a_single_host_to_the_new_primary() {
     keep_defaults();
     let (old, name) = (Server::start(Flavour::MariaDb, &[]).unwrap(), unique("follow"));
-    let primary = Arc::new(AtomicU16::new(old.port()));
-    let port = start_virtual_ip(primary.clone()).await;
+    let virtual_ip = Proxy::in_front_of(old.port()).unwrap();
+    let port = virtual_ip.port();
     let (inspector, observer) = (locks(port), locks(port).election(&name));
     let holders = async || inspector.inspect(&name, Primitive::Mutex).await.unwrap().holders.len();
     let leader = async || observer.leader().await.unwrap().map(|leader| leader.value().to_owned());
@@ -109,7 +95,7 @@ async fn queries_follow_a_single_host_to_the_new_primary() {
     old.sql("SET GLOBAL read_only=1").unwrap();
     assert_eq!((holders().await, leader().await), (1, Some("old".to_owned())));
 
-    primary.store(mariadb(), Ordering::SeqCst);
+    virtual_ip.redirect(mariadb());
     assert_eq!(holders().await, 0);
     let _new_leadership = locks(mariadb()).election(&name).campaign("new").await.unwrap();
     assert_eq!(leader().await, Some("new".to_owned()));
@@ -120,12 +106,12 @@ async fn queries_follow_a_single_host_to_the_new_primary() {
 async fn full_pool_moves_to_the_new_primary() {
     keep_defaults();
     let (old, name) = (Server::start(Flavour::MariaDb, &[]).unwrap(), unique("full"));
-    let (primary, mut sessions) = (Arc::new(AtomicU16::new(old.port())), SessionOptions::default());
+    let (virtual_ip, mut sessions) = (Proxy::in_front_of(old.port()).unwrap(), SessionOptions::default());
     sessions.max_sessions = 1;
-    let locks = locks_with(options(start_virtual_ip(primary.clone()).await).sessions(sessions));
+    let locks = locks_with(options(virtual_ip.port()).sessions(sessions));
     let kept = locks.mutex("kept").acquire().await.unwrap();
     old.sql("SET GLOBAL read_only=1").unwrap();
-    primary.store(mariadb(), Ordering::SeqCst);
+    virtual_ip.redirect(mariadb());
     // A session with holds stays open.
     assert_error(&locks.mutex(&name).try_acquire().await.unwrap_err(), ErrorKind::Unavailable, "all 1 sessions");
     assert_eq!(kept.release().await.unwrap(), pilotman_core::Release::Released);
@@ -138,14 +124,44 @@ async fn full_pool_moves_to_the_new_primary() {
 #[ignore = "long: starts its own server"]
 async fn job_records_its_end_on_the_new_primary() {
     let (old, name) = (Server::start(Flavour::MariaDb, &[]).unwrap(), unique("job"));
-    let primary = Arc::new(AtomicU16::new(old.port()));
-    let as_admin = options(start_virtual_ip(primary.clone()).await).user(ADMIN).password(ADMIN_PASSWORD);
-    let job = locks_with(as_admin).mutex(&name).job().at_least(std::time::Duration::from_secs(3600));
+    let virtual_ip = Proxy::in_front_of(old.port()).unwrap();
+    let as_admin = options(virtual_ip.port()).user(ADMIN).password(ADMIN_PASSWORD);
+    let job = locks_with(as_admin).mutex(&name).job().at_least(Duration::from_secs(3600));
     let switch_over = async |_| {
         old.sql("SET GLOBAL read_only=1").unwrap();
-        primary.store(mariadb(), Ordering::SeqCst);
+        virtual_ip.redirect(mariadb());
     };
     assert!(!job.run(switch_over).await.unwrap().is_skipped());
     let last_run = locks(mariadb()).mutex(&name).job().last_run().await.unwrap();
     assert_eq!(last_run.and_then(|run| run.succeeded), Some(true));
+}
+
+/// Regression: a session that was opened before the server became a replica still granted locks.
+#[tokio::test]
+async fn primary_that_became_a_replica_grants_no_locks() {
+    let server = Server::start(Flavour::MariaDb, &[]).unwrap();
+    let (locks, other) = (locks(server.port()), locks(server.port()));
+    // Use `other` often enough that it prepares its statements, while `locks` still sends them unprepared.
+    for locks in [&locks, &other, &other, &other] {
+        locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
+    }
+    let kept = other.mutex("kept").acquire().await.unwrap();
+    server.sql("SET GLOBAL read_only=1").unwrap();
+    for locks in [&locks, &other] {
+        let result = locks.mutex("m").try_acquire().await;
+        let error = result.expect_err("a replica granted a lock");
+        assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains("read-only"), "{error}");
+        let error = locks
+            .mutex("m")
+            .acquire_timeout(Duration::from_secs(10))
+            .await
+            .expect_err("a replica granted a lock to a waiter");
+        assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains("read-only"), "{error}");
+    }
+    assert!(kept.ensure_held().is_ok());
+    server.sql("SET GLOBAL read_only=0").unwrap();
+    for locks in [&locks, &other] {
+        locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
+    }
+    kept.release().await.unwrap();
 }

@@ -277,3 +277,88 @@ async fn forced_release_fails_while_the_holder_waits_for_a_replica() {
     server.sql(&format!("{setting}_enabled=0")).unwrap();
     until("the lock is free", async || admin.holder("m").await.is_none()).await;
 }
+
+/// Regression: a transaction that locked the token table ended the session and all its holds.
+#[tokio::test]
+async fn locked_token_table_loses_no_hold() {
+    for port in server_ports() {
+        let (locks, name) = (locks(port), unique("table"));
+        let fenced = locks.mutex(&name).fenced().unwrap();
+        fenced.acquire().await.unwrap().release().await.unwrap();
+        let held = locks.mutex(format!("{name}-held")).acquire().await.unwrap();
+        let mut sql_session = SqlSession::user(port).await;
+        sql_session.value("SET autocommit=0").await;
+        sql_session.value(&format!("SELECT token FROM pilotman_fencing_token WHERE name='{name}' FOR UPDATE")).await;
+        let error = with_timeout("the call returns", fenced.try_acquire()).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+        // Longer than a heartbeat.
+        tokio::time::sleep(Duration::from_secs(6)).await;
+        assert!(held.ensure_held().is_ok(), "{:?}", held.state());
+        sql_session.value("ROLLBACK").await;
+        fenced.acquire().await.unwrap().release().await.unwrap();
+        held.release().await.unwrap();
+    }
+}
+
+/// Regression: the waiter queued again after each failed token write, and its timeout reported the free lock as held.
+#[tokio::test]
+async fn locked_token_table_is_not_contention_for_a_waiter() {
+    let port = mariadb();
+    let (holder, name) = (locks(port), unique("waiter"));
+    let guard = holder.mutex(&name).fenced().unwrap().acquire().await.unwrap();
+    let mut sql_session = SqlSession::user(port).await;
+    sql_session.value("SET autocommit=0").await;
+    sql_session.value(&format!("SELECT token FROM pilotman_fencing_token WHERE name='{name}' FOR UPDATE")).await;
+    let fenced = locks(port).mutex(&name).fenced().unwrap();
+    let waiter = tokio::spawn(async move { fenced.acquire_timeout(Duration::from_secs(25)).await.map(drop) });
+    let mut admin = SqlSession::admin(port).await;
+    until("the waiter is queued", async || admin.count_lock_rows(&name, "PENDING").await == 1).await;
+    guard.release().await.unwrap();
+    let error = waiter.await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+}
+
+/// Regression: before a session's first token, the check for lost tokens waited for the table too. Together, the two
+/// waits outlasted the heartbeat and ended the session, until the timeout reported the free lock as held.
+#[tokio::test]
+async fn first_token_of_a_session_waits_for_a_locked_table_once() {
+    let (port, name, table) = (mariadb(), unique("first"), unique("tokens"));
+    let mut sessions = SessionOptions::default();
+    sessions.heartbeat = Duration::from_secs(2);
+    let client = locks_with(options(port).token_table(&table).unwrap().sessions(sessions));
+    // This hold makes the wait use a new session.
+    let _other = client.mutex(unique("other")).fenced().unwrap().acquire().await.unwrap();
+    let guard = locks(port).mutex(&name).acquire().await.unwrap();
+    let fenced = client.mutex(&name).fenced().unwrap();
+    let waiter = tokio::spawn(async move { fenced.acquire_timeout(Duration::from_secs(25)).await.map(drop) });
+    let mut admin = SqlSession::admin(port).await;
+    until("the waiter is queued", async || admin.count_lock_rows(&name, "PENDING").await == 1).await;
+    admin.value(&format!("LOCK TABLES `{table}` WRITE")).await;
+    guard.release().await.unwrap();
+    let error = waiter.await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
+    admin.value(&format!("DROP TABLE `{table}`")).await;
+}
+
+/// Concurrent inserts of adjacent rows must not deadlock.
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_tokens_cause_no_deadlock() {
+    for port in server_ports() {
+        let base = unique("at-once");
+        let work: Vec<_> = (0..8)
+            .map(|client| {
+                let (locks, base) = (locks(port), base.clone());
+                tokio::spawn(async move {
+                    for nth in 0..40 {
+                        let name = format!("{base}-{}-{}", nth / 2, (client * 7 + nth) % 8);
+                        let guard = locks.mutex(&name).fenced().unwrap().acquire().await.unwrap();
+                        guard.release().await.unwrap();
+                    }
+                })
+            })
+            .collect();
+        for work in work {
+            with_timeout("the task ends", work).await.unwrap();
+        }
+    }
+}

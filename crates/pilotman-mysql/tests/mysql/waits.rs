@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-use pilotman_core::{Error, Locks};
+use pilotman_core::{Error, Locks, Primitive};
 use pilotman_mysql::{MySql, MySqlBackend, SessionOptions, TlsMode};
+use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 
 use crate::common::{
@@ -267,4 +268,105 @@ async fn waiter_polls_if_the_server_rejects_every_wait() {
     until("two waits are rejected", async || REJECTED.load(SeqCst) > 1).await;
     guard.release().await.unwrap();
     assert!(waiter.await.unwrap().unwrap().is_some(), "nobody holds the lock");
+}
+
+/// Regression: a session that was reserved for a dropped wait was never used again.
+#[tokio::test]
+async fn waits_dropped_during_a_connect_free_their_session() {
+    const SESSIONS: usize = 4;
+    let port = mariadb();
+    let proxy = Proxy::in_front_of(port).unwrap();
+    let mut sessions = SessionOptions::default();
+    (sessions.max_sessions, sessions.max_waiting) = (SESSIONS, SESSIONS);
+    let (locks, other) = (locks_with(options(proxy.port()).tls(TlsMode::Disable).sessions(sessions)), locks(port));
+    let (name, mut admin) = (unique("opening"), SqlSession::admin(port).await);
+    let mut taken = Vec::new();
+    for nth in 0..SESSIONS {
+        taken.push(other.mutex(format!("{name}-{nth}")).acquire().await.unwrap());
+    }
+    locks.check().await.unwrap();
+    proxy.delay(Duration::from_millis(50), Duration::from_millis(50));
+    let waits = (0..SESSIONS).map(|nth| {
+        let mutex = locks.mutex(format!("{name}-{nth}"));
+        tokio::spawn(async move { mutex.acquire_timeout(Duration::from_millis(450)).await.map(drop) })
+    });
+    for wait in waits.collect::<Vec<_>>() {
+        assert!(is_timeout(&with_timeout("the wait ends", wait).await.unwrap().unwrap_err()));
+    }
+    proxy.delay(Duration::ZERO, Duration::ZERO);
+    // All sessions must be able to wait on the server.
+    let waits = (0..SESSIONS).map(|nth| {
+        let mutex = locks.mutex(format!("{name}-{nth}"));
+        tokio::spawn(async move { mutex.acquire().await.map(drop) })
+    });
+    let waits: Vec<_> = waits.collect();
+    for nth in 0..SESSIONS {
+        let name = format!("{name}-{nth}");
+        let start = Instant::now();
+        while admin.count_lock_rows(&name, "PENDING").await == 0 {
+            assert!(start.elapsed() < TIMEOUT, "{name} has no session to wait in");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }
+    drop(taken);
+    for wait in waits {
+        with_timeout("the lock is granted", wait).await.unwrap().unwrap();
+    }
+}
+
+/// The time limit for the token table must not apply to waits for locks.
+#[tokio::test]
+#[ignore = "long: a wait outlasts several heartbeats"]
+async fn wait_has_no_time_limit() {
+    for port in server_ports() {
+        let mut sessions = SessionOptions::default();
+        sessions.heartbeat = Duration::from_millis(500);
+        let (locks, other, name) = (locks_with(options(port).sessions(sessions)), locks(port), unique("long"));
+        let guard = other.mutex(&name).acquire().await.unwrap();
+        let mutex = locks.mutex(&name);
+        let waiting = tokio::spawn(async move { mutex.acquire().await });
+        // Long enough for several checks of the wait.
+        tokio::time::sleep(Duration::from_secs(7)).await;
+        assert!(!waiting.is_finished());
+        guard.release().await.unwrap();
+        with_timeout("the lock is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
+    }
+}
+
+/// Regression: the checks of a wait repeated the refused login until the server blocked the account.
+#[tokio::test]
+async fn waiter_with_an_old_password_does_not_block_the_account() {
+    let server = Server::start(Flavour::MariaDb, &["--max-password-errors=5"]).unwrap();
+    let (mut admin, mut sessions) = (SqlSession::admin(server.port()).await, SessionOptions::default());
+    admin.value("SELECT GET_LOCK('m',0)").await;
+    sessions.heartbeat = Duration::from_secs(1);
+    let mutex = locks_with(options(server.port()).sessions(sessions)).mutex("m");
+    let waiter = tokio::spawn(async move { mutex.acquire().await.map(drop) });
+    until("the waiter is queued", async || admin.count_lock_rows("m", "PENDING").await == 1).await;
+    admin.value("ALTER USER 'locker'@'%' IDENTIFIED BY 'new'").await;
+    // Long enough for three checks, which would make six failed logins.
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    admin.value("SELECT RELEASE_LOCK('m')").await;
+    with_timeout("the waiter gets the lock", waiter).await.unwrap().unwrap();
+    locks_with(options(server.port()).password("new")).check().await.unwrap();
+}
+
+/// Regression: the wait tried to open a second connection, and failed when the server refused it.
+#[tokio::test]
+async fn wait_outlasts_a_slow_query_on_the_only_connection() {
+    let server = Server::start(Flavour::MariaDb, &["--max-user-connections=1"]).unwrap();
+    let mut admin = SqlSession::admin(server.port()).await;
+    admin.value("SELECT GET_LOCK('other',0)").await;
+    let proxy = Proxy::in_front_of(server.port()).unwrap();
+    let locks = locks(proxy.port());
+    locks.check().await.unwrap();
+    proxy.delay(Duration::from_millis(50), Duration::from_millis(50));
+    let mutex = locks.mutex("m");
+    let acquire = async {
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        mutex.acquire().await
+    };
+    let (inspection, guard) = tokio::join!(locks.inspect("other", Primitive::Mutex), acquire);
+    assert_eq!(inspection.unwrap().holders.len(), 1);
+    guard.unwrap().release().await.unwrap();
 }
