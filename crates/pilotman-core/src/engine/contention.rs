@@ -50,9 +50,12 @@ impl LockQueue {
     pub(super) fn judge_refusal(&self, id: Option<AttemptId>, since: Time) -> Refusal {
         // Once the waiters have left, their attempt is about to become a stray.
         let id = id.filter(|_| !self.queue().has_task_without_waiters());
-        let was_suspected = self.is_wait_suspected();
-        let refusal = self.contention.state().judge(self.place, id, since, self.engine.clock.now());
-        if !was_suspected && self.is_wait_suspected() {
+        let mut state = self.contention.state();
+        let wait = state.locks[self.place].wait_state();
+        let refusal = state.judge(self.place, id, since, self.engine.clock.now());
+        if state.locks[self.place].wait_state() != wait {
+            // The wait has become suspected.
+            drop(state);
             self.changed.notify_one();
         }
         refusal
@@ -76,6 +79,11 @@ impl LockQueue {
     /// Returns whether a stray that counted at `since` or later is still not undone, even if it has lapsed.
     pub(crate) fn has_unsettled(&self, since: Time) -> bool {
         self.contention.state().proof_at(since, true) != Proof::Certain
+    }
+
+    /// Returns whether the lock may still be held, because a release or an undo is not confirmed.
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        self.contention.state().is_unconfirmed(self.engine.clock.now())
     }
 
     /// Stops counting a hold, and returns whether a caller had it until now. One that nobody took has kept nobody out.

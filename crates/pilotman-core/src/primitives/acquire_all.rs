@@ -351,8 +351,7 @@ impl AcquireAll {
         let clock = &self.engine.clock;
         let began = clock.now();
         loop {
-            let names = self.engine.registry.unconfirmed();
-            let is_unconfirmed = |lock: &&Lock| names.binary_search_by(|name| name.as_str().cmp(lock.name())).is_ok();
+            let is_unconfirmed = |lock: &&Lock| lock.lock_queue().is_ok_and(|lock_queue| lock_queue.is_unconfirmed());
             let Some(lock) = self.locks[start..].iter().find(is_unconfirmed) else { return Ok(()) };
             let error = Error::unavailable("the backend did not confirm the release that must precede a wait")
                 .with_advice("check that it is running and reachable")

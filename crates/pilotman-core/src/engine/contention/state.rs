@@ -15,6 +15,7 @@
 //! 4. What a lock has [seen](LockState::seen) grows with each such refusal, and ends when its wait fails, because the
 //!    rival may then leave unnoticed.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -165,6 +166,8 @@ impl LockState {
 pub(crate) struct NameState {
     requests: HashMap<AttemptId, Request>,
     strays: HashMap<AttemptId, Stray>,
+    /// The strays, weakest first. A name can have thousands while its readers release.
+    by_proof: BTreeSet<(Proof, AttemptId)>,
     /// Orders requests and replies.
     sequence: u64,
     pub(crate) locks: Vec<LockState>,
@@ -174,8 +177,8 @@ impl NameState {
     /// Adds a lock, and returns its place in `locks`. Replacing its [`LockState`] with the default closes it.
     pub(crate) fn open(&mut self, primitive: Primitive) -> usize {
         let place = self.locks.iter().position(|lock| lock.primitive.is_none()).unwrap_or(self.locks.len());
-        // Nearly every name has one lock, so don't reserve room for more.
-        self.locks.reserve_exact(usize::from(place == self.locks.len()));
+        // Nearly every name has one lock, so don't reserve room for more at first.
+        self.locks.reserve_exact(usize::from(self.locks.is_empty()));
         self.locks.resize_with(self.locks.len().max(place + 1), LockState::default);
         self.locks[place].primitive = Some(primitive);
         place
@@ -216,8 +219,9 @@ impl NameState {
             self.prune(now);
             self.strays.reserve(self.strays.len());
         }
-        self.requests.remove(&id);
+        self.settled(id);
         self.strays.insert(id, stray);
+        self.by_proof.insert((stray.proof, id));
         for request in self.requests.values_mut().filter(|request| !(stray.spares_waits && request.is_for_wait)) {
             request.proof = request.proof.min(stray.proof);
         }
@@ -232,15 +236,16 @@ impl NameState {
     /// Records that a request has become a hold or has left nothing, or that a stray is undone.
     pub(crate) fn settled(&mut self, id: AttemptId) {
         self.requests.remove(&id);
-        self.strays.remove(&id);
+        self.strays.remove(&id).map(|stray| self.by_proof.remove(&(stray.proof, id)));
     }
 
     /// Decides what the refusal of the request `id` means to a call that began at `since`, and lets `lock` see the
     /// rival. Without an `id`, only this client's holds count.
     pub(crate) fn judge(&mut self, lock: usize, id: Option<AttemptId>, since: Time, now: Time) -> Refusal {
-        let (is_held_here, wait) = (self.is_held_here(lock), self.locks[lock].wait_state());
+        let wait = self.locks[lock].wait_state();
         let id = id.filter(|_| wait != Some(WaitState::Suspected));
         let Some(proof) = id.map_or(Some(Proof::Nothing), |id| self.proof_of(id)) else { return Refusal::NotYetKnown };
+        let is_held_here = (proof != Proof::Certain || wait == Some(WaitState::Doubtful)) && self.is_held_here(lock);
         let (lock, proof) = (&mut self.locks[lock], if is_held_here { Proof::Certain } else { proof });
         if !is_held_here && wait == Some(WaitState::Doubtful) {
             lock.set_wait(if proof.covers(since) { WaitState::Suspected } else { WaitState::Doubtful });
@@ -262,8 +267,8 @@ impl NameState {
 
     /// Returns what a refusal at `time` would prove, given the strays that aren't undone.
     pub(crate) fn proof_at(&self, time: Time, is_for_wait: bool) -> Proof {
-        let strays = self.strays.values().filter(|stray| stray.may_block(is_for_wait, time));
-        strays.map(|stray| stray.proof).min().unwrap_or(Proof::Certain)
+        let weakest = self.by_proof.iter().find(|(_, id)| self.strays[id].may_block(is_for_wait, time));
+        weakest.map_or(Proof::Certain, |(proof, _)| *proof)
     }
 
     /// Returns whether this client's own holds keep a new caller from acquiring `lock`, whatever their options.
@@ -289,6 +294,7 @@ impl NameState {
     /// Forgets the strays that lapsed long ago. Returns whether any is left.
     pub(crate) fn prune(&mut self, now: Time) -> bool {
         self.strays.retain(|_, stray| now < stray.lapses.after(REMEMBERED_FOR) || stray.is_reported(now));
+        self.by_proof.retain(|(_, id)| self.strays.contains_key(id));
         !self.strays.is_empty()
     }
 }

@@ -311,7 +311,7 @@ impl Group {
             let mut batches = Batches::new(&engine, CallKind::Cleanup, self.timeout, self.retry_period, unsent);
             while let Some(batch) = batches.next_batch() {
                 let answers = self.send_batch(&engine, &mut batches, &batch).await;
-                if answers.iter().any(Result::is_ok) {
+                if !is_clean_up && answers.iter().any(Result::is_ok) {
                     (until, pause) = (clock.now().after(self.retry_period), INITIAL_PAUSE);
                 }
                 for (mut job, answer) in batch.into_iter().zip(answers) {
