@@ -307,7 +307,8 @@ mod tests {
     #[cfg(all(target_os = "linux", not(pilotman_portable)))]
     #[test]
     fn child_that_is_forked_while_another_thread_subscribes_gets_its_own_watcher() {
-        const TEST: &str = "events::tests::child_that_is_forked_while_another_thread_subscribes_gets_its_own_watcher";
+        const TEST: &str =
+            "wakeup::events::tests::child_that_is_forked_while_another_thread_subscribes_gets_its_own_watcher";
         const IS_ALONE: &str = "PILOTMAN_FILE_TEST_IS_ALONE";
         // Fork in a separate process, so that no child inherits the lock files of other tests.
         if std::env::var_os(IS_ALONE).is_none() {
