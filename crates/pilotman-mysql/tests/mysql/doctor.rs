@@ -213,5 +213,5 @@ const TESTED_FINDINGS: [(&str, &str, &str); 11] = [
 
 #[test]
 fn each_finding_has_a_test() {
-    assert_all_findings_listed(env!("CARGO_MANIFEST_DIR"), &TESTED_FINDINGS);
+    assert_all_findings_listed(env!("CARGO_MANIFEST_DIR"), &["doctor"], &TESTED_FINDINGS);
 }

@@ -111,7 +111,7 @@ const FINDINGS: [(&str, &str, &str); 13] = [
 
 #[test]
 fn each_finding_has_a_test() {
-    assert_all_findings_listed(env!("CARGO_MANIFEST_DIR"), &FINDINGS);
+    assert_all_findings_listed(env!("CARGO_MANIFEST_DIR"), &["doctor"], &FINDINGS);
 }
 
 #[tokio::test]

@@ -559,7 +559,7 @@ const FINDINGS: [(&str, &str, &str); 31] = [
 
 #[test]
 fn every_finding_is_listed_with_its_trigger_and_fix() {
-    assert_all_findings_listed(env!("CARGO_MANIFEST_DIR"), &FINDINGS);
+    assert_all_findings_listed(env!("CARGO_MANIFEST_DIR"), &["doctor"], &FINDINGS);
 }
 
 #[tokio::test]

@@ -234,7 +234,7 @@ const TESTED_FINDINGS: [(&str, &str, &str); 8] = [
 
 #[test]
 fn each_finding_has_a_test() {
-    assert_all_findings_listed(env!("CARGO_MANIFEST_DIR"), &TESTED_FINDINGS);
+    assert_all_findings_listed(env!("CARGO_MANIFEST_DIR"), &["admin/doctor"], &TESTED_FINDINGS);
 }
 
 /// The permission to delete a node comes from its parent's access control list. The option `acl` doesn't change the
