@@ -1,6 +1,6 @@
 //! The list of open sessions, shared by the pool and the session tasks.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ pub(crate) struct SentAttempt<S: Session> {
     pub(crate) is_dropped: bool,
 }
 
-type Attempts<S> = HashMap<AttemptId, SentAttempt<S>>;
+/// Sorted, so that the waiters behind a broken session wake in a repeatable order.
+type Attempts<S> = BTreeMap<AttemptId, SentAttempt<S>>;
 
 /// Marks an attempt as dropped, unless [`Self::disarm`] is called.
 pub(crate) struct AttemptDropGuard<'a, S: Session>(pub(crate) &'a Registry<S>, pub(crate) AttemptId);
