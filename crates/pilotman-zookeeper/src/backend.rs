@@ -12,7 +12,7 @@ use pilotman_core::backend::{
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 
 use crate::acquire::{grant, waiting};
-use crate::admin::{doctor, inspect};
+use crate::admin::{doctor, inspect, prune};
 use crate::failure;
 use crate::holding::session_manager::SessionManager;
 use crate::holding::{observe, renewal};
@@ -231,7 +231,7 @@ impl Backend for ZooKeeperBackend {
     }
 
     fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(self.prune_nodes(older_than, is_dry_run))
+        Box::pin(prune::prune(&self.sessions, &self.node_options, older_than, is_dry_run))
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

@@ -45,8 +45,8 @@
 
 // Each module imports only those listed after it, except that `backend` asks `url` for the identity of a URL:
 // - `url`: parses URLs
-// - `prune`, `records`, `backend`: the interface to the engine
-// - `admin`: inspecting and force-releasing locks, and `doctor`
+// - `records`, `backend`: the interface to the engine
+// - `admin`: inspecting, force-releasing and pruning locks, and `doctor`
 // - `acquire`: attempts and waits
 // - `holding`: keeping the session alive, and detecting a loss
 // - `nodes`: creating, reading and deleting nodes
@@ -64,7 +64,6 @@ mod holding;
 mod naming;
 mod nodes;
 mod options;
-mod prune;
 mod records;
 mod session;
 mod sync;

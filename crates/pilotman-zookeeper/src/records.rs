@@ -6,22 +6,18 @@ use futures_util::future::{OptionFuture, join3};
 use pilotman_core::backend::{
     BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
 };
-use pilotman_core::{Error, ErrorKind, Primitive, Result, Target};
+use pilotman_core::{Error, Primitive, Result, Target};
 use zookeeper_client::{Client, CreateMode, Error as DriverError, MultiWriteResult, Stat};
 
 use crate::backend::ZooKeeperBackend;
 use crate::failure;
 use crate::naming::{names, path};
-use crate::nodes::parents;
+use crate::nodes::records::{
+    CLOCK_NODE, DIRECTORY, MAX_ATTEMPTS, children, contention_error, create_empty_node, lock_of, record_node,
+    server_time, undo_if_denied,
+};
 use crate::session::node_state::SeenRecord;
 use crate::session::reconnection::Reconnection;
-
-/// The parent of all records.
-pub(crate) const DIRECTORY: &str = "/pilotman-records";
-/// A node that is written only to read the server's clock.
-pub(crate) const CLOCK_NODE: &str = "/pilotman-records/clock";
-/// How many times a write is tried while other clients keep changing the node.
-const MAX_ATTEMPTS: usize = 100;
 
 /// The data of a record's node: `<token> <revision> <since> <value>`. `since` is the time of the holder's first write,
 /// by the server's clock. The client doesn't know that time in advance, so the first write stores 0, which stands for
@@ -43,71 +39,11 @@ impl Content {
     }
 }
 
-/// Returns the path of a lock's record. Its last part is the lock's full path, escaped.
-pub(crate) fn record_node(kind: RecordKind, lock: &str) -> String {
-    path::child(DIRECTORY, &format!("{}{}", kind.as_str(), lock.replace('%', "%25").replace('/', "%2F")))
-}
-
-/// Returns the path of the lock that a record belongs to.
-pub(crate) fn lock_of(record: &str) -> Option<String> {
-    [RecordKind::Job, RecordKind::Election].into_iter().find_map(|kind| {
-        let lock = path::name(record).strip_prefix(kind.as_str())?.replace("%2F", "/").replace("%25", "%");
-        (record_node(kind, &lock) == record).then_some(lock)
-    })
-}
-
-/// Returns the paths of a node's children.
-pub(crate) async fn children(client: &Client, node: &str) -> Result<Vec<String>> {
-    match client.list_children(node).await {
-        Ok(names) => Ok(names.iter().map(|name| path::child(node, name)).collect()),
-        Err(DriverError::NoNode) => Ok(Vec::new()),
-        Err(error) => Err(request_error(error, node)),
-    }
-}
-
-pub(crate) fn request_error(error: DriverError, node: &str) -> Error {
-    failure::to_caller_error(failure::map_request_error(error, node))
-}
-
 impl ZooKeeperBackend {
     /// Returns the paths of the mutex and of its record.
     fn record_paths(&self, key: &RecordKey) -> Result<(String, String)> {
         let lock = self.lock(&Target { name: key.name.clone(), primitive: Primitive::Mutex })?;
         Ok((lock.path.clone(), record_node(key.kind, &lock.path)))
-    }
-
-    /// Creates an empty node. It is persistent in every layout, because servers can be set to delete unused containers.
-    /// Adds each new path to `created`.
-    async fn create_empty_node(&self, client: &Client, node: &str, created: &mut Vec<String>) -> Result<()> {
-        let options = CreateMode::Persistent.with_acls(self.node_options.acls());
-        parents::create(client, node, &options, created).await.map_err(failure::to_caller_error)
-    }
-
-    /// Overwrites a node, and returns the server's timestamp for the write.
-    async fn touch(&self, client: &Client, node: &str) -> Result<i64> {
-        let mut created = Vec::new();
-        for _ in 0..MAX_ATTEMPTS {
-            match failure::note_answer(client.set_data(node, b"", None).await) {
-                Ok(stat) => return Ok(stat.mtime),
-                Err(DriverError::NoNode) => self.create_empty_node(client, node, &mut created).await?,
-                Err(error) => {
-                    undo_if_denied(client, &error, &created).await;
-                    return Err(failure::map_request_error(error, node));
-                }
-            }
-        }
-        Err(contention_error(node))
-    }
-
-    /// Returns the server's time. If the shared clock node belongs to another user, uses a separate clock node for
-    /// `record`.
-    pub(crate) async fn server_time(&self, client: &Client, record: &str) -> Result<i64> {
-        match self.touch(client, CLOCK_NODE).await {
-            Err(error) if error.kind() == ErrorKind::Misconfigured => {
-                self.touch(client, &format!("{CLOCK_NODE}-{}", path::name(record))).await
-            }
-            time => time,
-        }
     }
 
     async fn read_record(&self, key: &RecordKey) -> Result<Option<Record>> {
@@ -135,7 +71,7 @@ impl ZooKeeperBackend {
         let now = match clock {
             None => return Ok(Some(Record { version, value, age: Duration::ZERO })),
             Some(Ok(clock)) => clock.mtime,
-            Some(Err(_)) => self.server_time(client, &node).await?,
+            Some(Err(_)) => server_time(client, &self.node_options, &node).await?,
         };
         let now = Duration::from_millis(u64::try_from(now).unwrap_or(0));
         Ok(Some(Record { version, value, age: Record::age_at(Duration::from_millis(since), now) }))
@@ -169,7 +105,7 @@ impl ZooKeeperBackend {
                             return Ok(true);
                         }
                         Err(DriverError::NoNode) if found.is_none() => {
-                            self.create_empty_node(client, DIRECTORY, &mut created).await?;
+                            create_empty_node(client, &self.node_options, DIRECTORY, &mut created).await?;
                             continue;
                         }
                         Err(DriverError::BadVersion | DriverError::NoNode | DriverError::NodeExists) => continue,
@@ -223,20 +159,9 @@ fn next_data(node: &str, found: Option<&(Vec<u8>, Stat)>, record: &NewRecord) ->
     Ok(Some(format!("{token} {revision} {since} {}", record.value).into_bytes()))
 }
 
-/// Deletes the `created` nodes if their access control list denies a request. They would block other clients, too.
-async fn undo_if_denied(client: &Client, error: &DriverError, created: &[String]) {
-    if *error == DriverError::NoAuth {
-        parents::undo(client, created).await;
-    }
-}
-
 fn not_a_record(node: &str) -> Error {
     Error::misconfigured(format!("{node} is not a record of an election or a job"))
         .with_advice("remove the node to reset the election's value or the job's last run")
-}
-
-fn contention_error(node: &str) -> Error {
-    Error::unavailable(format!("other clients keep changing {node}")).no_effect(true)
 }
 
 impl RecordStore for ZooKeeperBackend {
@@ -276,18 +201,5 @@ impl RecordStore for ZooKeeperBackend {
                 reconnection.or_event(watcher).await;
             }
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn record_leads_back_to_its_lock() {
-        for lock in ["/a", "/locks/a%2Fb", "/100%/%25"] {
-            assert_eq!(lock_of(&record_node(RecordKind::Job, lock)).as_deref(), Some(lock));
-        }
-        assert_eq!(lock_of(CLOCK_NODE), None);
     }
 }

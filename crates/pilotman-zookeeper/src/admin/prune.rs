@@ -2,6 +2,7 @@
 //!
 //! Tokens are transaction ids, so no deletion can set them back.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -9,11 +10,12 @@ use pilotman_core::Result;
 use pilotman_core::backend::Leftover;
 use zookeeper_client::{Client, Error as DriverError};
 
-use crate::backend::ZooKeeperBackend;
 use crate::failure;
+use crate::holding::session_manager::SessionManager;
+use crate::naming::zk_lock::NodeOptions;
 use crate::naming::{names, path};
 use crate::nodes::parents::LOCK_MARKER;
-use crate::records::{CLOCK_NODE, DIRECTORY, children, lock_of, request_error};
+use crate::nodes::records::{CLOCK_NODE, DIRECTORY, children, lock_of, request_error, server_time};
 
 /// The number of nodes that are pruned at once.
 const BATCH_SIZE: usize = 32;
@@ -24,32 +26,35 @@ struct Candidate {
     lock: String,
 }
 
-impl ZooKeeperBackend {
-    pub(crate) async fn prune_nodes(&self, older_than: Duration, is_dry_run: bool) -> Result<Vec<Leftover>> {
-        let session = self.sessions.session().await?;
-        let (client, options) = (&session.client, &self.sessions.zookeeper);
-        // A lagging member could show a held lock as free.
-        client.sync(DIRECTORY).await.map_err(|error| request_error(error, DIRECTORY))?;
-        // Applications with other lock directories share the directory of records.
-        let records = children(client, DIRECTORY).await?.into_iter().filter_map(|node| {
-            let lock = lock_of(&node).filter(|lock| path::parent(lock) == Some(options.directory.as_str()))?;
-            Some(Candidate { node, lock })
-        });
-        let locks = children(client, &options.directory).await?;
-        let candidates: Vec<_> =
-            records.chain(locks.into_iter().map(|node| Candidate { lock: node.clone(), node })).collect();
-        let Some(first) = candidates.first() else { return Ok(Vec::new()) };
-        let now = self.server_time(client, &first.node).await?;
-        let mut leftovers = Vec::new();
-        for batch in candidates.chunks(BATCH_SIZE) {
-            let ages = try_join_all(batch.iter().map(|found| found.prune(client, now, older_than, is_dry_run))).await?;
-            leftovers.extend(batch.iter().zip(ages).filter_map(|(found, age)| {
-                let name = names::lock_name(path::name(&found.lock), &options.directory, options.names);
-                Some(Leftover::new(name, found.node.clone(), age?))
-            }));
-        }
-        Ok(leftovers)
+pub(crate) async fn prune(
+    sessions: &Arc<SessionManager>,
+    node_options: &NodeOptions,
+    older_than: Duration,
+    is_dry_run: bool,
+) -> Result<Vec<Leftover>> {
+    let session = sessions.session().await?;
+    let (client, options) = (&session.client, &sessions.zookeeper);
+    // A lagging member could show a held lock as free.
+    client.sync(DIRECTORY).await.map_err(|error| request_error(error, DIRECTORY))?;
+    // Applications with other lock directories share the directory of records.
+    let records = children(client, DIRECTORY).await?.into_iter().filter_map(|node| {
+        let lock = lock_of(&node).filter(|lock| path::parent(lock) == Some(options.directory.as_str()))?;
+        Some(Candidate { node, lock })
+    });
+    let locks = children(client, &options.directory).await?;
+    let candidates: Vec<_> =
+        records.chain(locks.into_iter().map(|node| Candidate { lock: node.clone(), node })).collect();
+    let Some(first) = candidates.first() else { return Ok(Vec::new()) };
+    let now = server_time(client, node_options, &first.node).await?;
+    let mut leftovers = Vec::new();
+    for batch in candidates.chunks(BATCH_SIZE) {
+        let ages = try_join_all(batch.iter().map(|found| found.prune(client, now, older_than, is_dry_run))).await?;
+        leftovers.extend(batch.iter().zip(ages).filter_map(|(found, age)| {
+            let name = names::lock_name(path::name(&found.lock), &options.directory, options.names);
+            Some(Leftover::new(name, found.node.clone(), age?))
+        }));
     }
+    Ok(leftovers)
 }
 
 impl Candidate {
