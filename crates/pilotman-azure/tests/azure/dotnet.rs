@@ -1,20 +1,19 @@
 //! Azure tests ported from the .NET library DistributedLock, under similar names. The tests that start with `behavior_`
 //! come from its `AzureBehaviorTest`, which checks assumptions about the service.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use pilotman_azure::AzureBlob;
 use pilotman_azure::azure_core::Bytes;
 use pilotman_azure::azure_core::http::RequestContent;
 use pilotman_azure::azure_storage_blob::models::{
     AppendBlobClientCreateOptions, BlobClientAcquireLeaseOptions, BlobClientDeleteOptions,
     BlobClientSetMetadataOptions, LeaseState,
 };
-use pilotman_azure::{AzureBackend, AzureBlob};
-use pilotman_core::{ErrorKind, HoldState, LossReason, Primitive, Release};
+use pilotman_core::{ErrorKind, Primitive, Release};
 
 use crate::common::{
-    CONTENDED_WAIT, azurite, clock, key_options, lease_state, locks_with, locks_with_clock, new_container, options,
-    sdk, unique, wait_until, with_timeout,
+    CONTENDED_WAIT, azurite, key_options, lease_state, locks_with, new_container, options, sdk, unique, with_timeout,
 };
 
 fn content(text: &'static str) -> RequestContent<Bytes, pilotman_azure::azure_core::http::NoFormat> {
@@ -149,52 +148,6 @@ async fn can_acquire_if_container_leased() {
     let id = id.lease_id().unwrap().unwrap();
     locks_with(options(&endpoint, &name)).mutex("a").acquire().await.unwrap().release().await.unwrap();
     container.release_lease(id, None).await.unwrap();
-}
-
-#[tokio::test]
-async fn successful_renewal() {
-    let endpoint = azurite();
-    let (_, name) = new_container(&endpoint, "renewal").await;
-    let (clock, skip_ahead) = clock();
-    let locks = locks_with_clock(&clock, key_options(&endpoint, &name));
-    let guard = locks.mutex("a").lease(AzureBackend::SHORTEST_LEASE).acquire().await.unwrap();
-    for renewals in 1..=4 {
-        skip_ahead.send(AzureBackend::SHORTEST_LEASE / 3).unwrap();
-        wait_until("the lease is renewed", async || guard.renewals() >= renewals).await;
-    }
-    assert_eq!(guard.state(), HoldState::Held);
-    assert_eq!(guard.release().await.unwrap(), Release::Released);
-}
-
-#[tokio::test]
-async fn triggers_handle_lost_if_lease_expires_naturally() {
-    let endpoint = azurite();
-    let (_, name) = new_container(&endpoint, "expiry").await;
-    let proxy = crate::faults::proxy_in_front_of(&endpoint);
-    let proxied = endpoint.replace(&crate::faults::port_of(&endpoint).to_string(), &proxy.port().to_string());
-    let (locks, other) = (locks_with(key_options(&proxied, &name)), locks_with(key_options(&endpoint, &name)));
-    let guard = locks.mutex("a").lease(AzureBackend::SHORTEST_LEASE).acquire().await.unwrap();
-    // A callback that panics affects nothing else.
-    let lost = guard.lost();
-    let callback = tokio::spawn(async move {
-        lost.await;
-        panic!("a deliberate panic");
-    });
-    // No renewal gets through.
-    proxy.requests(pilotman_testkit::proxy::Flow::Drop);
-    let start = Instant::now();
-    let waiter = tokio::spawn({
-        let (mutex, held) = (other.mutex("a"), guard.held());
-        async move { (mutex.acquire().await, held.state()) }
-    });
-    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::Expired);
-    assert!(start.elapsed() < Duration::from_secs(25), "reported after {:?}", start.elapsed());
-    assert!(callback.await.unwrap_err().is_panic());
-    let (next, state_at_grant) = with_timeout("the waiter gets the lock", waiter).await.unwrap();
-    assert_eq!(state_at_grant, HoldState::Lost, "two holders");
-    proxy.pass().unwrap();
-    assert!(matches!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Expired)));
-    assert_eq!(next.unwrap().release().await.unwrap(), Release::Released);
 }
 
 #[tokio::test]

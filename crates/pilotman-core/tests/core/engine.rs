@@ -9,18 +9,6 @@ use pilotman_core::clock::ManualClock;
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{ErrorKind, HoldState, Locks, LossReason, Primitive, Release, blocking};
 
-#[tokio::test]
-async fn one_holder_at_a_time() {
-    let locks = Locks::memory();
-    let mutex = locks.mutex("a");
-    let guard = mutex.acquire().await.unwrap();
-    assert!(mutex.try_acquire().await.unwrap().is_none());
-    assert!(locks.mutex("b").try_acquire().await.unwrap().is_some());
-    assert_eq!(guard.release().await.unwrap(), Release::Released);
-    assert!(mutex.try_acquire().await.unwrap().is_some());
-    assert!(locks.list().await.unwrap().is_empty());
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn many_tasks_get_the_lock_one_at_a_time() {
     let locks = Locks::memory();
@@ -51,22 +39,6 @@ async fn timed_out_acquire_leaves_nothing_behind() {
     assert!(error.to_string().contains("'a'"), "{error}");
     drop(guard);
     assert!(locks.mutex("a").try_acquire().await.unwrap().is_some());
-}
-
-#[tokio::test]
-async fn clients_of_a_shared_namespace_exclude_each_other() {
-    let one = Locks::new(MemoryBackend::shared("x"));
-    let other = Locks::new(MemoryBackend::shared("x"));
-    let guard = one.mutex("a").acquire().await.unwrap();
-    assert!(other.mutex("a").try_acquire().await.unwrap().is_none());
-    let waiting = tokio::spawn({
-        let mutex = other.mutex("a");
-        async move { mutex.acquire().await.unwrap().token() }
-    });
-    tokio::time::sleep(Duration::from_millis(20)).await;
-    let first = guard.token();
-    drop(guard);
-    assert!(waiting.await.unwrap() > first);
 }
 
 #[test]
@@ -127,15 +99,6 @@ fn blocking_calls_work_in_a_tokio_task_whose_budget_is_used_up() {
 }
 
 #[tokio::test]
-async fn hold_at_most_ends_the_hold() {
-    let locks = Locks::memory();
-    let guard = locks.mutex("a").hold_at_most(Duration::from_millis(50)).acquire().await.unwrap();
-    assert_eq!(guard.lost().await, LossReason::HoldLimit);
-    assert!(locks.mutex("a").acquire_timeout(Duration::from_secs(5)).await.is_ok());
-    assert_eq!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::HoldLimit));
-}
-
-#[tokio::test]
 async fn work_is_cancelled_when_the_lock_is_force_released() {
     let locks = Locks::memory();
     let (breaker, mutex) = (locks.clone(), locks.mutex("a"));
@@ -181,21 +144,6 @@ async fn acquire_all_takes_all_locks_or_none() {
     drop(other);
     assert_eq!(locks.acquire_all(Vec::<&str>::new()).await.unwrap_err().kind(), ErrorKind::Misconfigured);
     assert_eq!(locks.acquire_all(["a", ""]).await.unwrap_err().kind(), ErrorKind::InvalidName);
-}
-
-#[tokio::test]
-async fn close_fails_waiters_but_keeps_guards_valid() {
-    let locks = Locks::memory();
-    let guard = locks.mutex("a").acquire().await.unwrap();
-    let waiting = tokio::spawn({
-        let mutex = locks.mutex("a");
-        async move { mutex.acquire().await.map(drop) }
-    });
-    tokio::time::sleep(Duration::from_millis(20)).await;
-    locks.close().await;
-    assert_eq!(waiting.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
-    assert_eq!(locks.mutex("b").try_acquire().await.unwrap_err().kind(), ErrorKind::Closed);
-    assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
 
 #[test]

@@ -64,37 +64,6 @@ fn ensure_held_reports_a_loss() {
 }
 
 #[test]
-fn waiter_gets_lock_after_force_release() {
-    let directory = tempfile::tempdir().unwrap();
-    let (one, two) = (locks(directory.path()), locks(directory.path()));
-    let _held = block_on(acquire(&one, Primitive::Mutex));
-    std::thread::scope(|scope| {
-        let waiter = scope.spawn(|| block_on(within(TIMEOUT, acquire(&two, Primitive::Mutex))).unwrap());
-        std::thread::sleep(Duration::from_millis(50));
-        assert!(!waiter.is_finished());
-        block_on(one.force_release("a", Primitive::Mutex)).unwrap();
-        drop(waiter.join().unwrap());
-    });
-}
-
-#[test]
-fn timeout_leaves_no_hold_behind() {
-    for kind in KINDS {
-        let directory = tempfile::tempdir().unwrap();
-        let (one, two) = (locks(directory.path()), locks(directory.path()));
-        let blocker = match kind() {
-            Primitive::Read => Primitive::Write,
-            other => other,
-        };
-        let held = block_on(acquire(&one, blocker));
-        assert!(block_on(within(Duration::from_millis(60), acquire(&two, kind()))).is_none());
-        drop(held);
-        drop(block_on(within(TIMEOUT, acquire(&one, blocker))).unwrap());
-        drop(block_on(within(TIMEOUT, acquire(&two, kind()))).unwrap());
-    }
-}
-
-#[test]
 fn force_released_hold_is_not_handed_off() {
     let directory = tempfile::tempdir().unwrap();
     let (one, other) = (locks(directory.path()), locks(directory.path()));

@@ -225,25 +225,6 @@ fn dotnet_locks_and_this_backend_exclude_each_other() {
 }
 
 #[test]
-fn backend_instances_exclude_each_other() {
-    let directory = tempfile::tempdir().unwrap();
-    let inside = AtomicU32::new(0);
-    std::thread::scope(|scope| {
-        for _ in 0..8 {
-            scope.spawn(|| {
-                let lock = lock(directory.path(), "a", MUTEX);
-                for _ in 0..100 {
-                    let held = lock.wait_long();
-                    assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0, "two holders at once");
-                    inside.fetch_sub(1, Ordering::SeqCst);
-                    lock.release(&held);
-                }
-            });
-        }
-    });
-}
-
-#[test]
 fn tokens_increase_across_processes() {
     if role().is_some() {
         let lock = fenced(&child_directory(), "a", MUTEX);

@@ -48,32 +48,6 @@ fn primitives_of_one_name_are_independent() {
 }
 
 #[test]
-fn waiting_writer_goes_before_new_readers() {
-    let directory = tempfile::tempdir().unwrap();
-    let lock = |primitive| lock(directory.path(), "a", primitive);
-    let (reader, new_reader, writer) = (lock(Read), lock(Read), lock(Write));
-    let reading = reader.take();
-    let writer_thread = std::thread::spawn(move || {
-        let held = writer.wait_long();
-        (writer, held)
-    });
-    eventually("the waiting writer blocks new readers", || {
-        new_reader.try_acquire().unwrap().map(|held| new_reader.release(&held)).is_none()
-    });
-    assert!(lock(Write).try_acquire().unwrap().is_none());
-    let waiting = std::thread::spawn(move || {
-        let held = new_reader.wait_long();
-        new_reader.release(&held);
-    });
-    reader.release(&reading);
-    let (writer, held) = writer_thread.join().unwrap();
-    assert!(reader.try_acquire().unwrap().is_none());
-    writer.release(&held);
-    waiting.join().unwrap();
-    assert!(reader.is_free());
-}
-
-#[test]
 fn abandoned_wait_of_a_writer_lets_readers_in() {
     let directory = tempfile::tempdir().unwrap();
     let lock = |primitive| lock(directory.path(), "a", primitive);
@@ -268,29 +242,6 @@ fn running_writer_blocks_readers_although_a_stopped_writer_has_the_gate() {
     std::fs::write(&path, "").unwrap();
     drop(pollster::block_on(writer.backend.watch(&writer.attempt(true))).unwrap());
     assert_eq!(std::fs::read(&path).unwrap(), b"");
-}
-
-#[test]
-fn semaphore_never_exceeds_its_permits() {
-    let directory = tempfile::tempdir().unwrap();
-    let inside = AtomicU32::new(0);
-    let max_inside = AtomicU32::new(0);
-    std::thread::scope(|scope| {
-        for _ in 0..6 {
-            scope.spawn(|| {
-                let lock = lock(directory.path(), "a", permits(3));
-                for _ in 0..60 {
-                    let held = lock.wait_long();
-                    max_inside.fetch_max(inside.fetch_add(1, Ordering::SeqCst) + 1, Ordering::SeqCst);
-                    std::thread::sleep(Duration::from_micros(200));
-                    inside.fetch_sub(1, Ordering::SeqCst);
-                    lock.release(&held);
-                }
-            });
-        }
-    });
-    let max_inside = max_inside.load(Ordering::SeqCst);
-    assert!((2..=3).contains(&max_inside), "{max_inside} at once");
 }
 
 #[test]

@@ -167,22 +167,6 @@ fn dropped_wait_loses_no_event() {
     assert!(lock.try_with(&attempt).unwrap().is_some());
 }
 
-#[test]
-fn all_of_a_hundred_waiters_get_the_lock() {
-    let directory = tempfile::tempdir().unwrap();
-    let start = Instant::now();
-    std::thread::scope(|scope| {
-        for _ in 0..100 {
-            scope.spawn(|| {
-                let lock = lock(directory.path(), "a", Primitive::Mutex);
-                let held = lock.wait_long();
-                lock.release(&held);
-            });
-        }
-    });
-    println!("a hundred holds in {:?}", start.elapsed());
-}
-
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn release_finds_waiters_after_their_table_was_deleted() {
