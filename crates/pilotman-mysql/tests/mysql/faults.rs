@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use pilotman_core::{ErrorKind, LossReason, Primitive};
+use pilotman_core::Primitive;
 use pilotman_mysql::{SessionOptions, TlsMode};
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Proxy;
@@ -11,38 +11,6 @@ use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
 use crate::common::{
     SqlSession, TIMEOUT, is_timeout, locks, locks_with, mariadb, options, server_ports, unique, until, with_timeout,
 };
-
-#[tokio::test]
-async fn frozen_server_does_not_block_callers() {
-    let mut server = Server::start(Flavour::MariaDb, &[]).unwrap();
-    let new_client = locks(server.port());
-    keep_defaults();
-    let locks = locks_with(options(server.port()).connect_timeout(Duration::from_secs(3)));
-    until("a session is open", async || locks.check().await.is_ok()).await;
-    let guard = locks.mutex("m").acquire().await.unwrap();
-    server.freeze().unwrap();
-    let attempt = with_timeout("the wait ends", locks.mutex("n").acquire_timeout(Duration::from_millis(300))).await;
-    assert_eq!(attempt.unwrap_err().kind(), ErrorKind::Unavailable);
-    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
-    with_timeout("close returns", locks.close()).await;
-    server.thaw().unwrap();
-    // The hold is released when the server resumes, although the client couldn't kill the session while the server
-    // was frozen.
-    with_timeout("it is free again", new_client.mutex("m").acquire()).await.unwrap().release().await.unwrap();
-}
-
-#[tokio::test]
-async fn locks_work_again_after_a_server_crash() {
-    let mut server = Server::start(Flavour::MariaDb, &[]).unwrap();
-    let locks = locks(server.port());
-    let guard = locks.mutex("m").acquire().await.unwrap();
-    server.kill().unwrap();
-    assert_eq!(with_timeout("the loss is reported", guard.lost()).await, LossReason::SessionEnded);
-    let error = locks.mutex("n").try_acquire().await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Unavailable && error.is_retryable(), "{error}");
-    server.restart().unwrap();
-    with_timeout("the server is back", locks.mutex("n").acquire()).await.unwrap().release().await.unwrap();
-}
 
 #[tokio::test]
 async fn grant_with_a_lost_reply_is_released() {

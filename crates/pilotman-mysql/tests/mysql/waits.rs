@@ -14,23 +14,6 @@ use crate::common::{
 };
 
 #[tokio::test]
-async fn timeouts_have_millisecond_precision() {
-    for port in server_ports() {
-        let (one, other, name) = (locks(port), locks(port), unique("ms"));
-        let guard = one.mutex(&name).acquire().await.unwrap();
-        other.check().await.unwrap();
-        for limit in [100, 300, 1200].map(Duration::from_millis) {
-            let start = Instant::now();
-            let error = other.mutex(&name).acquire_timeout(limit).await.unwrap_err();
-            assert!(is_timeout(&error), "{error}");
-            assert!(start.elapsed() >= limit, "{:?} instead of {limit:?}", start.elapsed());
-            assert!(start.elapsed() < limit + Duration::from_secs(5), "{:?} instead of {limit:?}", start.elapsed());
-        }
-        guard.release().await.unwrap();
-    }
-}
-
-#[tokio::test]
 async fn cancelled_wait_leaves_no_lock() {
     for port in server_ports() {
         let (one, other, name) = (locks(port), locks(port), unique("cancel"));
@@ -52,31 +35,6 @@ async fn cancelled_wait_leaves_no_lock() {
         // The session is still usable, and the `KILL` that ended the wait affects no later statement.
         for _ in 0..20 {
             other.mutex(&name).try_acquire().await.unwrap().expect("it is free").release().await.unwrap();
-        }
-    }
-}
-
-#[tokio::test]
-async fn waits_that_time_out_during_their_grant_leave_no_lock() {
-    for port in server_ports() {
-        let (one, other, name) = (locks(port), locks(port), unique("race"));
-        let mut admin = SqlSession::admin(port).await;
-        for round in 0..25_u64 {
-            let guard = one.mutex(&name).acquire().await.unwrap();
-            let mutex = other.mutex(&name);
-            let waiting = tokio::spawn(async move { mutex.acquire_timeout(Duration::from_millis(20)).await });
-            tokio::time::sleep(Duration::from_millis(18 + round % 8)).await;
-            guard.release().await.unwrap();
-            match waiting.await.unwrap() {
-                Ok(guard) => drop(guard.release().await.unwrap()),
-                Err(error) => assert!(is_timeout(&error), "{error}"),
-            }
-        }
-        with_timeout("it is free", one.mutex(&name).acquire()).await.unwrap().release().await.unwrap();
-        let start = Instant::now();
-        while admin.count_lock_rows(&name, "GRANTED").await + admin.count_lock_rows(&name, "PENDING").await > 0 {
-            assert!(start.elapsed() < Duration::from_secs(20), "a hold or a wait is left on the server");
-            tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 }

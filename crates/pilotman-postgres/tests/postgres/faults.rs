@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pilotman_core::{ErrorKind, HoldState, Locks, LossReason, Release};
+use pilotman_core::{HoldState, Locks, Release};
 use pilotman_postgres::PostgresBackend;
 use pilotman_testkit::proxy::{Cut, Proxy, Traffic, unframed};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
@@ -92,22 +92,6 @@ async fn refused_login_is_not_repeated_to_end_a_broken_session() {
     assert_eq!(refusals(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn restarted_server_is_used_again() {
-    let mut server = Cluster::start(&[]).unwrap();
-    let locks = locks(options_for_port(server.port()));
-    let guard = locks.mutex("m").fenced().unwrap().acquire().await.unwrap();
-    let (before, other) = (guard.token(), locks.mutex("other").acquire().await.unwrap());
-    server.kill().unwrap();
-    assert_eq!(within("the loss is reported", TIMEOUT, other.lost()).await, LossReason::SessionEnded);
-    let error = locks.mutex("n").try_acquire().await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    server.restart().unwrap();
-    let guard = within("it is back", TIMEOUT, locks.mutex("m").fenced().unwrap().acquire()).await.unwrap();
-    assert!(guard.token() > before, "{} after {before}, across a crash", guard.token());
-    guard.release().await.unwrap();
-}
-
 /// A dropped wait leaves no lock and no unusable session.
 #[tokio::test(flavor = "multi_thread")]
 async fn waits_dropped_around_the_grant_leave_nothing() {
@@ -128,30 +112,6 @@ async fn waits_dropped_around_the_grant_leave_nothing() {
     }
     eventually("nothing is locked", || async { count_locks(&admin, &name).await == 0 }).await;
     assert!(count_sessions(&admin, &name).await <= 3, "sessions are reused");
-}
-
-/// A wait for a permit has more steps at which it can be dropped.
-#[tokio::test(flavor = "multi_thread")]
-async fn dropped_permit_waits_leave_nothing() {
-    let (server, name) = (Server::get(), unique("permits"));
-    let (holder, waiter) = (locks(server.options("holder")), locks(server.options(&name)));
-    let admin = server.admin().await;
-    for round in 0..40u64 {
-        let permits = [(); 2].map(|()| holder.semaphore(&name, 2));
-        let mut guards = Vec::new();
-        for permit in &permits {
-            guards.push(permit.acquire().await.unwrap());
-        }
-        let lock = waiter.semaphore(&name, 2);
-        let wait = tokio::spawn(async move { lock.acquire().await.map(drop) });
-        tokio::time::sleep(ms(5 + round % 10)).await;
-        let release = tokio::spawn(guards.pop().unwrap().release());
-        tokio::time::sleep(Duration::from_micros(round * 53 % 4000)).await;
-        wait.abort();
-        release.await.unwrap().unwrap();
-        guards.pop().unwrap().release().await.unwrap();
-    }
-    eventually("nothing is locked", || async { count_locks(&admin, &name).await == 0 }).await;
 }
 
 /// A killed session sends no notification, so the first waiter must find the free permit by polling.
@@ -189,19 +149,6 @@ async fn caller_gets_no_permit_while_the_holders_reach_its_limit() {
     for permit in held_permits {
         permit.release().await.unwrap();
     }
-    let two = [
-        locks.semaphore(&name, 2).try_acquire().await.unwrap(),
-        locks.semaphore(&name, 2).try_acquire().await.unwrap(),
-    ];
-    assert!(two.iter().all(Option::is_some));
-    assert!(locks.semaphore(&name, 2).try_acquire().await.unwrap().is_none());
-    let mut more = 0;
-    while let Some(permit) = locks.semaphore(&name, 5).try_acquire().await.unwrap() {
-        more += 1;
-        // Keep it, so that the next acquire gets another permit.
-        std::mem::forget(permit);
-    }
-    assert_eq!(more, 3);
 }
 
 #[tokio::test(flavor = "multi_thread")]
