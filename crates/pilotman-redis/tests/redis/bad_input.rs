@@ -228,9 +228,9 @@ async fn a_lease_out_of_bounds_reaches_no_server() {
 
 #[test]
 fn a_key_format_without_one_placeholder_is_refused() {
-    for format in ["", "locks:", "{}{}", "{0}:{0}"] {
+    for format in ["", "locks:", "{}{}", "{0}:{0}", "{}{0}", "x{1}"] {
         let error = at(6379).key_format(format).unwrap_err();
-        assert_error(&error, ErrorKind::Misconfigured, &["placeholder", "{}"]);
+        assert_error(&error, ErrorKind::Misconfigured, &["placeholder", "redlock:{}"]);
     }
 }
 

@@ -13,8 +13,7 @@
 //!   order of waiters while a node is down.
 //! - [`tokens`]: tokens across restarts, failovers and changing majorities.
 //! - [`release`]: double release; release after expiry.
-//! - This file: a key format without a placeholder. The key format is an option of each node, so the single-node
-//!   tests in `tests/redis/bad_input.rs` cover this too.
+//! - The single server's `bad_input`: a key format without a placeholder, which is an option of each node.
 
 mod hung;
 mod loss;
@@ -23,17 +22,3 @@ mod renewal;
 mod split;
 mod tokens;
 mod waiting;
-
-use pilotman_core::ErrorKind;
-use pilotman_redis::RedisNode;
-
-use crate::common::assert_error;
-
-#[test]
-fn key_format_without_placeholder_is_rejected() {
-    let formats = ["redlock:", "", "{}{0}", "x{1}"];
-    for format in formats {
-        let error = RedisNode::endpoint("10.0.0.1").unwrap().key_format(format).unwrap_err();
-        assert_error(&error, ErrorKind::Misconfigured, &["placeholder", "redlock:{}"]);
-    }
-}

@@ -3,33 +3,21 @@
 //! Other files cover these defects:
 //!
 //! - rslock unlocks when `extend` fails (`renewal::transient_oom…`), and waits for a hung node (`hung`).
+//! - rslock panics on a short lease, and doesn't release a dropped guard (`renewal`).
 //! - redsync holds a lock on only a bare majority of the nodes (`faults`).
-//! - Redisson fails to renew some locks, and renews others endlessly (`renewal`).
+//! - Redisson fails to renew some locks, renews others endlessly, and overflows the stack on many (`renewal`).
 //! - rueidislock waits for an expiry notification that doesn't come (`waiting::waiter_wakes…`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, HoldState, LockOptions, Primitive, Release};
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::timing::mostly_within;
 
-use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, granted, ms, run_isolated, waiter, within};
+use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, granted, ms, waiter, within};
 use crate::redlock::quorum::{FAST_LIMIT, TestNodes, queued, scripts_run};
-
-/// Guards against a defect of rslock.
-///
-/// A lease shorter than the library's internal 500 ms constant caused a panic, or was never extended.
-#[tokio::test(flavor = "multi_thread")]
-async fn short_lease_does_not_underflow_in_real_time() {
-    let quorum = TestNodes::start_initialized(3).await;
-    let locks = quorum.ready().await;
-    let mutex = locks.mutex("m").lease(ms(490));
-    let work = mutex.run(|held| async move { eventually("five renewals", LONG, || held.renewals() >= 5).await });
-    work.await.unwrap();
-}
 
 /// Guards against a defect of rslock.
 ///
@@ -48,24 +36,6 @@ async fn late_grant_is_not_kept() {
     quorum.nothing_left(SHORT_TIMEOUT).await;
     proxies.0.iter().for_each(|proxy| proxy.pass().unwrap());
     drop(within("the lock is free", LONG, locks.mutex("m").acquire()).await.unwrap());
-}
-
-/// Guards against a defect of rslock.
-///
-/// Dropping a guard did nothing, or blocked. Tested inside a runtime, outside one, and on another thread.
-#[test]
-fn dropped_guard_releases_without_blocking() {
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let quorum = runtime.block_on(TestNodes::start_initialized(3));
-    let locks = quorum.locks();
-    let acquire = |name: &str| runtime.block_on(locks.mutex(name).acquire()).unwrap();
-    let (here, there, inside) = (acquire("here"), acquire("there"), acquire("inside"));
-    let start = Instant::now();
-    drop(here);
-    thread::spawn(move || drop(there)).join().unwrap();
-    runtime.block_on(async move { drop(inside) });
-    assert!(start.elapsed() < SHORT_TIMEOUT, "{:?}", start.elapsed());
-    runtime.block_on(quorum.nothing_left(SHORT_TIMEOUT));
 }
 
 /// Guards against a defect of rslock.
@@ -253,42 +223,6 @@ async fn waiters_do_not_run_out_of_subscriptions() {
     }
     println!("{NAMES} hand-offs in {:?}", start.elapsed());
     quorum.nothing_left(SHORT_TIMEOUT).await;
-}
-
-/// Guards against a defect of Redisson.
-///
-/// Renewing many locks at once overflowed the stack.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: two thousand locks"]
-async fn many_locks_do_not_overflow_the_stack() {
-    if !run_isolated(module_path!(), "many_locks_do_not_overflow_the_stack") {
-        return;
-    }
-    const LEASE: Duration = Duration::from_millis(1500);
-    let quorum = TestNodes::start_initialized(3).await;
-    let locks = quorum.ready().await;
-    let mut guards = Vec::new();
-    // Acquire in batches, because the test is about renewals.
-    for hundred in 0..20 {
-        let tasks: Vec<_> = (0..100)
-            .map(|nth| {
-                let mutex = locks.mutex(format!("m{hundred}-{nth}")).lease(LEASE * 10);
-                tokio::spawn(async move { mutex.acquire().await.unwrap() })
-            })
-            .collect();
-        for task in tasks {
-            guards.push(task.await.unwrap());
-        }
-    }
-    let renewed = || {
-        for guard in &guards {
-            assert!(guard.state() != HoldState::Lost, "{:?}, after {} renewals", guard.ensure_held(), guard.renewals());
-        }
-        guards.iter().all(|guard| guard.renewals() >= 1)
-    };
-    eventually("all are renewed", LONG, renewed).await;
-    drop(guards);
-    quorum.nothing_left(LONG).await;
 }
 
 /// Guards against a defect of DistributedLock.
