@@ -10,12 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 #[cfg(windows)]
 use std::task::Poll;
 use std::task::{Context, Wake, Waker};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, LocalBackend, Outcome, Spec};
 use pilotman_core::blocking::Locks;
 use pilotman_core::{LockOptions, Name, Primitive, Target};
 use pilotman_os::{OsBackend, OsOptions};
+use pilotman_testkit::wait::eventually;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const LOCK_NAME_ENV_VAR: &str = "PILOTMAN_OS_TEST_ROLE";
@@ -70,15 +71,6 @@ impl Wake for PanickingWaker {
 impl PanickingWaker {
     fn was_woken(&self) -> bool {
         self.0.load(Ordering::SeqCst)
-    }
-}
-
-#[track_caller]
-fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "{what}");
-        std::thread::sleep(Duration::from_millis(5));
     }
 }
 

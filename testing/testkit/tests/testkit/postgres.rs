@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use pilotman_testkit::certificates::Certificates;
 use pilotman_testkit::servers::postgres::{Encryption, PgBouncer, Pooling, Postgres};
-use pilotman_testkit::servers::{is_available, is_skipped, shared};
+use pilotman_testkit::servers::{is_available, shared};
 use pilotman_testkit::wait::eventually;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -196,19 +196,6 @@ fn a_killed_server_leaves_no_shared_memory() {
     assert!(segment_exists());
     server.kill().unwrap();
     assert!(!segment_exists());
-}
-
-#[test]
-fn the_newest_server_can_be_frozen_and_restarted() {
-    if is_skipped("postgres-newest") {
-        return;
-    }
-    let mut server = Postgres::start_newest(&["log_connections=on"]).unwrap();
-    assert!(server.sql("SHOW server_version").unwrap().starts_with("18"));
-    server.freeze().unwrap();
-    server.thaw().unwrap();
-    server.restart().unwrap();
-    assert_eq!(server.sql("SELECT 1").unwrap(), "1");
 }
 
 #[test]

@@ -76,18 +76,6 @@ impl Postgres {
         Self::launch(installation, encryption, settings, temp_dir.path(), Some(temp_dir.clone()))
     }
 
-    /// Starts the newest version that the tests support.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
-    pub fn start_newest(settings: &[&str]) -> io::Result<Self> {
-        let temp_dir = servers::temp_dir("postgres")?;
-        let installation =
-            Installation::new(servers::program, &super::NEWEST_VERSION.initdb, &super::NEWEST_VERSION.server)?;
-        Self::launch(installation, Encryption::Off, settings, temp_dir.path(), Some(temp_dir.clone()))
-    }
-
     /// Starts a read-only replica of this server. It has the same TLS mode and certificates, and keeps running if this
     /// server stops.
     ///
