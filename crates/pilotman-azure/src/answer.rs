@@ -9,7 +9,7 @@ use azure_core::error::ErrorKind as SdkKind;
 use azure_core::http::headers::{ERROR_CODE, HeaderName, Headers};
 use azure_core::http::{Etag, Response, StatusCode};
 use azure_core::time::parse_rfc7231;
-use pilotman_core::retry;
+use pilotman_core::unstable::retry;
 
 /// The service sends this header with every response.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-ms-request-id");

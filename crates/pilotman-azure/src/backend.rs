@@ -9,7 +9,7 @@ use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, Budget, Environment, Finding, Grant, Holder, Holding, Inspection, Leftover, Outcome,
     Prepared, RecordStore, Released, Renewal,
 };
-use pilotman_core::retry::repeat;
+use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{
     Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Primitive, Result, Target, Waiting,
 };

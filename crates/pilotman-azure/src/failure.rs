@@ -76,7 +76,7 @@ pub(crate) fn is_changed(error: &SdkError) -> bool {
 /// Returns whether the same request may succeed a moment later.
 pub(crate) fn is_transient(error: &SdkError) -> bool {
     match error.kind() {
-        SdkKind::HttpResponse { status, .. } => pilotman_core::retry::is_transient(u16::from(*status)),
+        SdkKind::HttpResponse { status, .. } => pilotman_core::unstable::retry::is_transient(u16::from(*status)),
         SdkKind::Connection => tls_problem(error).is_none(),
         SdkKind::Io => true,
         _ => false,

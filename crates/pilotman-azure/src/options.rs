@@ -317,7 +317,7 @@ impl AzureBlob {
     pub fn lease(mut self, lease: Duration) -> Result<Self> {
         let (min, max) = (SHORTEST_LEASE, LONGEST_LEASE);
         if lease < min || lease > max {
-            let lease = pilotman_core::address::spell_duration(lease);
+            let lease = pilotman_core::unstable::spell_duration(lease);
             return Err(misconfigured(format!("a lease of {lease} is outside {min:?} … {max:?}")));
         }
         self.lease = Some(lease);

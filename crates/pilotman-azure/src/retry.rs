@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::backend::Budget;
 use pilotman_core::clock::Sleep;
-use pilotman_core::retry::Backoff;
+use pilotman_core::unstable::retry::Backoff;
 
 use crate::answer::retry_after;
 use crate::failure;

@@ -94,7 +94,7 @@ impl Backend {
 
     /// Returns whether the locks are on this machine, without opening the backend.
     pub(crate) fn is_local(&self) -> bool {
-        pilotman::is_local_url(&self.url)
+        pilotman::unstable::is_local_url(&self.url)
     }
 
     pub(crate) fn connect(&self) -> Result<Connection, Failure> {
@@ -107,7 +107,8 @@ impl Backend {
     pub(crate) fn open(&self) -> Result<Locks, Failure> {
         let open = |url: &str| {
             let locks = Locks::builder().use_url(url).labels(self.labels.clone()).build();
-            locks.map_err(|error| Failure::from(advise_install(error, &install_source(|name| env::var(name).ok()))))
+            locks
+                .map_err(|error| Failure::from(advise_install(error, url, &install_source(|name| env::var(name).ok()))))
         };
         open(&self.url).map_err(|Failure { code, message, .. }| {
             let message = secret::scrub_error(&self.url, message, |url| Some(open(url).err()?.message));
@@ -219,10 +220,9 @@ fn install_source(variable: impl Fn(&str) -> Option<String>) -> String {
 
 /// Replaces the advice with an install command if this build lacks the backend. The library's own advice (`cargo add`)
 /// doesn't help a user of the command.
-fn advise_install(error: Error, source: &str) -> Error {
-    let features = error.advice().and_then(|advice| advice.strip_prefix("`cargo add pilotman "));
-    match features.map(|features| format!("`cargo install {source} {features}")) {
-        Some(advice) => error.with_advice(advice),
+fn advise_install(error: Error, url: &str, source: &str) -> Error {
+    match pilotman::unstable::missing_feature(url) {
+        Some(feature) => error.with_advice(format!("`cargo install {source} --features {feature}` adds it")),
         None => error,
     }
 }
@@ -233,8 +233,8 @@ mod tests {
 
     #[test]
     fn missing_backend_names_command_that_installs_it() {
-        let error = pilotman::Locks::open("oracle://app:s3cret@h/SHOP").unwrap_err();
-        let message = advise_install(error, "pilotman-cli").to_string();
+        let url = "oracle://app:s3cret@h/SHOP";
+        let message = advise_install(pilotman::Locks::open(url).unwrap_err(), url, "pilotman-cli").to_string();
         assert!(message.ends_with("; `cargo install pilotman-cli --features oracle` adds it"), "{message}");
         let cargo_env =
             |name: &str| Some(if name == "CARGO_PKG_NAME" { "pilotman-cli" } else { "/src/cli" }.to_owned());
@@ -242,6 +242,6 @@ mod tests {
             (install_source(cargo_env), install_source(|_| None)),
             ("--path /src/cli".to_owned(), "pilotman-cli".to_owned())
         );
-        assert_eq!(advise_install(Error::misconfigured("else"), "pilotman-cli").to_string(), "else");
+        assert_eq!(advise_install(Error::misconfigured("else"), "os://", "pilotman-cli").to_string(), "else");
     }
 }

@@ -96,19 +96,8 @@ impl Failure {
     }
 }
 
-/// The library's advice names its methods. Each pair is such a phrase, and what a user of the command needs instead.
-const ADVICE: [(&str, &str); 2] = [
-    ("the lease, or limit the hold time with hold_at_most", "--lease; `run --at-most` limits how long a job may take"),
-    ("Redlock::semaphores or semaphores=true", "semaphores=true in the URL"),
-];
-
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        let reword = |advice: &str| ADVICE.iter().fold(advice.to_owned(), |text, (old, new)| text.replace(old, new));
-        let error = match error.advice().map(reword) {
-            Some(advice) => error.with_advice(advice),
-            None => error,
-        };
         Self { code: Code::of(error.kind()), message: error.to_string(), cause: Some(error) }
     }
 }

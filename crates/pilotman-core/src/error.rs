@@ -11,9 +11,6 @@ use crate::{LossReason, redact};
 /// The result of the operations of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-const CROWDED: &str = "too many processes use the lock at once";
-const UNSETTLED: &str = "an earlier request of this client got no answer, and may be what holds the lock";
-
 /// The kind of an [`Error`], which says what the caller can do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -109,9 +106,11 @@ struct Inner {
 
 /// The causes that callers inside pilotman treat differently from others of the same kind.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Cause {
+pub(crate) enum Cause {
+    /// The server refused the lock, perhaps because of this client's own request. That passes.
     Unsettled,
     Crowded,
+    Silence,
 }
 
 impl Error {
@@ -170,28 +169,28 @@ impl Error {
 
     /// Creates the error for a refusal that proves no rival.
     pub(crate) fn unsettled() -> Self {
-        Self::unavailable(UNSETTLED)
+        Self::unavailable("an earlier request of this client got no answer, and may be what holds the lock")
             .with_cause(Cause::Unsettled)
             .with_advice("try again in a few seconds, and check the network and the server's load")
-    }
-
-    /// Returns whether the server refused the lock, perhaps because of this client's own request. That passes.
-    #[doc(hidden)]
-    pub fn is_unsettled(&self) -> bool {
-        self.0.cause == Some(Cause::Unsettled)
     }
 
     /// Creates the error for a call that found room on a lock, but no moment to take it.
     #[doc(hidden)]
     pub fn crowded() -> Self {
-        Self::unavailable(CROWDED)
+        Self::unavailable("too many processes use the lock at once")
             .with_cause(Cause::Crowded)
             .with_advice("wait longer, use a longer lease, or spread the work over more names")
     }
 
+    /// Records that nothing is known to have failed: the answer only didn't come in time.
     #[doc(hidden)]
-    pub fn is_crowded(&self) -> bool {
-        self.0.cause == Some(Cause::Crowded)
+    #[must_use]
+    pub fn silent(self) -> Self {
+        self.with_cause(Cause::Silence).may_have_taken_effect()
+    }
+
+    pub(crate) fn known_cause(&self) -> Option<Cause> {
+        self.0.cause
     }
 
     fn with_cause(mut self, cause: Cause) -> Self {
@@ -265,7 +264,7 @@ impl Error {
         self
     }
 
-    /// Lets a [`Backoff`](crate::retry::Backoff) repeat the request after at least this pause.
+    /// Lets a [`Backoff`](crate::unstable::retry::Backoff) repeat the request after at least this pause.
     #[doc(hidden)]
     #[must_use]
     pub fn with_retry_after(mut self, pause: Option<Duration>) -> Self {
@@ -354,8 +353,6 @@ fn is_out_of_descriptors(error: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 /// Formats a duration for a message, exactly: `500ms`, `90s`, `1 hour 30 minutes`, `8 days`.
-#[doc(hidden)]
-#[cfg_attr(not(feature = "url"), expect(unreachable_pub, reason = "the module `address` exports it"))]
 pub fn spell_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     if seconds < 120 {

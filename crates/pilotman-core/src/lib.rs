@@ -52,14 +52,14 @@ mod primitives;
 mod provider;
 pub mod random;
 mod redact;
-#[doc(hidden)]
-pub mod retry;
 #[cfg(feature = "schedule")]
 mod schedule;
 mod select;
 mod sync;
 mod target;
 pub mod testing;
+#[doc(hidden)]
+pub mod unstable;
 mod votes;
 
 pub use capabilities::{Capabilities, Fencing, LeaseBounds, Waiting};
@@ -70,8 +70,6 @@ pub use labels::Labels;
 pub use locks::{Locks, LocksBuilder};
 pub use loss::LossReason;
 pub use name::{Name, NameRule};
-#[doc(hidden)]
-pub use primitives::JobClaim;
 #[cfg(feature = "schedule")]
 pub use primitives::ScheduledRun;
 pub use primitives::{

@@ -517,12 +517,6 @@ impl Locks {
     pub fn round_trip(&self) -> Duration {
         self.engine.pace.round_trip()
     }
-
-    /// Version 0.1.1 of the command calls this.
-    #[doc(hidden)]
-    pub fn unconfirmed_releases(&self) -> usize {
-        self.engine.registry.unconfirmed().len()
-    }
 }
 
 impl fmt::Debug for Locks {

@@ -8,7 +8,8 @@ use futures_util::future::{Either, select};
 use http::{Method, Request, Response};
 use kube::client::{AuthError, Body};
 use pilotman_core::backend::printable;
-use pilotman_core::{Error, Result, retry};
+use pilotman_core::unstable::retry;
+use pilotman_core::{Error, Result};
 use serde_json::Value;
 use tokio::sync::oneshot;
 

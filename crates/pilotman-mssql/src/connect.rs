@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use pilotman_connect::{connect_tcp, keep_alive};
-use pilotman_core::address::secret::explain_refusal;
 use pilotman_core::backend::within;
+use pilotman_core::unstable::explain_refusal;
 use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, Tokens, connect_timed_out};
 use tiberius::{AuthMethod, Config, EncryptionLevel, SqlBrowser};

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mysql_async::{Conn, OptsBuilder};
 use pilotman_core::Result;
-use pilotman_core::address::secret::explain_refusal;
+use pilotman_core::unstable::explain_refusal;
 use pilotman_session::{Host, Source};
 
 use crate::connect::{Connector, IDLE_TIMEOUT_SECONDS, Server};

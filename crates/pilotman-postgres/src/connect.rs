@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use pilotman_core::address::secret::explain_refusal;
+use pilotman_core::unstable::explain_refusal;
 use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, Host, Tokens, catch_panic, connect_any};
 use tokio::sync::{Notify, watch};

@@ -282,7 +282,7 @@ pub(crate) fn unknown_service(service: &str) -> Error {
 /// Extends the error of a failed release to say when the lock expires.
 pub(crate) fn not_released(error: Error, lease: Duration) -> Error {
     let advice = error.advice().map(|advice| format!("{advice}; ")).unwrap_or_default();
-    let lease = pilotman_core::address::spell_duration(lease);
+    let lease = pilotman_core::unstable::spell_duration(lease);
     error.with_advice(format!("{advice}the release is tried again, and the lock is free within {lease} in any case"))
 }
 

@@ -9,7 +9,8 @@ use object_store::client::{HttpClient, HttpConnector, HttpError, HttpRequest, Ht
 use object_store::{ClientOptions, Extensions, RetryConfig, StaticCredentialProvider};
 use pilotman_connect::{Certificates, crypto_provider};
 use pilotman_core::backend::Finding;
-use pilotman_core::{Error, Result, retry};
+use pilotman_core::unstable::retry;
+use pilotman_core::{Error, Result};
 use reqwest::Url;
 use reqwest::header::{AUTHORIZATION, HeaderValue};
 use rustls::{ClientConfig, RootCertStore};

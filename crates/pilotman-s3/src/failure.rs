@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use object_store::Error as Cause;
 use object_store::client::{HttpError, HttpErrorKind};
+use pilotman_core::Error;
 use pilotman_core::backend::printable;
-use pilotman_core::{Error, retry};
+use pilotman_core::unstable::retry;
 
 use crate::client::Reply;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
 use pilotman_core::backend::{Environment, Finding};
-use pilotman_core::retry::repeat;
+use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{Error, Result};
 use pilotman_store::Object;
 

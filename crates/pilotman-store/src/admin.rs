@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use pilotman_core::backend::{Holder, Inspection, Leftover, ListedJob, Page};
-use pilotman_core::retry::repeat;
+use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{Name, Result, Target};
 
 use crate::clock::{Comparison, stamp};

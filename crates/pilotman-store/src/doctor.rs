@@ -2,7 +2,7 @@
 
 use futures_util::future::{OptionFuture, join_all};
 use pilotman_core::backend::{Finding, Severity};
-use pilotman_core::retry::repeat;
+use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{Error, Name, Result};
 
 use crate::clock::Comparison;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{AttemptId, Budget, Spec, within};
 use pilotman_core::clock::{Sleep, Time};
-use pilotman_core::retry::Backoff;
+use pilotman_core::unstable::retry::Backoff;
 use pilotman_core::{Error, Result};
 use tokio::sync::{MutexGuard, Notify};
 

@@ -4,9 +4,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
-use pilotman_core::backend::{Budget, Environment, SlotPermit, Slots};
+use pilotman_core::backend::{Budget, Environment};
 use pilotman_core::clock::Time;
-use pilotman_core::retry::repeat;
+use pilotman_core::unstable::retry::repeat;
+use pilotman_core::unstable::{SlotPermit, Slots};
 use pilotman_core::{Error, Result};
 
 use crate::clock::StoreClock;

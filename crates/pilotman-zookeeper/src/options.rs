@@ -278,7 +278,7 @@ impl ZooKeeper {
     pub(crate) fn check(&self) -> Result<()> {
         if self.session_timeout < Self::SHORTEST_SESSION || self.session_timeout > Self::LONGEST_SESSION {
             let [timeout, min, max] = [self.session_timeout, Self::SHORTEST_SESSION, Self::LONGEST_SESSION]
-                .map(pilotman_core::address::spell_duration);
+                .map(pilotman_core::unstable::spell_duration);
             return Err(Error::misconfigured(format!(
                 "the session timeout of {timeout} is not between {min} and {max}"
             )));

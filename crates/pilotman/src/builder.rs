@@ -261,7 +261,7 @@ impl Builder {
                     .with_backend(kind));
             }
             (Some(lease), Some(bounds)) if lease < bounds.min || lease > bounds.max => {
-                let [lease, min, max] = [lease, bounds.min, bounds.max].map(pilotman_core::address::spell_duration);
+                let [lease, min, max] = [lease, bounds.min, bounds.max].map(pilotman_core::unstable::spell_duration);
                 let message = format!("a lease of {lease} is outside the allowed range of {min} to {max}");
                 return Err(Error::misconfigured(message).with_backend(kind));
             }

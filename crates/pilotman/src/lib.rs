@@ -121,8 +121,6 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 #![forbid(unsafe_code)]
 
-#[doc(hidden)]
-pub use pilotman_core::JobClaim;
 pub use pilotman_core::address::{parse_duration, show_duration};
 pub use pilotman_core::{
     Capabilities, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, Fencing, Guard, Held, HoldState, Labels,
@@ -181,8 +179,14 @@ pub use builder::Builder;
 pub use config::Config;
 pub use locks::{BACKEND_VARIABLE, Locks};
 pub use registry::{BackendInfo, backends, plain_url};
+
+/// What only the command needs. Nothing here is part of the stable API.
 #[doc(hidden)]
-pub use registry::{find as url_format, is_local_url};
+pub mod unstable {
+    pub use pilotman_core::unstable::*;
+
+    pub use crate::registry::{find as url_format, is_local_url, missing_feature};
+}
 
 // Aliases. `no_inline` keeps rustdoc from giving each a page of its own.
 #[doc(no_inline)]

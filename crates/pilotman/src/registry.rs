@@ -178,11 +178,15 @@ pub fn find(address: &str) -> Result<&'static UrlFormat> {
     };
     backend.url_format.ok_or_else(|| {
         let scheme = scheme.to_ascii_lowercase();
-        // The CLI recognizes this error by its advice, and substitutes its own.
         Error::misconfigured(format!("this build has no backend for {scheme}:// URLs; it has {}", built_schemes()))
             .with_backend(backend.kind)
             .with_advice(format!("`cargo add pilotman --features {}` adds it", backend.feature))
     })
+}
+
+/// Returns the Cargo feature that this build would need to open the address.
+pub fn missing_feature(address: &str) -> Option<&'static str> {
+    by_scheme(split_scheme(address)?.0).filter(|backend| !backend.built).map(|backend| backend.feature)
 }
 
 fn looks_like_path(address: &str) -> bool {

@@ -161,7 +161,7 @@ fn encode_bytes(bytes: &[u8]) -> String {
 pub(crate) fn with_holder(url: String, program: &OsStr) -> String {
     const MAX_NAME_CHARS: usize = 60;
     let mut options =
-        pilotman::url_format(&url).into_iter().flat_map(|format| format.options.iter().copied().flatten());
+        pilotman::unstable::url_format(&url).into_iter().flat_map(|format| format.options.iter().copied().flatten());
     if !options.any(|option| option.names == ["holder-command"]) || url.contains('#') {
         return url;
     }

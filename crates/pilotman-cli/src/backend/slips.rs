@@ -17,7 +17,8 @@ pub(super) struct Slip {
 /// Returns the slips in a URL. None shows a secret.
 pub(super) fn in_url(url: &str) -> Vec<Slip> {
     // A connection string has other rules, and a URL without a backend is refused later.
-    let (Ok(format), true) = (pilotman::url_format(url), pilotman::address::split_scheme(url).is_some()) else {
+    let (Ok(format), true) = (pilotman::unstable::url_format(url), pilotman::address::split_scheme(url).is_some())
+    else {
         return Vec::new();
     };
     let lists = format.options.iter().copied().chain([pilotman::address::LOCK_OPTIONS]);

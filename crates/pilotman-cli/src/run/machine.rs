@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use pilotman::clock::Time;
 use pilotman::random::{Random, SystemRandom};
-use pilotman::{Error, ErrorKind, Guard, JobClaim, LastRun, LossReason, Release};
+use pilotman::unstable::{JobClaim, LoopRetries};
+use pilotman::{Error, ErrorKind, Guard, LastRun, LossReason, Release};
 
 use super::acquire::acquire;
 use super::client::{Client, Stop, interruptible};
@@ -19,7 +20,6 @@ use super::plan::{Plan, WaitPlan};
 use super::program;
 use super::record::{self, Record};
 use super::release::Cleanup;
-use super::restart::{Backoff, with_jitter};
 use super::supervise::{Outcome, Rules, Supervisor};
 use super::tick::Tick;
 use crate::backend::{Backend, CHOSEN_VARIABLE, Inheritance, Origin, VARIABLE, WITHHELD_VARIABLE};
@@ -39,6 +39,9 @@ const WINNER_TIMEOUT: Duration = Duration::from_millis(750);
 /// The library sends the first renewal of a short lease within 100 ms of the grant.
 const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_millis(150);
 
+/// The usual pause before `elect --restart` campaigns again.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+
 pub(super) async fn run(
     plan: &Plan,
     backend: Option<String>,
@@ -49,22 +52,32 @@ pub(super) async fn run(
         Ok(prepared) => prepared,
         Err(stop) => return stop.conclude(reporter),
     };
-    let mut backoff = Backoff::default();
+    let (mut retries, mut has_led) = (LoopRetries::default(), false);
     loop {
         let mut round = Round::new(&setup, wait);
         let result = round.work().await;
         if setup.client.is_contended.get() || round.has_started {
-            backoff.note_success();
+            retries.note_success();
         }
+        has_led |= result.is_ok();
         let pause = match &result {
             _ if !plan.restarts => None,
             Ok(outcome) if outcome.was_asked_to_end || outcome.wrapper_died => None,
-            Ok(_) => Some(backoff.after_term(now().since(round.acquired))),
-            Err(Stop::Failed(failure)) => backoff.after_failure(failure),
+            Ok(_) => Some(retries.pause_after_term(now().since(round.acquired), RESTART_PAUSE)),
+            // A deploy may be replacing a program that has run before.
+            Err(Stop::Failed(Failure { code: Code::NotFound | Code::NotExecutable, .. })) if has_led => {
+                Some(retries.pause_after_term(Duration::ZERO, RESTART_PAUSE))
+            }
+            // The command has passing failures of its own, such as a limit on processes or a loss before the start.
+            Err(Stop::Failed(Failure { code, cause, .. })) => {
+                let own_pause = matches!(code, Code::Unavailable | Code::Lost).then_some(RESTART_PAUSE);
+                cause.as_ref().and_then(|error| retries.pause_after(error)).or(own_pause)
+            }
             Err(_) => None,
         };
         let result = round.release(result, pause.is_none()).await;
-        let Some(pause) = pause.map(|pause| with_jitter(pause, SystemRandom::new().next())) else { return result };
+        let Some(pause) = pause else { return result };
+        let pause = LoopRetries::with_jitter(pause, SystemRandom::new().next());
         match &result {
             Ok(ending) => reporter.report(&Event::Restarting { ending: *ending, pause }),
             Err(failure) => reporter.report(&Event::Unreachable(failure)),
@@ -122,6 +135,11 @@ impl<'a> Setup<'a> {
                  `pilotman backends --json` shows which backends have 'records'"
             );
             return Err(Failure::new(Code::Misconfigured, message).into());
+        }
+        if args.lease.is_some() && client.capabilities.lease.is_none() {
+            let error = Error::unsupported("this backend's locks don't expire, so a lease can't be set");
+            let advice = "remove --lease; `run --at-most` limits how long a job may take";
+            return Err(error.with_advice(advice).with_lock(&plan.request.shown()).with_backend(kind).into());
         }
         if !client.capabilities.cross_process {
             reporter.warn(&format!("a {kind} lock doesn't exclude other processes"));

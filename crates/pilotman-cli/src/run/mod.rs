@@ -10,10 +10,11 @@
 //! | stop | signals and then kills the job's processes, as [`loss`] decides | the end of the hold | goes to the job |
 //! | [`release`] | releases the lock, closes the connection | 375 ms, or longer for a job with a record | ends the extra time |
 //!
-//! The library's `JobClaim` decides whether a scheduled job or a candidate repeats the first two phases after an error.
+//! The library judges errors. Its `Acquisition` decides which of them end the first phase, and its `JobClaim` whether a
+//! scheduled job or a candidate repeats the first two.
 //!
 //! A phase that ends early returns a [`Stop`](client::Stop), and the release follows all the same. With `--restart`,
-//! the next round begins after the pause that [`restart`] chooses.
+//! the next round begins after the pause that the library chooses.
 //!
 //! The [`main_loop`] polls that future and waits for signals. Nothing on its thread waits for a server, a terminal or a
 //! reader of the output, and every time limit is a [`within`](main_loop::MainLoop::within). Processes, signals and the
@@ -49,7 +50,6 @@ pub(crate) mod plan;
 mod program;
 mod record;
 pub(crate) mod release;
-mod restart;
 mod supervise;
 mod tick;
 

@@ -53,6 +53,11 @@ impl WaitPlan {
         self.limit.map_or(Time::NEVER, |limit| self.start.after(limit))
     }
 
+    /// Returns until when a failed attempt may be repeated.
+    pub(super) fn retries_end(self) -> Time {
+        if self.limit.is_some() || self.outlasts_outages { self.end() } else { Time::ZERO }
+    }
+
     /// Returns the end of the wait plus this many quarters of the permitted overrun. The last is for the release.
     pub(super) fn overrun(self, quarters: u32) -> Time {
         self.end().after(WAIT_OVERRUN / 4 * quarters)
@@ -163,6 +168,7 @@ mod tests {
         ] {
             let plan = WaitPlan::new(WaitOptions { no_wait, wait, ..WaitOptions::default() }, skip_if_held, Time::ZERO);
             assert_eq!((plan.limit, plan.outlasts_outages, plan.conflict.status()), expected, "{plan:?}");
+            assert_eq!(plan.retries_end() == Time::ZERO, matches!(expected, (None, false, _)), "{plan:?}");
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Stores the start and end of a scheduled run or leadership term in the backend.
 
-use pilotman::{Job, JobClaim, JobRun, JobStart, LastRun, Locks, Result, Term};
+use pilotman::unstable::JobClaim;
+use pilotman::{Job, JobRun, JobStart, LastRun, Locks, Result, Term};
 
 use super::hold::Hold;
 use super::plan::Plan;

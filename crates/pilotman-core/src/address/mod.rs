@@ -27,8 +27,6 @@ pub use self::pem::normalize_pem;
 pub use self::query::{LOCK_OPTIONS, Query};
 pub use self::reload::Reloadable;
 pub use self::text::unquote;
-#[doc(hidden)]
-pub use crate::error::spell_duration;
 use crate::{Error, Result};
 
 /// A parsed backend address. Its accessors percent-decode what they return, and fail with `Misconfigured` if the result

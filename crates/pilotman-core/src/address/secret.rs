@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::{Query, Reloadable, UrlOption, text};
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 
 /// The maximum size of a secret file, in bytes.
 const MAX_SECRET_SIZE: u64 = 64 << 10;
@@ -87,21 +87,6 @@ pub fn find(query: &mut Query, option: UrlOption, in_url: Option<String>) -> Res
         (_, more) => Err(Error::misconfigured(format!("the {} is given {} times", option.names[0], more + 1))
             .with_advice(format!("give it in the URL, or in one of the options {}", option.names.join(", ")))),
     }
-}
-
-/// Extends the error of a refused login if `password` has something around it that is easy to overlook in a file.
-#[doc(hidden)]
-pub fn explain_refusal(error: Error, password: &str) -> Error {
-    let is_quoted = |quote| password.strip_prefix(quote).is_some_and(|rest| rest.ends_with(quote));
-    let slip = match password {
-        _ if error.kind() != ErrorKind::Misconfigured => return error,
-        _ if password.trim().contains(['\r', '\n']) => "has a second line, which counts as part of it: remove that",
-        _ if password.trim() != password => "begins or ends with white space, which counts as part of it: remove that",
-        _ if is_quoted('"') || is_quoted('\'') => "has quotes around it, which count as part of it: remove them",
-        _ => return error,
-    };
-    let otherwise = error.advice().map(|advice| format!(", or {advice}")).unwrap_or_default();
-    error.with_advice(format!("the password {slip}{otherwise}"))
 }
 
 /// Removes the user name option from the query, and returns the user name. `in_url` is the name from the URL's

@@ -45,8 +45,6 @@ mod text;
 mod timing;
 pub use crate::attempt_id::AttemptId;
 pub use crate::calls::budget::Budget;
-#[doc(hidden)]
-pub use crate::calls::slots::{SlotPermit, Slots};
 pub use crate::select::within;
 pub use diagnosis::{Finding, Severity};
 pub use events::Events;

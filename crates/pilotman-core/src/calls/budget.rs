@@ -128,6 +128,7 @@ impl fmt::Debug for Budget {
 pub(crate) fn no_answer(limit: Duration) -> Error {
     Error::unavailable(format!("the backend gave no answer within {limit:?}"))
         .with_advice("check that it is running and reachable; if it is only slow, raise operation-timeout")
+        .silent()
 }
 
 /// Guards can be released while a thread's local values are being destroyed. Those calls have no current budget.
@@ -265,7 +266,7 @@ impl Call {
     /// Returns the error for running out of time now.
     fn timeout_error(&self) -> Error {
         // An earlier request of the call may have been sent.
-        self.queue_error().map_or_else(|| no_answer(self.timeout), Error::may_have_taken_effect)
+        self.queue_error().map_or_else(|| no_answer(self.timeout), Error::silent)
     }
 
     /// Returns the time that a backend gets to return its answers, after its own requests have timed out.

@@ -17,7 +17,6 @@ use crate::clock::Time;
 use crate::sync::{lock, wake_all};
 
 /// A semaphore for a backend's requests. Renewals, releases and the like go first.
-#[doc(hidden)]
 pub struct Slots(Mutex<State>);
 
 struct State {
@@ -71,6 +70,7 @@ fn offer(mut state: MutexGuard<'_, State>) {
 }
 
 impl Slots {
+    /// Creates `size` free slots.
     pub fn new(size: usize) -> Self {
         Self(Mutex::new(State {
             size,
@@ -186,7 +186,6 @@ impl fmt::Debug for Slots {
 }
 
 /// One of some [`Slots`], until it is dropped.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct SlotPermit<'a> {
     slots: &'a Slots,

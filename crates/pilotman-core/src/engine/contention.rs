@@ -182,10 +182,11 @@ impl LockQueue {
     /// Returns the error for a wait that timed out with no evidence of contention.
     pub(super) fn no_answer(&self, since: Time, limit: Duration) -> Error {
         let bottleneck = || self.wait().and_then(|wait| wait.call.queue_error()).or_else(|| self.bottleneck(since));
-        let error = self.failure_since(since).or_else(|| bottleneck().map(Error::may_have_taken_effect));
+        let error = self.failure_since(since).or_else(|| bottleneck().map(Error::silent));
         self.add_context(error.unwrap_or_else(|| {
             Error::unavailable(format!("the backend gave no answer within {limit:?}"))
                 .with_advice("check that it is running and reachable, or use a longer timeout")
+                .silent()
         }))
     }
 

@@ -310,6 +310,7 @@ impl AcquireAll {
         }
         Err(Error::unavailable("the backend did not grant all the locks before the timeout")
             .with_advice("use a longer timeout")
+            .silent()
             .with_backend(self.engine.kind))
     }
 

@@ -1,6 +1,7 @@
 //! The public lock and guard types.
 
 mod acquire_all;
+mod acquisition;
 mod all;
 mod election;
 mod fenced;
@@ -16,6 +17,7 @@ mod rw_lock;
 mod shutdown;
 
 pub(crate) use acquire_all::acquire_all;
+pub use acquisition::Acquisition;
 pub use all::MultiGuard;
 pub use election::{Candidate, Election, LeaderStatus, Leadership, Term};
 pub use fenced::{Fenced, FencedGuard};
@@ -29,4 +31,5 @@ pub(crate) use job::{Scheduler, Step, catch_panic};
 pub use lease::LeaseId;
 pub use lock::{Lock, Mutex, Semaphore};
 pub use observer::{Leader, Observer};
+pub use retries::LoopRetries;
 pub use rw_lock::{RwLock, UpgradeableGuard};

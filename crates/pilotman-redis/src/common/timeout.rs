@@ -35,5 +35,5 @@ pub(crate) fn within<T>(
 }
 
 pub(crate) fn no_answer(limit: Duration) -> Error {
-    Error::unavailable(format!("the Redis server gave no answer within {limit:?}")).may_have_taken_effect()
+    Error::unavailable(format!("the Redis server gave no answer within {limit:?}")).silent()
 }

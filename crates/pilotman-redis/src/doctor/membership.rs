@@ -98,7 +98,7 @@ impl Membership<'_> {
             return Some(finding.advice("give all programs the same list of nodes, or the same quorum-name"));
         }
         (self.longest_lease.as_millis() > longest.as_millis()).then(|| {
-            let longest = pilotman_core::address::spell_duration(longest);
+            let longest = pilotman_core::unstable::spell_duration(longest);
             let message = format!("this node is in use with a longest lease of {longest}, so it won't vote");
             Finding::problem("membership", message).advice("give all programs the same longest-lease")
         })

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_connect::{CertificateCheck, install_crypto_provider};
-use pilotman_core::address::secret::explain_refusal;
 use pilotman_core::backend::BoxFuture;
+use pilotman_core::unstable::explain_refusal;
 use pilotman_core::{Error, Result};
 use redis::aio::{AsyncPushSender, MultiplexedConnection};
 use redis::io::tcp::{TcpSettings, socket2};

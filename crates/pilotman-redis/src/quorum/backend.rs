@@ -168,7 +168,7 @@ impl Backend for RedlockBackend {
                 nodes - quorum,
                 nodes - self.quorum.majority()
             ))
-            .with_advice("allow it with Redlock::semaphores or semaphores=true, or use a single Redis"),
+            .with_advice("allow it with semaphores=true in the URL, or use a single Redis"),
         )
     }
 

@@ -169,7 +169,7 @@ impl Redlock {
         let bounds = lease::SHORTEST_LEASE..=lease::LONGEST_LEASE;
         if !bounds.contains(&self.longest_lease) {
             let [lease, min, max] =
-                [self.longest_lease, *bounds.start(), *bounds.end()].map(pilotman_core::address::spell_duration);
+                [self.longest_lease, *bounds.start(), *bounds.end()].map(pilotman_core::unstable::spell_duration);
             return Err(Error::misconfigured(format!("the longest lease, {lease}, is outside {min} … {max}")));
         }
         if self

@@ -109,7 +109,9 @@ mod tests {
         for line in VECTORS.lines() {
             let url = line.split(' ').next().unwrap();
             // The sockets of Unix are in `/run`.
-            if pilotman::url_format(url).is_err() || !cfg!(unix) && (url.starts_with("file:") || url.contains("run")) {
+            if pilotman::unstable::url_format(url).is_err()
+                || !cfg!(unix) && (url.starts_with("file:") || url.contains("run"))
+            {
                 continue;
             }
             let backend = Backend::choose(Some(url.into())).unwrap();

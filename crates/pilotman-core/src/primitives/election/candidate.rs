@@ -13,9 +13,6 @@ use crate::primitives::shutdown::Shutdown;
 use crate::select::{Either, either};
 use crate::{Error, Result};
 
-/// The maximum factor by which consecutive short terms lengthen the pause.
-const MAX_PAUSE_FACTOR: u32 = 32;
-
 /// Campaigns term after term, until the program shuts down; see [`Election::candidate`].
 pub struct Candidate {
     election: Election,
@@ -25,7 +22,6 @@ pub struct Candidate {
     retries: LoopRetries,
     /// When the last term began, if the pause after it hasn't started yet.
     term_began: Option<Time>,
-    pause_factor: u32,
     next_campaign: Time,
 }
 
@@ -39,7 +35,6 @@ impl Candidate {
             current: CurrentTerm::new(None),
             retries: LoopRetries::default(),
             term_began: None,
-            pause_factor: 1,
             next_campaign: Time::ZERO,
         }
     }
@@ -90,9 +85,8 @@ impl Candidate {
                 .with_lock(self.election.name()));
         }
         if let Some(began) = self.term_began.take() {
-            let factor = if clock.now().since(began) < pause { self.pause_factor } else { 1 };
-            self.pause_factor = (factor * 2).min(MAX_PAUSE_FACTOR);
-            self.postpone(pause.saturating_mul(factor));
+            let pause = self.retries.pause_after_term(clock.now().since(began), pause);
+            self.postpone(pause);
         }
         loop {
             if clock.now() < self.next_campaign {
@@ -124,10 +118,8 @@ impl Candidate {
         self.election.campaign(&self.value).await
     }
 
-    /// Postpones the next campaign by `minimum` plus up to 25% jitter, so that candidates don't retry in lockstep.
-    fn postpone(&mut self, minimum: Duration) {
-        let jitter = Duration::from_nanos(self.election.random() % (minimum.as_nanos() as u64 / 4).max(1));
-        self.next_campaign = self.election.clock().now().after(minimum.saturating_add(jitter));
+    fn postpone(&mut self, pause: Duration) {
+        self.next_campaign = self.election.clock().now().after(LoopRetries::with_jitter(pause, self.election.random()));
     }
 }
 

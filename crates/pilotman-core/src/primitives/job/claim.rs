@@ -22,12 +22,11 @@ const READ_INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duratio
 const FUTURE_RUN_WARNING: &str =
     "the job's last run is dated in the future and was ignored; check the clock of the server that stores it";
 
-/// What one run of a job remembers between its attempts. Not part of the stable API.
+/// What one run of a job remembers between its attempts.
 ///
 /// The library and the command acquire the lock in their own ways, and leave each decision to this type. A grant goes
 /// to `start`, a refusal to `confirm_refusal`, and any error to `pause_after`. A caller that gives up calls `withdraw`.
 /// A wait that follows a refused attempt goes through `wait`.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct JobClaim {
     job: Job,

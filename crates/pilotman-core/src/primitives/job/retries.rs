@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::backend::SHORT_OUTAGE;
 use crate::clock::{Sleep, Time};
 use crate::engine::Engine;
+use crate::error::Cause;
 use crate::primitives::records::Records;
 use crate::{Error, LossReason, Result, Vote};
 
@@ -72,7 +73,8 @@ impl StartRetries {
         }
         let now = self.engine.clock.now();
         let deadline = *self.deadline.get_or_insert(now.after(SHORT_OUTAGE));
-        let deadline = if error.is_unsettled() { deadline.after(SETTLE_TIME) } else { deadline };
+        let deadline =
+            if error.known_cause() == Some(Cause::Unsettled) { deadline.after(SETTLE_TIME) } else { deadline };
         (now < deadline).then(|| requested_pause(error).max(PAUSE))
     }
 }

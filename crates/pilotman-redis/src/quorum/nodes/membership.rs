@@ -235,7 +235,7 @@ impl Quorum {
             "absent" => Membership::Absent,
             "changed" => Membership::Changed,
             "longer" => {
-                let [longest, own] = [longest, self.options.longest_lease].map(pilotman_core::address::spell_duration);
+                let [longest, own] = [longest, self.options.longest_lease].map(pilotman_core::unstable::spell_duration);
                 return Err(Error::misconfigured(format!(
                     "the recorded longest lease is {longest}, but this program sets {own}"
                 ))
@@ -244,7 +244,7 @@ impl Quorum {
                 )));
             }
             _ => {
-                let time_left = pilotman_core::address::spell_duration(time_left);
+                let time_left = pilotman_core::unstable::spell_duration(time_left);
                 return Err(Error::misconfigured(
                     "it is in use by another set of nodes: clients with different lists could each have a majority",
                 )

@@ -1,0 +1,180 @@
+//! An acquire that makes one attempt before it waits, so that its caller can say whom it waits for.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::JobClaim;
+use crate::backend::{OPERATION_LIMIT, SHORT_OUTAGE};
+use crate::clock::{Sleep, Time};
+use crate::engine::Engine;
+use crate::error::Cause;
+use crate::{Error, ErrorKind, Locks, Result};
+
+/// The pause between attempts on an unreachable backend, and the longest pause of a caller that polls.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Decides, for the command, which errors end an acquire and what the end of its time means.
+#[derive(Debug)]
+pub struct Acquisition {
+    engine: Arc<Engine>,
+    /// No attempt is repeated after this time.
+    end: Time,
+    /// Whether a refusal begins a wait.
+    waits: bool,
+    retries_unreachable: bool,
+    /// Whether the caller only asks for the holders, so that no wait of the engine bridges an outage for it.
+    polls: bool,
+    /// Whether the last answer was that others hold the lock. Silence leaves that standing, but an error does not.
+    is_refused: bool,
+    /// The error to report if the backend is silent at the end.
+    outage: Option<Error>,
+}
+
+impl Acquisition {
+    /// Begins an acquire. Sends nothing.
+    pub fn new(locks: &Locks, end: Time, waits: bool, polls: bool) -> Self {
+        let (engine, retries_unreachable) = (locks.engine().clone(), locks.default_options().retry_unreachable);
+        Self { engine, end, waits, retries_unreachable, polls, is_refused: false, outage: None }
+    }
+
+    /// Calls `acquire` with a limit of zero, and after a refusal with the time that is left. `on_refusal` runs between
+    /// the two. `on_outage` gets the first error that doesn't end the first attempt.
+    #[allow(clippy::future_not_send, reason = "the command's futures are not Send")]
+    pub async fn run<T>(
+        &mut self,
+        acquire: impl AsyncFn(Duration) -> Result<Option<T>>,
+        claim: Option<&mut JobClaim>,
+        on_refusal: impl Future<Output = ()>,
+        on_outage: impl Fn(&Error),
+    ) -> Result<Option<T>> {
+        loop {
+            let error = match acquire(Duration::ZERO).await {
+                Ok(None) if self.waits => break self.is_refused = true,
+                Err(error) if self.engine.clock.now() < self.end && self.outlasts(&error) => error,
+                result => return result,
+            };
+            if self.outage.is_none() {
+                on_outage(self.outage.insert(error.clone()));
+            }
+            if is_undecided(&error) {
+                break;
+            }
+            self.pause(RETRY_INTERVAL).await?;
+        }
+        let wait = async {
+            if self.is_refused {
+                on_refusal.await;
+            }
+            self.wait(acquire).await
+        };
+        match claim {
+            Some(claim) => claim.wait(wait).await,
+            None => wait.await,
+        }
+    }
+
+    /// Returns whether a first attempt that has failed with `error` is worth more time.
+    fn outlasts(&self, error: &Error) -> bool {
+        // Enough nodes of a quorum have voted, but no client is known to have won. This repeats the attempt, because a
+        // wait would keep its votes, which other machines could take for a hold.
+        let is_split_vote = error.kind() == ErrorKind::NoQuorum
+            && error.votes().is_some_and(|votes| votes.granted() + votes.conflicted() >= votes.needed);
+        let is_passing = error.is_quarantine() || self.retries_unreachable && error.is_outage();
+        is_passing || self.waits && (is_split_vote || is_undecided(error))
+    }
+
+    /// The engine does the waiting. The loop is for a caller that polls or starts over, and for an outage that begins
+    /// before the engine's wait has seen the holder.
+    #[allow(clippy::future_not_send, reason = "the command's futures are not Send")]
+    async fn wait<T>(&mut self, acquire: impl AsyncFn(Duration) -> Result<Option<T>>) -> Result<Option<T>> {
+        let (clock, end) = (self.engine.clock.clone(), self.end);
+        let (mut pause, mut last_refusal) = (RETRY_INTERVAL / 32, clock.now());
+        loop {
+            // Zero would mean a single attempt, which may block.
+            let left = end.since(clock.now()).max(Duration::from_nanos(1));
+            let outage = match acquire(if end == Time::NEVER { Duration::MAX } else { left }).await {
+                Ok(None) => None,
+                Err(error) if clock.now() >= end && is_silence(&error) => {
+                    // The last refusal stands only if the rest of the wait was too short for another answer.
+                    self.is_refused &= end.since(last_refusal) < OPERATION_LIMIT;
+                    return self.timed_out(error);
+                }
+                Err(error) if error.is_outage() && (self.polls || self.engine.adapter.has_outages) => Some(error),
+                result => return result,
+            };
+            match &outage {
+                None => (self.is_refused, last_refusal) = (true, clock.now()),
+                Some(error) if is_silence(error) => {}
+                Some(error) => (self.is_refused, self.outage) = (false, Some(error.clone())),
+            }
+            if clock.now() >= end || clock.now().since(last_refusal) >= SHORT_OUTAGE && !self.retries_unreachable {
+                return outage.map_or(Ok(None), Err);
+            }
+            self.pause(pause).await?;
+            pause = (pause * 2).min(RETRY_INTERVAL);
+        }
+    }
+
+    /// Returns the result of an acquire whose time has run out without an answer. `silence` is the error for that.
+    pub fn timed_out<T>(&mut self, silence: Error) -> Result<Option<T>> {
+        if self.is_refused { Ok(None) } else { Err(self.outage.take().unwrap_or(silence)) }
+    }
+
+    async fn pause(&self, pause: Duration) -> Result<()> {
+        let clock = &self.engine.clock;
+        clock.check()?;
+        Sleep::until(clock.clone(), self.end.min(clock.now().after(pause))).await;
+        Ok(())
+    }
+}
+
+/// Returns whether the server has answered, but has neither granted the lock nor shown a rival. A wait finds out.
+fn is_undecided(error: &Error) -> bool {
+    matches!(error.known_cause(), Some(Cause::Unsettled | Cause::Crowded))
+}
+
+/// Returns whether a call has only run out of time, so that the error says nothing against an earlier refusal.
+fn is_silence(error: &Error) -> bool {
+    matches!(error.known_cause(), Some(Cause::Silence | Cause::Crowded)) && !error.has_no_effect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::{Cell, RefCell};
+
+    use super::*;
+
+    /// Runs an acquire whose calls get `answers`. Returns its result, and whether each call was a wait.
+    fn run(
+        waits: bool,
+        retries_unreachable: bool,
+        answers: Vec<Result<Option<()>>>,
+    ) -> (Result<Option<()>>, Vec<bool>) {
+        let mut acquisition =
+            Acquisition { retries_unreachable, ..Acquisition::new(&Locks::memory(), Time::NEVER, waits, false) };
+        let (calls, is_told) = (RefCell::new(Vec::new()), Cell::new(false));
+        let acquire = async |limit: Duration| {
+            calls.borrow_mut().push(!limit.is_zero());
+            answers[calls.borrow().len() - 1].clone()
+        };
+        let result = pollster::block_on(acquisition.run(acquire, None, async { is_told.set(true) }, |_| ()));
+        assert_eq!(is_told.get(), waits && answers.iter().any(|answer| matches!(answer, Ok(None))));
+        (result, calls.into_inner())
+    }
+
+    #[test]
+    fn outage_is_retried_only_on_request_and_a_wrong_password_never() {
+        let (down, wrong) = (Error::unavailable("down"), Error::misconfigured("wrong password"));
+        assert!(run(true, false, vec![Err(down.clone())]).0.is_err());
+        assert!(run(true, true, vec![Err(wrong)]).0.is_err());
+        assert_eq!(run(false, true, vec![Err(down.clone()), Ok(None)]).1, [false, false]);
+        assert_eq!(run(true, true, vec![Err(down), Ok(None), Ok(Some(()))]).1, [false, false, true]);
+    }
+
+    /// The wait has the limits of a job, which a loop of single attempts would not.
+    #[test]
+    fn crowd_begins_the_wait() {
+        assert_eq!(run(true, false, vec![Err(Error::crowded()), Ok(Some(()))]).1, [false, true]);
+        assert!(run(false, false, vec![Err(Error::crowded())]).0.is_err());
+    }
+}

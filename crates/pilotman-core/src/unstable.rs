@@ -1,0 +1,14 @@
+//! What only pilotman's own crates need. **Nothing here is part of the stable API**: any release can change it, which
+//! is why those crates depend on each other's exact version.
+//!
+//! A method can't stand in another module than its type. So the same goes for each method and field that is marked
+//! `#[doc(hidden)]`.
+
+mod password;
+pub mod retry;
+
+pub use password::explain_refusal;
+
+pub use crate::calls::slots::{SlotPermit, Slots};
+pub use crate::error::spell_duration;
+pub use crate::primitives::{Acquisition, JobClaim, LoopRetries};
