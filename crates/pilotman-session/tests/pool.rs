@@ -35,7 +35,8 @@ impl Request for Name {
 
 /// Grants every attempt, except on the names `elsewhere` and `hangs`. Answers a name that starts with `slow` only
 /// when the test adds a permit to `slow_answers`. Grants `reply-lost` once, without a reply, and keeps its waiters
-/// waiting. Refuses `fenced-hangs` after two attempts that hang. Refuses every other wait.
+/// waiting. Refuses `fenced-hangs` after two attempts that hang. Ignores the first attempt on `silent-once`. Refuses
+/// every other wait.
 #[derive(Debug)]
 struct Database {
     logins: AtomicUsize,
@@ -79,7 +80,10 @@ impl Session for Client {
             "elsewhere" => Ok(Attempted::Elsewhere),
             "reply-lost" if self.0.hung_statements.load(Ordering::SeqCst) > 0 => Ok(Attempted::Contended),
             "fenced-hangs" if self.0.hung_statements.load(Ordering::SeqCst) > 1 => Ok(Attempted::Contended),
-            "hangs" | "reply-lost" | "fenced-hangs" => {
+            "silent-once" if self.0.hung_statements.load(Ordering::SeqCst) > 0 => {
+                Ok(Attempted::Granted(Granted { cookie: (), token: None }))
+            }
+            "hangs" | "reply-lost" | "fenced-hangs" | "silent-once" => {
                 self.0.hung_statements.fetch_add(1, Ordering::SeqCst);
                 pending().await
             }
@@ -239,24 +243,41 @@ async fn own_grant_without_a_reply_is_not_contention() {
 }
 
 #[tokio::test]
-async fn token_table_is_blamed_only_if_no_token_came_since_the_last_hung_attempt() {
-    let (locks, database, clock) = simulate();
-    let hang_then_refuse = async || {
-        database.hung_statements.store(0, Ordering::SeqCst);
-        let mutex = locks.mutex("fenced-hangs");
-        let call = tokio::spawn(async move { mutex.try_acquire().await });
+async fn attempt_whose_token_hangs_fails_and_names_the_token_table() {
+    // With an open session, the first attempt runs in the caller's task, and the engine repeats it.
+    for (is_open, hung_statements) in [(false, 1), (true, 2)] {
+        let (locks, database, clock) = simulate();
+        if is_open {
+            locks.mutex("fenced").acquire().await.unwrap().release().await.unwrap();
+        }
+        let call = tokio::spawn(async move { locks.mutex("fenced-hangs").try_acquire().await.map(drop) });
         for _ in 0..310 {
             settle().await;
             clock.advance(Duration::from_millis(10));
         }
-        tokio::time::timeout(TIMEOUT, call).await.unwrap().unwrap()
-    };
-    assert!(hang_then_refuse().await.unwrap().is_none());
-    // With an open session, this attempt runs in the caller's task.
-    locks.mutex("fenced").try_acquire().await.unwrap().unwrap().release().await.unwrap();
-    assert!(hang_then_refuse().await.unwrap().is_none());
-    let error = hang_then_refuse().await.unwrap_err();
-    assert!(error.to_string().contains("token table"), "{error}");
+        let error = tokio::time::timeout(TIMEOUT, call).await.unwrap().unwrap().unwrap_err();
+        assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("token table"), "{error}");
+        assert_eq!(database.hung_statements.load(Ordering::SeqCst), hung_statements);
+    }
+}
+
+#[tokio::test]
+async fn wait_outlasts_one_silent_connection() {
+    for (shares_sessions, is_open) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (locks, database, clock) = simulate();
+        database.shares_sessions.store(shares_sessions, Ordering::SeqCst);
+        if is_open {
+            locks.mutex("other").acquire().await.unwrap().release().await.unwrap();
+        }
+        let call = tokio::spawn(async move { locks.mutex("silent-once").acquire().await.map(drop) });
+        for _ in 0..50 {
+            settle().await;
+            clock.advance(Duration::from_millis(10));
+        }
+        let result = tokio::time::timeout(TIMEOUT, call).await.unwrap().unwrap();
+        assert!(result.is_ok(), "shares sessions: {shares_sessions}, open: {is_open}: {result:?}");
+        assert_eq!(database.hung_statements.load(Ordering::SeqCst), 1);
+    }
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use pilotman_core::{LossReason, Name, Primitive};
 use tokio::sync::Notify;
 
 use crate::driver::Session;
-use crate::pool::session_handle::{SessionHandle, State};
+use crate::pool::session_handle::SessionHandle;
 
 /// An attempt that might hold a lock.
 pub(crate) struct SentAttempt<S: Session> {
@@ -96,7 +96,7 @@ pub(crate) struct SessionDropGuard<S: Session> {
     pub(crate) handle: Arc<SessionHandle<S>>,
     pub(crate) registry: Weak<Registry<S>>,
     pub(crate) environment: Environment,
-    heartbeat: Duration,
+    pub(crate) heartbeat: Duration,
     /// The engine's ids for the locks that the server may keep for this session. Set when the session breaks.
     unsettled: OnceLock<Vec<(Name, AttemptId)>>,
 }
@@ -121,13 +121,9 @@ impl<S: Session> SessionDropGuard<S> {
             let (events, limit) = (&self.environment.events, self.heartbeat.saturating_mul(2));
             let unsettled =
                 names.iter().filter_map(|name| Some((name.clone(), events.unsettled(name, limit)?))).collect();
-            self.state().close();
+            self.handle.state().close();
             unsettled
         })
-    }
-
-    pub(crate) fn state(&self) -> MutexGuard<'_, State<S>> {
-        self.handle.state()
     }
 
     pub(crate) fn report_losses(&self) {

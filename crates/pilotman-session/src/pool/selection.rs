@@ -37,6 +37,10 @@ const VISIT_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most round trips that a login takes, with TLS and the settings of the session.
 const LOGIN_ROUND_TRIPS: u32 = 12;
 
+pub(crate) type RequestOf<D> = <<D as Driver>::Session as Session>::Request;
+pub(crate) type CookieOf<D> = <<D as Driver>::Session as Session>::Cookie;
+pub(crate) type HandleOf<D> = Arc<SessionHandle<<D as Driver>::Session>>;
+
 /// The source of [`Pool::full_error`]. Contains the number of sessions.
 #[derive(Debug)]
 struct PoolFull(usize);
@@ -67,33 +71,21 @@ pub(crate) struct Pool<D: Driver> {
     round_trip: AtomicU64,
     /// The [`Time`] of the latest grant.
     pub(crate) last_grant: AtomicU64,
-    /// Whether an attempt has hung and then been refused, since the last one that got a token.
-    pub(crate) has_hung_token: AtomicBool,
     pub(crate) closed: AtomicBool,
     /// Runs the sessions' tasks. Callers may use other runtimes, or none.
     runtime: OnceLock<Handle>,
 }
 
-/// The result of opening a session.
-pub(crate) enum Opened<T> {
-    /// Another caller has already opened a suitable session.
-    Found(T),
-    /// A new session was added.
-    Added,
-    /// `max_sessions` are already open.
-    Full,
-}
-
 /// A session that is reserved for one wait, or for one other query (`Sessions::visit`).
 pub(crate) struct Reserved<D: Driver> {
     pool: Arc<Pool<D>>,
-    pub(crate) handle: Arc<SessionHandle<D::Session>>,
+    pub(crate) handle: HandleOf<D>,
     owns_reservation: bool,
 }
 
 impl<D: Driver> Reserved<D> {
     /// Transfers the reservation to the session's task, which clears the reservation after the command.
-    pub(crate) fn transfer_to_task(mut self) -> Arc<SessionHandle<D::Session>> {
+    pub(crate) fn transfer_to_task(mut self) -> HandleOf<D> {
         self.owns_reservation = false;
         self.handle.clone()
     }
@@ -117,7 +109,6 @@ impl<D: Driver> Pool<D> {
             options,
             environment: EnvironmentCell::default(),
             last_grant: AtomicU64::new(0),
-            has_hung_token: AtomicBool::new(false),
             connect_gate: ConnectGate::default(),
             round_trip: AtomicU64::new(0),
             closed: AtomicBool::new(false),
@@ -132,14 +123,14 @@ impl<D: Driver> Pool<D> {
 
     /// Returns whether a session is open. If so, attempts can run on any thread, not only on the engine's thread.
     pub(crate) fn has_open_session(&self) -> bool {
-        self.runtime.get().is_some() && self.registry.handles().iter().any(|handle| !handle.is_over())
+        self.registry.handles().iter().any(|handle| !handle.is_over())
     }
 
     pub(crate) fn has_session_without_holds(&self) -> bool {
         self.registry.handles().iter().any(|handle| !handle.is_over() && !handle.state().has_holds())
     }
 
-    pub(crate) fn sessions_with_holds(&self) -> Vec<Arc<SessionHandle<D::Session>>> {
+    pub(crate) fn sessions_with_holds(&self) -> Vec<HandleOf<D>> {
         self.registry.handles().iter().filter(|handle| handle.state().has_holds()).cloned().collect()
     }
 
@@ -159,23 +150,14 @@ impl<D: Driver> Pool<D> {
 
     /// Picks a session for an attempt that doesn't wait. Prefers sessions with holds, because waits need the empty
     /// ones. Ties go to the least busy session.
-    pub(crate) fn choose(
-        &self,
-        request: &<D::Session as Session>::Request,
-        tried: &[Arc<SessionHandle<D::Session>>],
-    ) -> Option<Arc<SessionHandle<D::Session>>> {
+    pub(crate) fn choose(&self, request: &RequestOf<D>, tried: &[HandleOf<D>]) -> Option<HandleOf<D>> {
         let chosen = self.choose_at(self.environment.now(), request, tried);
         // If no other session can be opened, use one that may be hung.
         chosen.or_else(|| self.is_full().then(|| self.choose_at(Time::ZERO, request, tried)).flatten())
     }
 
     /// Chooses a session, skipping those that appear hung at `now`. Pass `Time::ZERO` to include hung sessions.
-    fn choose_at(
-        &self,
-        now: Time,
-        request: &<D::Session as Session>::Request,
-        tried: &[Arc<SessionHandle<D::Session>>],
-    ) -> Option<Arc<SessionHandle<D::Session>>> {
+    fn choose_at(&self, now: Time, request: &RequestOf<D>, tried: &[HandleOf<D>]) -> Option<HandleOf<D>> {
         let shares_sessions = self.driver.shares_sessions();
         let handles = self.registry.handles();
         let candidates = handles
@@ -190,12 +172,12 @@ impl<D: Driver> Pool<D> {
     }
 
     /// Returns whether a session suits this request, or one can be opened.
-    pub(crate) fn has_room_for(&self, request: &<D::Session as Session>::Request) -> bool {
+    pub(crate) fn has_room_for(&self, request: &RequestOf<D>) -> bool {
         !self.is_full() || self.choose(request, &[]).is_some()
     }
 
     /// Completes when [`Self::has_room_for`] is true.
-    pub(crate) async fn until_room_for(&self, request: &<D::Session as Session>::Request) {
+    pub(crate) async fn until_room_for(&self, request: &RequestOf<D>) {
         loop {
             let freed = self.registry.freed.notified();
             if self.has_room_for(request) {
@@ -206,18 +188,18 @@ impl<D: Driver> Pool<D> {
     }
 
     /// Returns the primitive of each hold and each pending attempt that the sessions have on this lock.
-    pub(crate) fn primitives_on_lock(&self, request: &<D::Session as Session>::Request) -> Vec<Primitive> {
+    pub(crate) fn primitives_on_lock(&self, request: &RequestOf<D>) -> Vec<Primitive> {
         let (ids, attempts) = (self.attempts_on_lock(request), self.registry.attempts());
         ids.iter().filter_map(|id| attempts.get(id)).map(|sent| sent.primitive).collect()
     }
 
     /// Returns the attempts on this lock that their callers have dropped, and that may still hold it.
-    pub(crate) fn dropped_on_lock(&self, request: &<D::Session as Session>::Request) -> Vec<AttemptId> {
+    pub(crate) fn dropped_on_lock(&self, request: &RequestOf<D>) -> Vec<AttemptId> {
         let (ids, attempts) = (self.attempts_on_lock(request), self.registry.attempts());
         ids.into_iter().filter(|id| attempts.get(id).is_some_and(|sent| sent.is_dropped)).collect()
     }
 
-    fn attempts_on_lock(&self, request: &<D::Session as Session>::Request) -> Vec<AttemptId> {
+    fn attempts_on_lock(&self, request: &RequestOf<D>) -> Vec<AttemptId> {
         self.registry.handles().iter().flat_map(|handle| handle.state().attempts_on(request.key())).collect()
     }
 
@@ -236,25 +218,18 @@ impl<D: Driver> Pool<D> {
     /// Opens a session, unless `find_existing` finds a suitable one once the caller has passed the [`ConnectGate`].
     /// Connecting continues if the caller stops waiting, so a session gets opened even if connecting takes longer than
     /// any caller's timeout.
+    ///
+    /// Returns what `find_existing` has found, or `None` after opening a session. If `max_sessions` are open already,
+    /// returns [`Self::full_error`].
     pub(crate) async fn open<T: Send + 'static>(
         self: &Arc<Self>,
         find_existing: impl Fn(&Arc<Self>) -> Option<T> + Send + 'static,
-    ) -> Result<Opened<T>> {
-        match self.open_unless_full(find_existing).await {
-            Ok(Opened::Full) => Err(self.full_error()),
-            opened => opened,
-        }
-    }
-
-    async fn open_unless_full<T: Send + 'static>(
-        self: &Arc<Self>,
-        find_existing: impl Fn(&Arc<Self>) -> Option<T> + Send + 'static,
-    ) -> Result<Opened<T>> {
+    ) -> Result<Option<T>> {
         let pool = self.clone();
         let task = self.spawn(async move {
             let mut permit = pool.connect_gate.permit(|| pool.room()).await;
             if let Some(found) = find_existing(&pool) {
-                return Ok(Opened::Found(found));
+                return Ok(Some(found));
             }
             if let Some(error) = permit.failure_while_waiting() {
                 return Err(error);
@@ -263,7 +238,7 @@ impl<D: Driver> Pool<D> {
                 return Err(pool.closed_error());
             }
             if pool.is_full() {
-                return Ok(Opened::Full);
+                return Err(pool.full_error());
             }
             // The next caller can't use this session if each hold needs its own. The first login runs alone, so that a
             // server that is down or refuses it gets one request.
@@ -272,7 +247,7 @@ impl<D: Driver> Pool<D> {
             }
             let connected = catch_connect_panic(async { pool.driver.connect().await }).await;
             let session = connected.inspect_err(|error| permit.record_failure(error))?;
-            pool.add(session).map(|()| Opened::Added)
+            pool.add(session).map(|()| None)
         });
         let opened = tokio::select! {
             biased;
@@ -316,7 +291,7 @@ impl<D: Driver> Pool<D> {
             .saturating_sub(self.registry.handles().iter().filter(|handle| !handle.is_over()).count())
     }
 
-    pub(crate) fn full_error(&self) -> Error {
+    fn full_error(&self) -> Error {
         Error::unavailable("can't open another session")
             .with_source(PoolFull(self.options.max_sessions))
             .with_advice("raise max-sessions, or hold fewer locks at the same time")
@@ -326,23 +301,14 @@ impl<D: Driver> Pool<D> {
     fn add(self: &Arc<Self>, session: D::Session) -> Result<()> {
         let (sender, commands) = mpsc::unbounded_channel();
         let handle = Arc::new(SessionHandle::new(sender));
-        let task = Task {
-            session,
-            commands,
-            drop_guard: SessionDropGuard::new(
-                handle.clone(),
-                Arc::downgrade(&self.registry),
-                self.environment.get()?.clone(),
-                self.options.heartbeat,
-            ),
-            heartbeat: self.options.heartbeat,
-            idle: self.options.idle,
-        };
+        let (registry, environment) = (Arc::downgrade(&self.registry), self.environment.get()?.clone());
+        let drop_guard = SessionDropGuard::new(handle.clone(), registry, environment, self.options.heartbeat);
+        let task = Task::new(session, commands, drop_guard, self.options.idle);
         let callers = handle.callers.clone();
         self.registry.handles().push(handle);
         // The task ends with its session, so its join handle is not needed.
         drop(self.spawn(callers.serve(Box::pin(task.run()))));
-        // If `close` ran after the check in `open_unless_full`, it missed this session.
+        // If `close` ran after the check in `open`, it missed this session.
         if self.closed.load(Ordering::Acquire) {
             self.end_all();
             return Err(self.closed_error());
@@ -356,37 +322,31 @@ impl<D: Driver> Pool<D> {
     pub(crate) async fn reserve(self: &Arc<Self>, timeout: Sleep) -> Result<Reserved<D>> {
         let mut timeout = pin!(timeout);
         loop {
-            let mut freed = pin!(self.registry.freed.notified());
-            freed.as_mut().enable();
-            let found = match self.reserve_idle() {
-                Some(reserved) => Some(reserved),
-                None => match self.open_unless_full(Self::reserve_idle).await? {
-                    Opened::Found(reserved) => Some(reserved),
-                    Opened::Added => self.reserve_idle(),
-                    // Most sessions are busy only for a moment, so wait for one to become free.
-                    Opened::Full => {
-                        tokio::select! {
-                            biased;
-                            () = freed => {}
-                            () = &mut timeout => return Err(self.full_error()),
-                        }
-                        None
-                    }
-                },
-            };
-            if let Some(reserved) = found {
+            let freed = self.registry.freed.notified();
+            if let Some(reserved) = self.reserve_idle() {
                 return Ok(reserved);
+            }
+            match self.open(Self::reserve_idle).await {
+                Ok(Some(reserved)) => return Ok(reserved),
+                Ok(None) => {}
+                // Most sessions are busy only for a moment, so wait for one to become free.
+                Err(error) if is_full_error(&error) => tokio::select! {
+                    biased;
+                    () = freed => {}
+                    () = &mut timeout => return Err(error),
+                },
+                Err(error) => return Err(error),
             }
         }
     }
 
     /// Returns a session for `Sessions::visit`, and whether that session is free of holds. A session without holds is
     /// preferred, because its failure loses no locks.
-    pub(crate) async fn session_to_visit(self: &Arc<Self>) -> Result<(Arc<SessionHandle<D::Session>>, bool)> {
+    pub(crate) async fn session_to_visit(self: &Arc<Self>) -> Result<(HandleOf<D>, bool)> {
         let timeout = self.environment.get()?.operation_timeout();
         let deadline = self.environment.now().after(VISIT_SESSION_TIMEOUT.max(timeout));
         // Skip a session that may be waiting for an upgrade: a visit would end the wait.
-        let is_available = |handle: &Arc<SessionHandle<D::Session>>| {
+        let is_available = |handle: &HandleOf<D>| {
             let state = handle.state();
             self.driver.shares_sessions() && !state.is_over() && !state.is_reserved() && !state.needs_own_session()
         };

@@ -50,16 +50,23 @@ pub(crate) struct State<S: Session> {
     command_started_at: Option<Time>,
 }
 
-/// A command for the session's task.
+/// A command for the session's task. If the session ends first, the task drops the reply channel.
 pub(crate) enum Command<S: Session> {
     Try { id: AttemptId, request: S::Request, reply: oneshot::Sender<Result<Attempted<S::Cookie>>> },
-    Wait { id: AttemptId, request: S::Request, reply: oneshot::Sender<Result<Granted<S::Cookie>>> },
+    Wait { id: AttemptId, request: S::Request, reply: oneshot::Sender<Result<Waited<S::Cookie>>> },
     Release { ids: Vec<AttemptId>, reply: oneshot::Sender<Vec<Result<Released>>> },
     Abandon { id: AttemptId, reply: oneshot::Sender<()> },
     Mint { id: AttemptId, reply: oneshot::Sender<Result<u64>> },
     Upgrade { id: AttemptId, waits: bool, reply: oneshot::Sender<Result<bool>> },
     Visit(Visit<S>),
     End { reply: oneshot::Sender<()> },
+}
+
+/// The end of a wait that the server has granted.
+pub(crate) enum Waited<C> {
+    Granted(Granted<C>),
+    /// The statement that completes the grant got no answer, so the session has ended.
+    TimedOut,
 }
 
 /// A function that runs a backend's own query on the session, for example to list a lock's holders.
@@ -110,25 +117,20 @@ impl<S: Session> SessionHandle<S> {
         is_suitable(&state) && self.send_locked(&mut state, command)
     }
 
-    /// Sends an attempt if the session is still suitable, and returns whether it did. Other attempts may have made the
-    /// session unsuitable since it was chosen.
+    /// Sends an attempt if the session is still suitable. Other attempts may have made the session unsuitable since it
+    /// was chosen.
     pub(crate) fn offer(
         &self,
-        (id, request): (AttemptId, S::Request),
+        (id, request): (AttemptId, &S::Request),
         shares_sessions: bool,
         reply: oneshot::Sender<Result<Attempted<S::Cookie>>>,
-    ) -> bool {
+    ) {
         let mut state = self.state();
         // `Time::ZERO` skips the check for a hung session, which matters only when choosing a session.
-        if state.placement(&request, shares_sessions, Time::ZERO).is_none() {
-            return false;
+        let is_suitable = state.placement(request, shares_sessions, Time::ZERO).is_some();
+        if is_suitable && self.send_locked(&mut state, Command::Try { id, request: request.clone(), reply }) {
+            state.pending.push((id, request.clone()));
         }
-        state.pending.push((id, request.clone()));
-        let sent = self.send_locked(&mut state, Command::Try { id, request, reply });
-        if !sent {
-            state.pending.pop();
-        }
-        sent
     }
 
     fn send_locked(&self, state: &mut State<S>, command: Command<S>) -> bool {
@@ -176,8 +178,11 @@ impl<S: Session> State<S> {
 
     /// Returns whether this request can join all of the session's holds of the same lock.
     pub(crate) fn can_join(&self, request: &S::Request) -> bool {
-        let ids = self.keys.get(request.key()).map(Vec::as_slice).unwrap_or_default();
-        ids.iter().filter_map(|id| self.holds.get(id)).all(|held| request.can_join(&held.request))
+        self.holds_on(request.key()).all(|held| request.can_join(&held.request))
+    }
+
+    fn holds_on(&self, key: &Key<S>) -> impl Iterator<Item = &Held<S>> {
+        self.keys.get(key).into_iter().flatten().filter_map(|id| self.holds.get(id))
     }
 
     /// Removes an attempt that was answered.
@@ -238,8 +243,7 @@ impl<S: Session> State<S> {
 
     /// Returns the cookies of the session's holds on this key.
     pub(crate) fn cookies(&self, key: &Key<S>) -> Vec<S::Cookie> {
-        let ids = self.keys.get(key).map(Vec::as_slice).unwrap_or_default();
-        ids.iter().filter_map(|id| self.holds.get(id)).map(|held| held.cookie.clone()).collect()
+        self.holds_on(key).map(|held| held.cookie.clone()).collect()
     }
 
     pub(crate) fn add_hold(&mut self, id: AttemptId, request: S::Request, cookie: S::Cookie) {

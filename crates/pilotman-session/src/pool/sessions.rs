@@ -14,13 +14,18 @@ use pilotman_core::backend::{
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, ErrorKind, LossReason, Primitive, Result};
 use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::SessionOptions;
 use crate::driver::{Attempted, Driver, Granted, Request, Session};
 use crate::pool::registry::{AttemptDropGuard, SentAttempt};
-use crate::pool::selection::Pool;
+use crate::pool::selection::{CookieOf, HandleOf, Pool, RequestOf};
 use crate::pool::session_handle::{Command, SessionHandle};
-use crate::pool::task::{hung_token_error, session_ended_error};
+use crate::pool::task::session_ended_error;
+
+/// How many silent sessions an attempt replaces if its caller waits. The engine would end the wait at the first error,
+/// unless it has seen a rival.
+const MAX_SILENT_SESSIONS: u32 = 2;
 
 /// The sessions of one [`Locks`](pilotman_core::Locks). Cheap to clone.
 pub struct Sessions<D: Driver>(pub(crate) Arc<Pool<D>>, Arc<PoolDropGuard<D>>);
@@ -75,11 +80,12 @@ fn excludes(held: &[Primitive], wanted: Primitive) -> bool {
     }
 }
 
-/// The reply of one session.
-pub(crate) enum SessionReply<T> {
-    Answer(Result<T>),
-    /// The session ended before it took the command.
-    Gone,
+/// Returns the error for a request that got no answer within a heartbeat.
+pub(crate) fn timeout_error(request: &impl Request) -> Error {
+    Error::unavailable("the server gave no answer within a heartbeat").with_advice(match request.needs_token() {
+        true => "check whether the server is reachable and can commit writes, and the token table or sequence is free",
+        false => "check whether the server is reachable; if it is only slow, raise heartbeat",
+    })
 }
 
 impl<D: Driver> Sessions<D> {
@@ -120,8 +126,7 @@ impl<D: Driver> Sessions<D> {
 
     /// Implements [`Backend::ready`](pilotman_core::backend::Backend::ready): opens the first session.
     pub fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        let find_open =
-            |pool: &Arc<Pool<D>>| pool.registry.handles().iter().any(|handle| !handle.is_over()).then_some(());
+        let find_open = |pool: &Arc<Pool<D>>| pool.has_open_session().then_some(());
         let open = async move { self.0.open(find_open).await.map(drop) };
         find_open(&self.0).is_none().then(|| Box::pin(open) as BoxFuture<'_, Result<()>>)
     }
@@ -136,7 +141,7 @@ impl<D: Driver> Sessions<D> {
     ///
     /// # Errors
     ///
-    /// Returns an error if no session could make the attempt.
+    /// Returns an error if no session could make the attempt, or if a session gave no answer within a heartbeat.
     ///
     /// # Cancel safety
     ///
@@ -147,7 +152,7 @@ impl<D: Driver> Sessions<D> {
     /// One statement. It opens a session if none suits the request.
     pub async fn try_acquire(&self, attempt: &Attempt, request: &<D::Session as Session>::Request) -> Result<Outcome> {
         let clock = self.0.environment.get()?.clock.clone();
-        let mut tried: Vec<Arc<SessionHandle<D::Session>>> = Vec::new();
+        let mut tried: Vec<HandleOf<D>> = Vec::new();
         // If each hold needs its own session, a caller that waits for a lock also waits for a free session, for as long
         // as others get theirs.
         let patience = before_timeout(attempt.spec.operation_timeout());
@@ -185,116 +190,101 @@ impl<D: Driver> Sessions<D> {
                 continue;
             };
             let begun = clock.now();
-            let is_last_try = timeouts >= 2 || tried.len() >= max_tries;
-            match self.try_on(&handle, attempt, request).await {
-                SessionReply::Answer(Ok(Attempted::Granted(granted))) => {
-                    return Ok(Outcome::Granted(self.grant(&handle, granted)));
-                }
-                SessionReply::Answer(Ok(Attempted::Contended)) => {
-                    // The session that hung may still have the lock, so refusals can hide a server that makes no
-                    // tokens for ever. The first time, the connection may only have been silent.
-                    let has_hung = timeouts > 0 && request.needs_token() && !attempt.waits;
-                    if has_hung && self.0.has_hung_token.swap(true, Ordering::Relaxed) {
-                        return Err(hung_token_error());
-                    }
-                    return Ok(Outcome::Contended { retry_after: None });
-                }
-                // The session may have broken while it was idle, so its failure normally leads to another try. Give up
-                // after any other error, after repeated timeouts, or after too many sessions.
-                SessionReply::Answer(Err(error)) if is_last_try || !is_session_failure(&error, &handle) => {
-                    return Err(error);
-                }
-                SessionReply::Gone if !handle.is_over() => {
-                    // If the session is still open, another attempt took the session first. The session may become
-                    // suitable again, so don't add it to `tried`.
-                    tokio::task::yield_now().await;
-                    continue;
-                }
-                SessionReply::Gone if is_last_try => return Err(session_ended_error()),
-                SessionReply::Answer(Err(_)) | SessionReply::Gone => {
-                    if clock.now() >= begun.after(self.0.options.heartbeat) {
-                        // The statement may hang again, which would end another session. Spare those with holds.
-                        timeouts += 1;
-                        tried.extend(self.0.sessions_with_holds());
-                    }
-                }
+            let Some(answer) = self.try_on(&handle, attempt, request).await else {
+                // The session may become suitable again, so don't add it to `tried`.
+                tokio::task::yield_now().await;
+                continue;
+            };
+            match answer {
+                Ok(Attempted::Granted(granted)) => return Ok(Outcome::Granted(self.grant(&handle, granted))),
+                Ok(Attempted::Contended) => return Ok(Outcome::Contended { retry_after: None }),
                 // A session that can make no attempts at all is closed. If new ones are too, more logins won't help.
-                SessionReply::Answer(Ok(Attempted::Elsewhere)) if opened >= 3 && handle.is_over() => {
+                Ok(Attempted::Elsewhere) if opened >= 3 && handle.is_over() => {
                     return Err(Error::unavailable("no session could make the attempt")
                         .with_advice("check whether a proxy sends statements to a read-only server")
                         .no_effect(true));
                 }
-                SessionReply::Answer(Ok(Attempted::Elsewhere)) => {}
+                Ok(Attempted::Elsewhere) => {}
+                Err(error) if tried.len() >= max_tries || !is_session_failure(&error, &handle) => return Err(error),
+                // The session may have broken while it was idle.
+                Err(_) if clock.now() < begun.after(self.0.options.heartbeat) => {}
+                Err(_) if attempt.waits && timeouts < MAX_SILENT_SESSIONS => {
+                    // The statement may hang again, which would end another session. Spare those with holds.
+                    timeouts += 1;
+                    tried.extend(self.0.sessions_with_holds());
+                }
+                // The silent session may have the lock, so another try could be refused and hide the outage.
+                Err(_) => return Err(timeout_error(request)),
             }
             tried.push(handle);
         }
     }
 
-    pub(crate) fn grant(
-        &self,
-        handle: &Arc<SessionHandle<D::Session>>,
-        granted: Granted<<D::Session as Session>::Cookie>,
-    ) -> Grant {
+    pub(crate) fn grant(&self, handle: &HandleOf<D>, granted: Granted<CookieOf<D>>) -> Grant {
         self.0.last_grant.store(self.0.environment.now().as_nanos(), Ordering::Relaxed);
-        if granted.token.is_some() {
-            self.0.has_hung_token.store(false, Ordering::Relaxed);
-        }
         let hold = SessionHold { handle: handle.clone(), cookie: granted.cookie };
         Grant { token: granted.token, state: Some(Box::new(hold)), ..Grant::default() }
     }
 
-    pub(crate) async fn try_on(
+    /// Makes an attempt on one session. Returns `None` if another attempt has made the session unsuitable.
+    async fn try_on(
         &self,
-        handle: &Arc<SessionHandle<D::Session>>,
+        handle: &HandleOf<D>,
         attempt: &Attempt,
-        request: &<D::Session as Session>::Request,
-    ) -> SessionReply<Attempted<<D::Session as Session>::Cookie>> {
-        let (reply, answer) = oneshot::channel();
+        request: &RequestOf<D>,
+    ) -> Option<Result<Attempted<CookieOf<D>>>> {
         let (id, begun) = (attempt.id, self.0.environment.now());
         let shares_sessions = self.0.driver.shares_sessions();
         // The engine sees the requests of an attempt that doesn't wait.
         let events = self.0.environment.get().ok().filter(|_| attempt.waits).map(|environment| &environment.events);
         events.inspect(|events| events.asking(id));
         let drop_guard = AttemptDropGuard(&self.0.registry, id);
-        let reply = self
-            .send_command(handle, attempt, answer, |handle| handle.offer((id, request.clone()), shares_sessions, reply))
-            .await;
+        let reply =
+            self.send_attempt(handle, attempt, |reply| handle.offer((id, request), shares_sessions, reply)).await;
         drop_guard.disarm();
-        // A session refuses a conflicting attempt without a request, but a waiter rarely gets such an answer.
-        match reply {
-            SessionReply::Answer(Ok(Attempted::Granted(_))) => self.0.note_round_trip(begun),
-            SessionReply::Answer(Ok(Attempted::Contended)) if attempt.waits => self.0.note_round_trip(begun),
-            _ => {}
+        if matches!(reply, Some(Ok(Attempted::Granted(_)))) {
+            self.0.note_round_trip(begun);
+            return reply;
         }
-        if !matches!(reply, SessionReply::Answer(Ok(Attempted::Granted(_)))) {
-            self.0.registry.attempts().remove(&id);
-        }
+        self.0.registry.attempts().remove(&id);
         match (&reply, events) {
-            (SessionReply::Answer(Ok(Attempted::Granted(_))), _) | (_, None) => {}
-            (SessionReply::Answer(Ok(Attempted::Contended)), Some(events)) => events.contended(id),
+            (_, None) => {}
+            (Some(Ok(Attempted::Contended)), Some(events)) => {
+                // A session refuses a conflicting attempt without a request, but a waiter rarely gets such an answer.
+                self.0.note_round_trip(begun);
+                events.contended(id);
+            }
             (_, Some(events)) => events.request_failed(id),
         }
         reply
     }
 
-    /// Sends a command to a session and waits for the reply. The attempt is recorded first, so that [`Self::abandon`]
-    /// finds it even if the caller stops waiting.
-    pub(crate) async fn send_command<T>(
+    /// Sends an attempt to a session and waits for the reply. Returns `None` if the session is open, but didn't take
+    /// the attempt. The attempt is recorded first, so that [`Self::abandon`] finds it even if the caller stops waiting.
+    pub(crate) async fn send_attempt<T>(
         &self,
-        handle: &Arc<SessionHandle<D::Session>>,
+        handle: &HandleOf<D>,
         attempt: &Attempt,
-        answer: oneshot::Receiver<Result<T>>,
-        send: impl FnOnce(&SessionHandle<D::Session>) -> bool,
-    ) -> SessionReply<T> {
+        send: impl FnOnce(oneshot::Sender<Result<T>>),
+    ) -> Option<Result<T>> {
         let (name, primitive) = (attempt.spec.target.name.clone(), attempt.spec.target.primitive);
         let sent = SentAttempt { handle: handle.clone(), name, primitive, is_dropped: false };
         self.0.registry.attempts().insert(attempt.id, sent);
-        let _caller = handle.callers.join();
-        if !send(handle) {
-            self.0.registry.attempts().remove(&attempt.id);
-            return SessionReply::Gone;
-        }
-        answer.await.map_or(SessionReply::Gone, SessionReply::Answer)
+        let ((reply, answer), _caller) = (oneshot::channel(), handle.callers.join());
+        send(reply);
+        answer.await.ok().or_else(|| handle.is_over().then(|| Err(session_ended_error())))
+    }
+
+    /// Sends a command to the session of a hold, and waits for the reply.
+    async fn ask_holder<T>(
+        hold: &Holding,
+        command: impl FnOnce(oneshot::Sender<Result<T>>) -> Command<D::Session>,
+    ) -> Result<T> {
+        let gone = || Error::lost(LossReason::SessionEnded);
+        let handle = &hold.state::<SessionHold<D::Session>>().ok_or_else(gone)?.handle;
+        let ((reply, answer), _caller) = (oneshot::channel(), handle.callers.join());
+        handle.send(command(reply));
+        answer.await.map_err(|_| gone())?
     }
 
     /// Implements [`Backend::abandon`](pilotman_core::backend::Backend::abandon).
@@ -347,7 +337,6 @@ impl<D: Driver> Sessions<D> {
     ///
     /// One statement for each session.
     pub async fn release(&self, holds: &[Arc<Holding>]) -> Vec<Result<Released>> {
-        let gone = || Ok(Released::Gone(LossReason::SessionEnded));
         // Group the positions of the holds by session.
         let mut handles: Vec<(Arc<SessionHandle<_>>, Vec<usize>)> = Vec::new();
         for (position, hold) in holds.iter().enumerate() {
@@ -357,14 +346,12 @@ impl<D: Driver> Sessions<D> {
                 None => handles.push((handle.clone(), vec![position])),
             }
         }
-        let mut results: Vec<Option<Result<Released>>> = holds.iter().map(|_| None).collect();
         let mut pending = Vec::new();
         for (handle, positions) in handles {
             let ids = positions.iter().map(|position| holds[*position].attempt.id).collect();
             let (reply, answer) = oneshot::channel();
-            if handle.send(Command::Release { ids, reply }) {
-                pending.push((positions, answer, handle.callers.join()));
-            }
+            handle.send(Command::Release { ids, reply });
+            pending.push((positions, answer, handle.callers.join()));
         }
         let mut received = Vec::new();
         let all = async {
@@ -375,20 +362,24 @@ impl<D: Driver> Sessions<D> {
         };
         let timeout = Budget::current().request(all).await.err();
         let mut received = received.into_iter();
+        let mut results: Vec<_> = holds.iter().map(|_| Ok(Released::Gone(LossReason::SessionEnded))).collect();
         for (positions, mut answer, _) in pending {
             // One session that hangs must not cost the results of the others.
-            let answer = received.next().or_else(|| answer.try_recv().ok());
-            let mut answer = answer.map(Vec::into_iter);
-            for position in positions {
-                results[position] = answer.as_mut().map_or_else(|| timeout.clone().map(Err), Iterator::next);
+            let answers = match received.next().map_or_else(|| answer.try_recv(), Ok) {
+                Ok(answers) => answers,
+                Err(TryRecvError::Closed) => continue,
+                Err(TryRecvError::Empty) => positions.iter().filter_map(|_| timeout.clone().map(Err)).collect(),
+            };
+            for (position, released) in positions.into_iter().zip(answers) {
+                results[position] = released;
             }
         }
         let mut attempts = self.0.registry.attempts();
         // A session that hasn't answered may still have the lock when it breaks.
-        for (hold, _) in holds.iter().zip(&results).filter(|(_, result)| !matches!(result, Some(Err(_)))) {
+        for (hold, _) in holds.iter().zip(&results).filter(|(_, result)| result.is_ok()) {
             attempts.remove(&hold.attempt.id);
         }
-        results.into_iter().map(|released| released.unwrap_or_else(gone)).collect()
+        results
     }
 
     /// Implements [`Backend::mint`](pilotman_core::backend::Backend::mint).
@@ -405,13 +396,7 @@ impl<D: Driver> Sessions<D> {
     ///
     /// One statement.
     pub async fn mint(&self, hold: &Holding) -> Result<u64> {
-        let gone = || Error::lost(LossReason::SessionEnded);
-        let handle = &hold.state::<SessionHold<D::Session>>().ok_or_else(gone)?.handle;
-        let ((reply, answer), _caller) = (oneshot::channel(), handle.callers.join());
-        match handle.send(Command::Mint { id: hold.attempt.id, reply }) {
-            true => answer.await.unwrap_or_else(|_| Err(gone())),
-            false => Err(gone()),
-        }
+        Self::ask_holder(hold, |reply| Command::Mint { id: hold.attempt.id, reply }).await
     }
 
     /// Implements [`Backend::upgrade`](pilotman_core::backend::Backend::upgrade).
@@ -454,13 +439,8 @@ impl<D: Driver> Sessions<D> {
     }
 
     async fn request_upgrade(&self, hold: &Holding, waits: bool) -> Result<bool> {
-        let gone = || Error::lost(LossReason::SessionEnded);
-        let handle = &hold.state::<SessionHold<D::Session>>().ok_or_else(gone)?.handle;
-        let ((reply, answer), _caller) = (oneshot::channel(), handle.callers.join());
-        if !handle.send(Command::Upgrade { id: hold.attempt.id, waits, reply }) {
-            return Err(gone());
-        }
-        let is_upgraded = answer.await.map_err(|_| gone())??;
+        let is_upgraded =
+            Self::ask_holder(hold, |reply| Command::Upgrade { id: hold.attempt.id, waits, reply }).await?;
         if is_upgraded && let Some(sent) = self.0.registry.attempts().get_mut(&hold.attempt.id) {
             sent.primitive = Primitive::Write;
         }
@@ -511,14 +491,12 @@ impl<D: Driver> DirectBackend for Sessions<D> {
             // If no open session is suitable, leave the attempt to the engine's own task, which can open another one.
             let Some(handle) = self.0.choose(request, &[]) else { return Ok(None) };
             match self.try_on(&handle, attempt, request).await {
-                SessionReply::Answer(Ok(Attempted::Granted(granted))) => {
-                    Ok(Some(Outcome::Granted(self.grant(&handle, granted))))
-                }
-                SessionReply::Answer(Ok(Attempted::Contended)) => Ok(Some(Outcome::Contended { retry_after: None })),
-                SessionReply::Answer(Err(error)) if !is_session_failure(&error, &handle) => Err(error),
+                Some(Ok(Attempted::Granted(granted))) => Ok(Some(Outcome::Granted(self.grant(&handle, granted)))),
+                Some(Ok(Attempted::Contended)) => Ok(Some(Outcome::Contended { retry_after: None })),
+                Some(Err(error)) if !is_session_failure(&error, &handle) => Err(error),
                 // The session can't take this request, or has ended along with its holds. Let the engine try another
                 // one.
-                SessionReply::Answer(Ok(Attempted::Elsewhere) | Err(_)) | SessionReply::Gone => Ok(None),
+                Some(Ok(Attempted::Elsewhere) | Err(_)) | None => Ok(None),
             }
         })
     }

@@ -5,26 +5,15 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, Grant, Outcome, next_pause};
 use pilotman_core::{ErrorKind, Result};
-use tokio::sync::{SemaphorePermit, oneshot};
 
 use crate::driver::{Driver, Session};
-use crate::pool::selection::{RETRY_INTERVAL, is_full_error};
-use crate::pool::session_handle::Command;
-use crate::pool::sessions::{SessionReply, Sessions, is_session_failure};
-use crate::pool::task::HungToken;
-
-/// A wait fails once this many of its token requests have hung. The first one may only have had a silent connection.
-const MAX_HUNG_TOKENS: u32 = 2;
+use crate::pool::selection::{RETRY_INTERVAL, RequestOf, is_full_error};
+use crate::pool::session_handle::{Command, Waited};
+use crate::pool::sessions::{Sessions, is_session_failure, timeout_error};
+use crate::pool::task::session_ended_error;
 
 /// The shortest pause between polls.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// The result of queueing for a permit to wait on the server. There are `max_waiting` such permits. The caller polls
-/// the lock meanwhile, and might get the lock before a permit.
-enum QueueResult<'a> {
-    Permit(SemaphorePermit<'a>),
-    Granted(Grant),
-}
 
 impl<D: Driver> Sessions<D> {
     /// Implements [`Backend::enqueue`](pilotman_core::backend::Backend::enqueue).
@@ -52,11 +41,7 @@ impl<D: Driver> Sessions<D> {
 
     /// Makes a non-waiting attempt. Unlike a wait, it can share a session, so concurrent callers for free locks open
     /// one session between them. Returns `None` if the caller should wait.
-    async fn try_before_wait(
-        &self,
-        attempt: &Attempt,
-        request: &<D::Session as Session>::Request,
-    ) -> Result<Option<Grant>> {
+    async fn try_before_wait(&self, attempt: &Attempt, request: &RequestOf<D>) -> Result<Option<Grant>> {
         let failed_connects = self.0.connect_gate.failure_count();
         let dropped = self.0.dropped_on_lock(request);
         let mut tried = self.try_on_any_session(attempt, request).await;
@@ -87,11 +72,7 @@ impl<D: Driver> Sessions<D> {
 
     /// Makes an attempt, on a new session if no open one suits. If the pool is full too, sleeps until a session can
     /// make the attempt. Returns `None` if the caller should wait for the lock or poll it.
-    async fn try_on_any_session(
-        &self,
-        attempt: &Attempt,
-        request: &<D::Session as Session>::Request,
-    ) -> Result<Option<Grant>> {
+    async fn try_on_any_session(&self, attempt: &Attempt, request: &RequestOf<D>) -> Result<Option<Grant>> {
         loop {
             let has_room = self.0.has_room_for(request);
             // Call this even without room: it reports contention with the pool's own holds.
@@ -111,7 +92,7 @@ impl<D: Driver> Sessions<D> {
 
     /// Polls until the lock is granted. Attempts have no timeout of their own, because it takes a while to open many
     /// sessions.
-    async fn poll(&self, attempt: &Attempt, request: &<D::Session as Session>::Request) -> Result<Grant> {
+    async fn poll(&self, attempt: &Attempt, request: &RequestOf<D>) -> Result<Grant> {
         let max_pause = attempt.spec.options.retry.unwrap_or(2 * RETRY_INTERVAL);
         let mut pause = MIN_POLL_INTERVAL;
         loop {
@@ -123,16 +104,26 @@ impl<D: Driver> Sessions<D> {
         }
     }
 
-    /// Waits on the server, and replaces sessions that break. After any other error, the engine decides how to go on.
-    async fn wait(&self, attempt: &Attempt, request: &<D::Session as Session>::Request) -> Result<Grant> {
-        let (mut broken_sessions, mut hung_tokens) = (0, 0);
+    /// Waits on the server, and replaces sessions that break. After a timeout or any other error, the engine decides
+    /// how to go on.
+    async fn wait(&self, attempt: &Attempt, request: &RequestOf<D>) -> Result<Grant> {
+        let (id, mut broken_sessions) = (attempt.id, 0);
         let patience_ends = self.0.environment.now().after(self.0.options.heartbeat);
         loop {
-            let _permit = match self.acquire_wait_permit(attempt, request).await? {
-                QueueResult::Permit(permit) => permit,
-                QueueResult::Granted(grant) => return Ok(grant),
+            // Waiters for other locks may have all `max_waiting` permits, so poll the lock until one is available.
+            let mut permit = pin!(self.0.waiting.acquire());
+            let _permit = loop {
+                let pause = self.0.pause()?;
+                tokio::select! {
+                    biased;
+                    permit = &mut permit => break permit.map_err(|_| self.0.closed_error())?,
+                    () = pause => {}
+                }
+                if let Some(grant) = self.try_on_any_session(attempt, request).await? {
+                    return Ok(grant);
+                }
             };
-            let reserved = match self.0.reserve(self.0.pause()?).await {
+            let handle = match self.0.reserve(self.0.pause()?).await {
                 // All sessions have holds, so none can run a wait. Poll instead.
                 Err(error) if is_full_error(&error) => match self.try_on_any_session(attempt, request).await? {
                     Some(grant) => return Ok(grant),
@@ -147,60 +138,21 @@ impl<D: Driver> Sessions<D> {
                     self.0.pause()?.await;
                     continue;
                 }
-                reserved => reserved?,
+                reserved => reserved?.transfer_to_task(),
             };
-            let (reply, answer) = oneshot::channel();
-            let id = attempt.id;
-            let handle = reserved.handle.clone();
-            let reply = self
-                .send_command(&handle, attempt, answer, |handle| {
-                    let sent = handle.send(Command::Wait { id, request: request.clone(), reply });
-                    if sent {
-                        reserved.transfer_to_task();
-                    }
-                    sent
-                })
-                .await;
-            match reply {
-                SessionReply::Answer(Ok(granted)) => return Ok(self.grant(&handle, granted)),
-                SessionReply::Answer(Err(error)) => {
-                    self.0.registry.attempts().remove(&id);
-                    self.0.environment.get()?.events.request_failed(id);
-                    hung_tokens +=
-                        u32::from(std::error::Error::source(&error).is_some_and(|cause| cause.is::<HungToken>()));
-                    // The session may have broken while it was idle. If so, wait on another one.
-                    let is_last_try = broken_sessions >= self.0.max_tries() || hung_tokens >= MAX_HUNG_TOKENS;
-                    if is_last_try || !is_session_failure(&error, &handle) {
-                        return Err(error);
-                    }
-                    broken_sessions += 1;
-                }
-                // The session ended before it took the command; use another one.
-                SessionReply::Gone => {
-                    self.0.registry.attempts().remove(&id);
-                }
+            let send = |reply| _ = handle.send(Command::Wait { id, request: request.clone(), reply });
+            let waited = self.send_attempt(&handle, attempt, send).await.unwrap_or_else(|| Err(session_ended_error()));
+            if let Ok(Waited::Granted(granted)) = waited {
+                return Ok(self.grant(&handle, granted));
             }
-        }
-    }
-
-    /// Returns a permit to wait on the server. Polls the lock until a permit is available, because the permits may all
-    /// be taken by waiters for other locks.
-    async fn acquire_wait_permit(
-        &self,
-        attempt: &Attempt,
-        request: &<D::Session as Session>::Request,
-    ) -> Result<QueueResult<'_>> {
-        let mut permit = pin!(self.0.waiting.acquire());
-        loop {
-            let pause = self.0.pause()?;
-            tokio::select! {
-                biased;
-                permit = &mut permit => return permit.map(QueueResult::Permit).map_err(|_| self.0.closed_error()),
-                () = pause => {}
+            self.0.registry.attempts().remove(&id);
+            self.0.environment.get()?.events.request_failed(id);
+            let Err(error) = waited else { return Err(timeout_error(request)) };
+            // The session may have broken while it was idle. If so, wait on another one.
+            if broken_sessions >= self.0.max_tries() || !is_session_failure(&error, &handle) {
+                return Err(error);
             }
-            if let Some(grant) = self.try_on_any_session(attempt, request).await? {
-                return Ok(QueueResult::Granted(grant));
-            }
+            broken_sessions += 1;
         }
     }
 }
