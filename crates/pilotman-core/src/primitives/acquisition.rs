@@ -50,21 +50,20 @@ impl Acquisition {
         loop {
             let error = match acquire(Duration::ZERO).await {
                 Ok(None) if self.waits => break self.is_refused = true,
+                // A wait gets a place in the crowd, and has the time limits of a job.
+                Err(error) if self.waits && error.known_cause() == Some(Cause::Crowded) => {
+                    break self.outage = Some(error);
+                }
                 Err(error) if self.engine.clock.now() < self.end && self.outlasts(&error) => error,
                 result => return result,
             };
             if self.outage.is_none() {
-                on_outage(self.outage.insert(error.clone()));
-            }
-            if is_undecided(&error) {
-                break;
+                on_outage(self.outage.insert(error));
             }
             self.pause(RETRY_INTERVAL).await?;
         }
         let wait = async {
-            if self.is_refused {
-                on_refusal.await;
-            }
+            on_refusal.await;
             self.wait(acquire).await
         };
         match claim {
@@ -80,7 +79,7 @@ impl Acquisition {
         let is_split_vote = error.kind() == ErrorKind::NoQuorum
             && error.votes().is_some_and(|votes| votes.granted() + votes.conflicted() >= votes.needed);
         let is_passing = error.is_quarantine() || self.retries_unreachable && error.is_outage();
-        is_passing || self.waits && (is_split_vote || is_undecided(error))
+        is_passing || self.waits && (is_split_vote || error.known_cause() == Some(Cause::Unsettled))
     }
 
     /// The engine does the waiting. The loop is for a caller that polls or starts over, and for an outage that begins
@@ -128,11 +127,6 @@ impl Acquisition {
     }
 }
 
-/// Returns whether the server has answered, but has neither granted the lock nor shown a rival. A wait finds out.
-fn is_undecided(error: &Error) -> bool {
-    matches!(error.known_cause(), Some(Cause::Unsettled | Cause::Crowded))
-}
-
 /// Returns whether a call has only run out of time, so that the error says nothing against an earlier refusal.
 fn is_silence(error: &Error) -> bool {
     matches!(error.known_cause(), Some(Cause::Silence | Cause::Crowded)) && !error.has_no_effect()
@@ -158,7 +152,7 @@ mod tests {
             answers[calls.borrow().len() - 1].clone()
         };
         let result = pollster::block_on(acquisition.run(acquire, None, async { is_told.set(true) }, |_| ()));
-        assert_eq!(is_told.get(), waits && answers.iter().any(|answer| matches!(answer, Ok(None))));
+        assert_eq!(is_told.get(), calls.borrow().contains(&true));
         (result, calls.into_inner())
     }
 
@@ -171,10 +165,10 @@ mod tests {
         assert_eq!(run(true, true, vec![Err(down), Ok(None), Ok(Some(()))]).1, [false, false, true]);
     }
 
-    /// The wait has the limits of a job, which a loop of single attempts would not.
     #[test]
-    fn crowd_begins_the_wait() {
+    fn crowd_begins_the_wait_but_a_stray_repeats_the_attempt() {
         assert_eq!(run(true, false, vec![Err(Error::crowded()), Ok(Some(()))]).1, [false, true]);
+        assert_eq!(run(true, false, vec![Err(Error::unsettled()), Ok(Some(()))]).1, [false, false]);
         assert!(run(false, false, vec![Err(Error::crowded())]).0.is_err());
     }
 }
