@@ -37,8 +37,8 @@ impl Acquisition {
         Self { engine, end, waits, retries_unreachable, polls, is_refused: false, outage: None }
     }
 
-    /// Calls `acquire` with a limit of zero, and after a refusal with the time that is left. `on_refusal` runs between
-    /// the two. `on_outage` gets the first error that doesn't end the first attempt.
+    /// Calls `acquire` with a limit of zero, and if others use the lock, with the time that is left. `on_refusal` runs
+    /// between the two. `on_outage` gets the first error that doesn't end the first attempt.
     #[allow(clippy::future_not_send, reason = "the command's futures are not Send")]
     pub async fn run<T>(
         &mut self,
@@ -60,15 +60,16 @@ impl Acquisition {
             if self.outage.is_none() {
                 on_outage(self.outage.insert(error));
             }
-            self.pause(RETRY_INTERVAL).await?;
+            self.pause(RETRY_INTERVAL).await;
         }
         let wait = async {
             on_refusal.await;
             self.wait(acquire).await
         };
-        match claim {
-            Some(claim) => claim.wait(wait).await,
-            None => wait.await,
+        let Some(claim) = claim else { return wait.await };
+        match claim.wait(wait).await? {
+            None if !claim.is_skipped() => self.timed_out(Error::crowded()),
+            acquired => Ok(acquired),
         }
     }
 
@@ -109,7 +110,7 @@ impl Acquisition {
             if clock.now() >= end || clock.now().since(last_refusal) >= SHORT_OUTAGE && !self.retries_unreachable {
                 return outage.map_or(Ok(None), Err);
             }
-            self.pause(pause).await?;
+            self.pause(pause).await;
             pause = (pause * 2).min(RETRY_INTERVAL);
         }
     }
@@ -119,11 +120,9 @@ impl Acquisition {
         if self.is_refused { Ok(None) } else { Err(self.outage.take().unwrap_or(silence)) }
     }
 
-    async fn pause(&self, pause: Duration) -> Result<()> {
+    async fn pause(&self, pause: Duration) {
         let clock = &self.engine.clock;
-        clock.check()?;
         Sleep::until(clock.clone(), self.end.min(clock.now().after(pause))).await;
-        Ok(())
     }
 }
 

@@ -121,7 +121,12 @@ impl JobClaim {
             Err(error) if error.is_outage() => tracing::debug!(%error, "a waiting job can't read its record"),
             Err(error) => return Err(error),
         }
-        Ok(self.skipped_for.is_some())
+        Ok(self.is_skipped())
+    }
+
+    /// Returns whether the last wait was given up for a run on record.
+    pub(crate) fn is_skipped(&self) -> bool {
+        self.skipped_for.is_some()
     }
 
     fn waits_for(&self, run: &LastRun) -> bool {
