@@ -106,14 +106,17 @@ impl Pushes {
     }
 }
 
+pub(crate) const ID_PREFIX: &str = "pm:";
+pub(crate) const QUORUM_ID_PREFIX: &str = "pq:";
+
 /// Formats an attempt id for the scripts.
 pub(crate) fn format_id(id: AttemptId) -> String {
-    with_prefix("pm:", id)
+    with_prefix(ID_PREFIX, id)
 }
 
 /// Formats an attempt id for the quorum scripts. Single-node clients treat it as another program's id.
 pub(crate) fn format_quorum_id(id: AttemptId) -> String {
-    with_prefix("pq:", id)
+    with_prefix(QUORUM_ID_PREFIX, id)
 }
 
 /// Equals `format!("{prefix}{id}")`, which would be a twentieth of the work of a request.

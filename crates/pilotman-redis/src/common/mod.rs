@@ -3,6 +3,7 @@
 pub(crate) mod free_turns;
 pub(crate) mod holders;
 pub(crate) mod kind;
+pub(crate) mod listing;
 pub(crate) mod pacing;
 pub(crate) mod prune;
 pub(crate) mod records;

@@ -144,6 +144,7 @@ impl Backend for RedlockBackend {
         capabilities.force_release = true;
         capabilities.records = true;
         capabilities.prune = !self.quorum.options.nodes.iter().any(|node| node.is_clustered());
+        capabilities.list = capabilities.prune;
         capabilities.physical_names = true;
         capabilities.pipelines_attempts = true;
         capabilities
@@ -255,6 +256,10 @@ impl Backend for RedlockBackend {
 
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move { inspect::inspect(&self.quorum, &self.lock_for(target)?, target).await })
+    }
+
+    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
+        Box::pin(inspect::list(&self.quorum))
     }
 
     fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {

@@ -1,23 +1,27 @@
-//! Inspects and force-releases locks on a quorum.
+//! Inspects, lists and force-releases locks on a quorum.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
 use pilotman_core::backend::{Holder, Inspection};
-use pilotman_core::{Result, Target, Vote};
+use pilotman_core::{Error, Result, Target, Vote};
 use redis::Value;
 
 use super::lock::{QuorumLock, text};
 use super::nodes::{Quorum, no_quorum};
 use crate::common::holders::{is_data, mutex_holder, shared_holder};
 use crate::common::kind::Kind;
+use crate::common::listing::{distinct, held_locks};
+use crate::common::prune::BATCH_SIZE;
 use crate::common::timeout::with_admin_timeout;
 use crate::doctor::Record;
 use crate::failure::{not_a_lock, unexpected_reply};
 use crate::node::{Answer, Node};
+use crate::push::QUORUM_ID_PREFIX;
 use crate::scripts::Script;
 use crate::values::number;
 
@@ -162,23 +166,58 @@ async fn holders(quorum: &Arc<Quorum>, lock: &QuorumLock) -> Result<(Vec<(String
         .into_iter()
         .filter_map(|(name, copies)| Some((name.to_owned(), merge(lock.needed, &copies)?)))
         .collect();
+    Ok((holders, waiters))
+}
+
+fn refuse_data(quorum: &Quorum, lock: &QuorumLock, holders: &[(String, Holder)]) -> Result<()> {
     let data_counts_as_lock = quorum.members.iter().any(|member| member.node.spec.foreign_without_expiry);
     if !data_counts_as_lock && holders.iter().any(|(name, _)| is_data(name)) {
         return Err(not_a_lock(&lock.keys[0].lock));
     }
-    Ok((holders, waiters))
+    Ok(())
 }
 
 /// Returns the state of a lock.
 pub(super) async fn inspect(quorum: &Arc<Quorum>, lock: &QuorumLock, target: &Target) -> Result<Inspection> {
     let (holders, waiters) = holders(quorum, lock).await?;
+    refuse_data(quorum, lock, &holders)?;
+    Ok(inspection(lock, target, holders, waiters))
+}
+
+/// Lists all held locks. A hold is on a majority of the nodes, so any other majority has a copy of it.
+pub(super) async fn list(quorum: &Arc<Quorum>) -> Result<Vec<Inspection>> {
+    if quorum.members.iter().any(|member| member.node.spec.is_clustered()) {
+        return Err(Error::unsupported("the locks of a quorum that includes a Redis Cluster can't be listed")
+            .with_advice("ask for each lock by its name"));
+    }
+    let (on_nodes, _) = quorum.scan_majority(|node| held_locks(node, QUORUM_ID_PREFIX)).await?;
+    let mut found = Vec::new();
+    for targets in distinct(on_nodes.concat()).chunks(BATCH_SIZE) {
+        let inspections = targets.iter().map(|target| async move {
+            let lock = QuorumLock::new(&quorum.members, target)?;
+            let (holders, waiters) = holders(quorum, &lock).await?;
+            let is_ours = |name: &str| lock.kind != Kind::Mutex || name.starts_with(QUORUM_ID_PREFIX);
+            let is_held = holders.iter().any(|(name, _)| is_ours(name));
+            Ok::<_, Error>(is_held.then(|| inspection(&lock, target, holders, waiters)))
+        });
+        found.extend(try_join_all(inspections).await?.into_iter().flatten());
+    }
+    Ok(found)
+}
+
+fn inspection(
+    lock: &QuorumLock,
+    target: &Target,
+    holders: Vec<(String, Holder)>,
+    waiters: Option<usize>,
+) -> Inspection {
     let mut inspection = Inspection::default();
     inspection.name = Some(target.name.as_str().to_owned());
     inspection.physical.clone_from(&lock.keys[0].lock);
     inspection.waiters = waiters;
     inspection.holders = holders.into_iter().map(|(_, holder)| holder).collect();
     inspection.token = inspection.holders.iter().filter_map(|holder| holder.token).max();
-    Ok(inspection)
+    inspection
 }
 
 /// Force-releases the holds in `shown` on all nodes. If `shown` is `None`, force-releases all current holds.
@@ -188,6 +227,7 @@ pub(super) async fn force_release(
     shown: Option<&[Holder]>,
 ) -> Result<Vec<Holder>> {
     let mut holders = holders(quorum, lock).await?.0;
+    refuse_data(quorum, lock, &holders)?;
     // Compare only owners, because the nodes may have different tokens for one hold.
     let was_shown = |owner: &str| shown.is_none_or(|shown| shown.iter().any(|holder| holder.owner == owner));
     holders.retain(|(_, holder)| was_shown(&holder.owner));

@@ -4,33 +4,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::try_join_all;
+use pilotman_core::Result;
 use pilotman_core::backend::Leftover;
-use pilotman_core::{Result, Vote};
 
-use super::nodes::{Quorum, no_quorum};
+use super::nodes::Quorum;
 use crate::common::prune::{self, BATCH_SIZE, State, StoredRecord};
 use crate::common::timeout::with_admin_timeout;
 
 impl Quorum {
     /// Returns the records of all nodes that answer, and those nodes. They must be a majority.
     pub(super) async fn stored_records(self: &Arc<Self>) -> Result<(BTreeSet<StoredRecord>, Vec<usize>)> {
-        let scan = |index: usize| async move {
-            self.admit_for_records(index).await?;
-            prune::records(&self.members[index].node).await
-        };
-        let (mut records, mut reached, mut votes) = (BTreeSet::new(), Vec::new(), Vec::new());
-        for (index, found) in join_all((0..self.members.len()).map(scan)).await.into_iter().enumerate() {
-            votes.push(found.map_or_else(Vote::Failed, |found| {
-                records.extend(found);
-                reached.push(index);
-                Vote::Granted
-            }));
-        }
-        if reached.len() < self.majority() {
-            return Err(no_quorum(self.votes(self.majority(), votes)));
-        }
-        Ok((records, reached))
+        let (found, reached) = self.scan_majority(prune::records).await?;
+        Ok((found.into_iter().flatten().collect(), reached))
     }
 
     /// Prunes all nodes that answer, which must be a majority. An unreachable node keeps its copies for the next prune.

@@ -4,6 +4,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use pilotman_core::backend::{BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
@@ -19,11 +20,34 @@ use crate::node::Node;
 impl Quorum {
     /// Admits a node for requests about records. Admission writes the membership record, which a read-only user may
     /// not. Such a user holds no locks, and needs only nodes that are distinct.
-    pub(super) async fn admit_for_records(self: &Arc<Self>, index: usize) -> Result<()> {
+    async fn admit_for_records(self: &Arc<Self>, index: usize) -> Result<()> {
         match self.admit(index).await {
             Err(error) if is_denied(&error) => self.ensure_distinct(index, &*self.connect(index).await?).await,
             admitted => admitted,
         }
+    }
+
+    /// Returns what `scan` finds on all nodes that answer, and those nodes. They must be a majority.
+    pub(super) async fn scan_majority<'a, T: Send, F: Future<Output = Result<T>> + Send>(
+        self: &'a Arc<Self>,
+        scan: fn(&'a Arc<Node>) -> F,
+    ) -> Result<(Vec<T>, Vec<usize>)> {
+        let scan = |index: usize| async move {
+            self.admit_for_records(index).await?;
+            scan(&self.members[index].node).await
+        };
+        let (mut all, mut reached, mut votes) = (Vec::new(), Vec::new(), Vec::new());
+        for (index, found) in join_all((0..self.members.len()).map(scan)).await.into_iter().enumerate() {
+            votes.push(found.map_or_else(Vote::Failed, |found| {
+                all.push(found);
+                reached.push(index);
+                Vote::Granted
+            }));
+        }
+        if reached.len() < self.majority() {
+            return Err(no_quorum(self.votes(self.majority(), votes)));
+        }
+        Ok((all, reached))
     }
 
     /// Sends a request to all nodes, and returns the replies of the first majority. The other requests still finish.

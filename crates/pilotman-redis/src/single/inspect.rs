@@ -1,21 +1,21 @@
 //! Inspects, lists and force-releases locks.
 
-use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use pilotman_core::backend::{Holder, Inspection};
-use pilotman_core::{Error, Name, Primitive, Result, Target};
+use pilotman_core::{Error, Result, Target};
 use redis::Value;
 
 use super::lock::RedisLock;
 use crate::common::holders::{is_data, mutex_holder, shared_holder};
 use crate::common::kind::Kind;
-use crate::common::scan::scan;
+use crate::common::listing::held_locks;
+use crate::common::prune::BATCH_SIZE;
 use crate::common::timeout::with_admin_timeout;
 use crate::failure::{not_a_lock, unexpected_reply};
-use crate::keys::untagged;
 use crate::node::Node;
+use crate::push::ID_PREFIX;
 use crate::values::{number, text};
 use crate::{dotnet, scripts};
 
@@ -113,65 +113,17 @@ pub(crate) async fn list(node: &Arc<Node>) -> Result<Vec<Inspection>> {
     if node.spec.is_clustered() {
         return Err(Error::unsupported("the locks of a Redis Cluster can't be listed"));
     }
-    let format = &node.spec.key_format;
     let mut found = Vec::new();
-    let mut cursor = Some(b"0".to_vec());
-    while let Some(at) = cursor {
-        let (keys, next) = scan(node, &format.pattern(), &at).await?;
-        // Pipeline the requests, because the database may have millions of other keys.
-        let inspections = keys.into_iter().map(|key| async move {
-            match format.name_of(&key) {
-                Some(name) => inspect_string_key(node, &key, name).await,
-                None => inspect_shared_key(node, &key).await,
-            }
+    for targets in held_locks(node, ID_PREFIX).await?.chunks(BATCH_SIZE) {
+        let inspections = targets.iter().map(|target| async move {
+            let lock = RedisLock::new(&node.spec, target)?;
+            let (holds, waiters) = with_admin_timeout(node, read_holds(node, &lock)).await?;
+            // The script shows only a hash of a value that starts like a mutex but isn't one.
+            let is_held = |hold: &Hold| lock.kind != Kind::Mutex || hold.identifiers[0].starts_with(ID_PREFIX);
+            Ok::<_, Error>(holds.iter().any(is_held).then(|| inspection(&lock, target, holds, waiters)))
         });
         found.extend(try_join_all(inspections).await?.into_iter().flatten());
-        cursor = next;
     }
-    // `SCAN` may return a key twice.
-    found.sort_by(|a: &Inspection, b| a.physical.cmp(&b.physical));
-    found.dedup_by(|a, b| a.physical == b.physical);
+    found.sort_by(|a, b| a.physical.cmp(&b.physical));
     Ok(found)
-}
-
-/// Inspects a string key if it holds a pilotman mutex. Other strings may be arbitrary data.
-async fn inspect_string_key(node: &Arc<Node>, key: &str, name: String) -> Result<Option<Inspection>> {
-    let mut kind = redis::cmd("TYPE");
-    kind.arg(key);
-    if with_admin_timeout(node, node.command(&kind)).await? != Value::SimpleString("string".to_owned()) {
-        return Ok(None);
-    }
-    let mut get = redis::cmd("GETRANGE");
-    get.arg(key).arg(0).arg(2);
-    match with_admin_timeout(node, node.command(&get)).await? {
-        Value::BulkString(prefix) if prefix == b"pm:" => {}
-        // The key belongs to another program.
-        _ => return Ok(None),
-    }
-    // If the key is just the key format's prefix, `name` is empty, so use the key as a physical name.
-    let target = Target { name: Name::new(name).or_else(|_| Name::physical(key))?, primitive: Primitive::Mutex };
-    let lock = RedisLock::new(&node.spec, &target)?;
-    let (holds, waiters) = with_admin_timeout(node, read_holds(node, &lock)).await?;
-    // The script shows only a hash of a value that starts with `pm:` but isn't a lock.
-    let is_lock = holds.iter().any(|hold| hold.identifiers[0].starts_with("pm:"));
-    Ok(is_lock.then(|| inspection(&lock, &target, holds, waiters)))
-}
-
-/// Inspects a key if it stores the holders of a reader-writer lock or a semaphore.
-async fn inspect_shared_key(node: &Arc<Node>, key: &str) -> Result<Option<Inspection>> {
-    let format = &node.spec.key_format;
-    let (primitive, tagged) = match key.strip_prefix(&format.internal_prefix()).and_then(|rest| rest.split_once(':')) {
-        Some(("rw", tagged)) => (Primitive::Write, tagged),
-        Some(("semaphore", tagged)) => (Primitive::Permit(NonZeroU32::MIN), tagged),
-        _ => return Ok(None),
-    };
-    // Recover the name from the key, if possible.
-    let found = untagged(tagged).filter_map(|key| Name::new(format.name_of(key)?).ok()).find_map(|name| {
-        let target = Target { name, primitive };
-        let lock = RedisLock::new(&node.spec, &target).ok()?;
-        (lock.keys.lock == key).then_some((lock, target))
-    });
-    let Some((lock, target)) = found else { return Ok(None) };
-    let inspection = with_admin_timeout(node, inspect(node, lock, &target)).await?;
-    Ok((!inspection.holders.is_empty()).then_some(inspection))
 }

@@ -3,7 +3,7 @@
 use std::thread;
 use std::time::Instant;
 
-use pilotman_core::Release;
+use pilotman_core::{Error, ErrorKind, Release};
 use pilotman_redis::{RedisNode, redis};
 use pilotman_testkit::servers::redis::{Cluster, LOCKER, LOCKER_PASSWORD, Node, Reply, Tls};
 
@@ -145,4 +145,36 @@ async fn a_cluster_and_one_of_two_servers_are_a_quorum() {
     let locks = quorum_locks(nodes(&quorum));
     let guard = within("the lock is free", LONG, locks.mutex("m").acquire()).await.unwrap();
     assert_eq!(guard.votes().unwrap().granted(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn list_needs_only_a_majority_whatever_its_key_formats() {
+    let mut quorum = TestNodes::start(3);
+    let nodes =
+        quorum.ports().into_iter().enumerate().map(|(nth, port)| at(port).key_format(format!("{nth}:{{}}")).unwrap());
+    let options = redlock(nodes).semaphores(true);
+    quorum.initialize_with(options.clone()).await;
+    let locks = checked(quorum_locks(options)).await;
+    let _guards = [
+        locks.mutex("m").acquire().await.unwrap(),
+        locks.rw_lock("r").read().await.unwrap(),
+        locks.semaphore("s", 2).acquire().await.unwrap(),
+    ];
+    // Neither data nor the remains of an attempt on one node is a lock.
+    for (nth, node) in quorum.0.iter().enumerate() {
+        node.cli(&["SET", &format!("{nth}:data"), "pq:text"]).unwrap();
+    }
+    let id = format!("pq:{}", "a".repeat(32));
+    quorum.0[1].cli(&["SET", "1:stray", &id, "PX", "600000"]).unwrap();
+    let listed = async || {
+        let list = locks.list().await?;
+        Ok::<Vec<_>, Error>(list.into_iter().map(|lock| (lock.name.unwrap(), lock.holders.len())).collect())
+    };
+    let held = ["m", "r", "s"].map(|name| (name.to_owned(), 1));
+    assert_eq!(listed().await.unwrap(), held);
+    quorum.0[1].cli(&["DEL", "1:stray"]).unwrap();
+    quorum.0[0].kill().unwrap();
+    assert_eq!(listed().await.unwrap(), held);
+    quorum.0[1].kill().unwrap();
+    assert_eq!(listed().await.unwrap_err().kind(), ErrorKind::NoQuorum);
 }
