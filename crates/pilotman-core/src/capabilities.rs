@@ -149,6 +149,9 @@ pub struct Capabilities {
     /// How often to make an attempt during a queued wait, if the backend can't notice that the wait has fallen silent.
     #[doc(hidden)]
     pub wait_probe_interval: Option<Duration>,
+    /// Advice that names the URL option with which this service has the locks or the holds that it lacks now.
+    #[doc(hidden)]
+    pub way_out: Option<&'static str>,
     /// One sentence on anything that has not been verified against a real server.
     pub unverified: Option<&'static str>,
 }
@@ -210,7 +213,11 @@ impl Capabilities {
         use crate::Error;
         self.check_name(&target.name)?;
         if !self.supports(target.primitive) {
-            return Err(Error::unsupported(format!("this backend doesn't support {} locks", target.primitive)));
+            let error = Error::unsupported(format!("this backend doesn't support {} locks", target.primitive));
+            return Err(match target.primitive {
+                Primitive::UpgradeableRead => error.with_advice("take the write lock instead"),
+                _ => error.with_advice(self.way_out.unwrap_or("use a mutex, or another backend")),
+            });
         }
         if options.token && self.fencing == Fencing::None {
             return Err(Error::unsupported("this backend doesn't support fencing tokens"));

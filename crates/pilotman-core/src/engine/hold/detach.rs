@@ -15,6 +15,7 @@ use crate::{Error, LossReason, Primitive, Release, Result};
 
 const LONGEST_LEASE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const WITHOUT_DETACH: &str = "use `run`, or Redis, Kubernetes, S3, or PostgreSQL or MySQL with scope=lease";
 
 /// Releases the long lease unless the caller has received its id.
 struct LeaseGuard {
@@ -70,7 +71,7 @@ impl LockQueue {
         let shortest = capabilities.lease.map_or(Duration::ZERO, |bounds| bounds.min);
         Err(self.add_context(match duration {
             _ if !capabilities.detach => Error::unsupported("this backend can't keep a lock without a process")
-                .with_advice("use `run`, or Redis, Kubernetes, S3 or a database URL with scope=lease"),
+                .with_advice(capabilities.way_out.unwrap_or(WITHOUT_DETACH)),
             _ if self.spec.target.primitive != Primitive::Mutex => Error::unsupported("only a mutex can be detached"),
             Some(duration) if !(shortest..=LONGEST_LEASE).contains(&duration) => {
                 let [lease, min, max] = [duration, shortest, LONGEST_LEASE].map(spell_duration);
