@@ -62,6 +62,11 @@ pub(crate) fn require_upload(etag: Answer<Option<Etag>>) -> Answer<String> {
     etag.map_err(reclassify_proxy_error)?.map(String::from).ok_or_else(|| not_from_service(StatusCode::Created, None))
 }
 
+/// Returns the ETag of a download, if the response has one and is from the service.
+pub(crate) fn require_download(headers: &Headers, etag: Option<Etag>) -> Answer<Etag> {
+    etag.filter(|_| is_from_service(headers)).ok_or_else(|| not_from_service(StatusCode::Ok, None))
+}
+
 /// Converts an error response that didn't come from the service to [`NotFromService`].
 pub(crate) fn reclassify_proxy_error(error: SdkError) -> SdkError {
     match error.kind() {

@@ -1,41 +1,36 @@
-//! Implements the engine's `Backend` trait for Azure Blob Storage.
+//! The public backend, which passes each call on to the backend for leases or to that for ETags.
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Budget, Environment, Finding, Grant, Holder, Holding, Inspection, Leftover, Outcome,
-    Prepared, RecordStore, Released, Renewal,
+    Attempt, AttemptId, Backend, BoxFuture, DirectBackend, Environment, Finding, Grant, Holder, Holding, Identity,
+    Inspection, Leftover, ListedJob, LocalBackend, NewRecord, Outcome, Page, Prepared, Record, RecordKey, RecordStore,
+    RecordVersion, Released, Renewal, Spec, Watch,
 };
-use pilotman_core::unstable::retry::repeat;
-use pilotman_core::{
-    Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Primitive, Result, Target, Waiting,
-};
+use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Primitive, Result, Target, Votes};
+use pilotman_store::StoreBackend;
 
-use crate::blob::Blob;
-use crate::hold::{self, Lock, lease_id};
-use crate::in_flight::{InFlight, confirms_rival};
-use crate::inspect::{self, INSPECT_TIMEOUT, LIST_TIMEOUT};
-use crate::lease::BlobLease;
+use crate::etag::EtagStore;
+use crate::lease_backend::LeaseBackend;
 use crate::options::{self, AzureBlob};
-use crate::store::{Store, with_timeout};
-use crate::{doctor, setup, tokens, watch};
 
-/// The number of holds in one batch. The request for each uses its own connection.
-const BATCH_SIZE: usize = 64;
-
-/// A backend that implements locks as blob leases. See the [crate documentation](crate).
+/// A backend that implements locks as blob leases, or [by ETags](AzureBlob::etag_locking). See the
+/// [crate documentation](crate).
 ///
 /// # Rare cases
 ///
 /// - A SAS inside `endpoint` is read only once.
-/// - A listing fails after 10 s for one page or 60 s in all, unless `connect-timeout` is longer.
+/// - A listing of leases fails after 10 s for one page or 60 s in all, unless `connect-timeout` is longer.
 pub struct AzureBackend {
-    pub(crate) store: Arc<Store>,
-    in_flight: InFlight,
+    locking: Box<dyn Locking>,
+    default_lease: Option<Duration>,
 }
+
+trait Locking: Backend + RecordStore {}
+
+impl<B: Backend + RecordStore> Locking for B {}
 
 impl AzureBackend {
     /// The shortest lease that Azure supports.
@@ -51,235 +46,96 @@ impl AzureBackend {
     ///
     /// Returns `Misconfigured` for contradictory options, or if they contain no credential.
     pub fn new(azure: AzureBlob) -> Result<Self> {
-        let store = Store::new(azure).map_err(|error| error.with_backend("azure"))?;
-        Ok(Self { store: Arc::new(store), in_flight: InFlight::default() })
-    }
-
-    fn lock_for(&self, target: &Target, wants_token: bool) -> Result<Lock> {
-        match target.primitive {
-            Primitive::Mutex => {}
-            other => return Err(unsupported(other)),
-        }
-        Ok(Lock { blob: Arc::new(self.store.blob_of(&target.name)?), wants_token })
-    }
-
-    fn blob(&self, target: &Target) -> Result<Arc<Blob>> {
-        Ok(self.lock_for(target, false)?.blob)
-    }
-
-    async fn renew_one(&self, hold: &Holding) -> Result<Renewal> {
-        // Read the clock here: since the engine's call, this request might have waited behind others in its batch.
-        let sent_at = self.store.environment().map(|environment| environment.clock.now());
-        let (blob, id) = (&lock_of(&hold.attempt).blob, lease_id(hold.attempt.id));
-        let renew = || hold::renew(&self.store, blob, &id);
-        let is_renewed = match self.store.environment() {
-            Some(environment) => repeat(environment, renew).await?,
-            None => renew().await?,
+        let default_lease = azure.lease;
+        let locking = match azure.uses_etags {
+            true => EtagStore::new(azure).map(|store| Box::new(StoreBackend::new(store)) as Box<dyn Locking>),
+            false => LeaseBackend::new(azure).map(|backend| Box::new(backend) as Box<dyn Locking>),
         };
-        Ok(match is_renewed {
-            true => Renewal::Renewed { valid_from: sent_at },
-            false => Renewal::Gone(LossReason::Gone),
-        })
+        Ok(Self { locking: locking.map_err(|error| error.with_backend("azure"))?, default_lease })
     }
-
-    async fn release_one(&self, hold: &Holding) -> Result<Released> {
-        let (blob, id) = (&lock_of(&hold.attempt).blob, lease_id(hold.attempt.id));
-        self.store.unsettled.begin(blob, &id, self.store.now());
-        let was_held = hold::release(&self.store, blob, &id, lease_of(hold)?).await?;
-        self.store.unsettled.settle(blob, &id);
-        Ok(match was_held {
-            true => Released::Free { others_wait: true },
-            false => Released::Gone(LossReason::Gone),
-        })
-    }
-}
-
-fn unsupported(primitive: Primitive) -> Error {
-    Error::unsupported(format!(
-        "Azure Blob Storage has no {primitive} locks: a blob has one lease, and metadata can't track live holders"
-    ))
-    .with_advice("use a mutex, or a backend that supports them (redis, postgres)")
 }
 
 impl fmt::Debug for AzureBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("AzureBackend").field(&self.store).finish()
+        f.debug_tuple("AzureBackend").field(&self.locking).finish()
     }
 }
 
-fn lock_of(attempt: &Attempt) -> &Lock {
-    attempt.spec.prepared()
+/// Implements methods of a trait, which are listed without `&self`, by those of `self.locking`.
+macro_rules! forward {
+    ($owner:ident: $(fn $name:ident $(<$life:lifetime>)? ($($arg:ident: $kind:ty),*) $(-> $output:ty)?;)*) => {
+        $(fn $name $(<$life>)? (&$($life)? self, $($arg: $kind),*) $(-> $output)? {
+            $owner::$name(&*self.locking, $($arg),*)
+        })*
+    };
 }
 
-/// Returns the lease state that `try_acquire` attached to the hold.
-fn lease_of(hold: &Holding) -> Result<&BlobLease> {
-    hold.state().ok_or_else(|| Error::new(pilotman_core::ErrorKind::Internal, "the hold has no lease state"))
-}
+type Reply<'a, T> = BoxFuture<'a, Result<T>>;
 
-/// Runs the requests of a batch concurrently. Those that time out don't cost the answers of the others.
-async fn run_batch<T>(requests: Vec<impl Future<Output = Result<T>> + Send>) -> Vec<Result<T>> {
-    let budget = Budget::current();
-    join_all(requests.into_iter().map(|request| budget.request(request))).await
-}
-
+// A default method would silently replace that of the inner backend.
+#[warn(clippy::missing_trait_methods)]
 impl Backend for AzureBackend {
-    fn kind(&self) -> &'static str {
-        "azure"
-    }
-
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
-        capabilities.mutex = true;
-        capabilities.fencing = Fencing::OnRequest;
-        capabilities.fencing_scope = "Tokens keep increasing after a blob is deleted and after a failover to another \
-                                      region, unless the service's clock goes back.";
-        capabilities.waiting = Waiting::Poll;
-        capabilities.batch_size = Some(BATCH_SIZE);
-        let default = self.store.options.lease;
-        capabilities.lease = Some(LeaseBounds::new(Self::SHORTEST_LEASE, Self::LONGEST_LEASE, default));
-        capabilities.loss = true;
-        capabilities.bounds_attempts = true;
-        capabilities.cross_process = true;
-        // After the lease has ended, a waiter polls within this time.
-        capabilities.frees_dead_holder_within = Duration::from_secs(1);
-        capabilities.inspect = true;
-        capabilities.list = self.store.container().is_some();
-        capabilities.force_release = true;
-        capabilities.physical_names = true;
-        capabilities.records = self.store.container().is_some();
-        capabilities.prune = capabilities.records;
-        capabilities.unverified = Some(
-            "Azure itself, including soft delete, immutability policies, failovers and Entra ID tokens. \
-             Tested only with Azurite 3.35.",
-        );
+        let mut capabilities = self.locking.capabilities();
+        // The default lease of a store is a constant.
+        capabilities.lease.iter_mut().for_each(|bounds| bounds.default = self.default_lease);
         capabilities
     }
 
-    fn unsupported(&self, primitive: Primitive) -> Option<Error> {
-        (primitive != Primitive::Mutex).then(|| unsupported(primitive))
+    forward! { Backend:
+        fn kind() -> &'static str;
+        fn start(environment: Environment);
+        fn prepare(target: &Target, options: &LockOptions) -> Result<Prepared>;
+        fn physical_name(target: &Target) -> Result<String>;
+        fn ready() -> Option<Reply<'_, ()>>;
+        fn ready_to_read() -> Option<Reply<'_, ()>>;
+        fn try_acquire<'a>(attempt: &'a Attempt) -> Reply<'a, Outcome>;
+        fn enqueue<'a>(attempt: &'a Attempt) -> Reply<'a, Grant>;
+        fn watch<'a>(attempt: &'a Attempt) -> Reply<'a, Box<dyn Watch>>;
+        fn abandon<'a>(attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>>;
+        fn renew<'a>(holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>>;
+        fn release<'a>(holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>>;
+        fn mint<'a>(hold: &'a Holding) -> Reply<'a, u64>;
+        fn close() -> BoxFuture<'_, ()>;
+        fn check() -> Reply<'_, ()>;
+        fn inspect<'a>(target: &'a Target) -> Reply<'a, Inspection>;
+        fn list() -> Reply<'_, Vec<Inspection>>;
+        fn list_page(cursor: Option<String>) -> Reply<'_, Page<Inspection>>;
+        fn force_release<'a>(target: &'a Target) -> Reply<'a, Vec<Holder>>;
+        fn force_release_of<'a>(target: &'a Target, holders: &'a [Holder]) -> Reply<'a, Vec<Holder>>;
+        fn prune(older_than: Duration, is_dry_run: bool) -> Reply<'_, Vec<Leftover>>;
+        fn prune_page(age: Duration, is_dry_run: bool, cursor: Option<String>) -> Reply<'_, Page<Leftover>>;
+        fn warnings() -> Vec<Finding>;
+        fn diagnose() -> Reply<'_, Vec<Finding>>;
+        fn identity(url: &str) -> Result<Identity>;
+        fn unsupported(primitive: Primitive) -> Option<Error>;
+        fn local() -> Option<&dyn LocalBackend>;
+        fn direct() -> Option<&dyn DirectBackend>;
+        fn records() -> Option<&dyn RecordStore>;
+        fn detach<'a>(hold: &'a Holding, id: AttemptId, duration: Duration) -> Reply<'a, bool>;
+        fn release_detached<'a>(hold: &'a Arc<Holding>) -> Reply<'a, Released>;
+        fn renew_detached<'a>(hold: &'a Holding, duration: Duration) -> Reply<'a, bool>;
+        fn is_left_free(spec: &Spec) -> bool;
+        fn verify(hold: &Holding) -> Option<LossReason>;
+        fn observe(hold: &Arc<Holding>);
+        fn upgrade<'a>(hold: &'a Arc<Holding>) -> Reply<'a, ()>;
+        fn try_upgrade<'a>(hold: &'a Arc<Holding>) -> Reply<'a, bool>;
+        fn votes(hold: &Holding) -> Option<Votes>;
+        fn refusal(spec: &Spec) -> Option<Votes>;
+        fn lease_id(hold: &Holding) -> Option<String>;
     }
 
-    fn start(&self, environment: Environment) {
-        self.store.start(environment);
-    }
+    #[cfg(unix)]
+    forward! { Backend: fn descriptor(hold: &Holding) -> Option<Arc<std::os::fd::OwnedFd>>; }
+}
 
-    fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
-        Ok(Arc::new(self.lock_for(target, options.token)?))
-    }
-
-    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
-        crate::url::identity(url)
-    }
-
-    fn physical_name(&self, target: &Target) -> Result<String> {
-        Ok(self.blob(target)?.name.clone())
-    }
-
-    fn check(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(with_timeout(&self.store, INSPECT_TIMEOUT, inspect::check(&self.store)))
-    }
-
-    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        match self.store.is_ready() {
-            true => None,
-            false => Some(Box::pin(setup::prepare(&self.store))),
-        }
-    }
-
-    fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
-        Box::pin(async move {
-            let acquired = self.in_flight.attempt(&self.store, attempt).await?;
-            Ok(match acquired {
-                // The engine counts the lease from the time of its call, which is before the request is sent.
-                Some(acquired) => Outcome::Granted(Grant {
-                    token: acquired.token,
-                    state: Some(Box::new(acquired.lease)),
-                    ..Grant::default()
-                }),
-                None => {
-                    if confirms_rival(&self.store, &lock_of(attempt).blob).await
-                        && let Some(environment) = self.store.environment()
-                    {
-                        environment.events.contended_by_rival(&attempt.spec.target.name, attempt.id);
-                    }
-                    Outcome::Contended { retry_after: None }
-                }
-            })
-        })
-    }
-
-    fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
-        let undo = |attempt: &'a Attempt| {
-            let acquired_nothing = self.in_flight.take_refused(attempt);
-            async move {
-                match acquired_nothing {
-                    true => Ok(()),
-                    false => self.in_flight.undo(&self.store, attempt).await,
-                }
-            }
-        };
-        Box::pin(run_batch(attempts.iter().map(undo).collect()))
-    }
-
-    fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {
-        Box::pin(run_batch(holds.iter().map(|hold| self.renew_one(hold)).collect()))
-    }
-
-    fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
-        Box::pin(run_batch(holds.iter().map(|hold| self.release_one(hold)).collect()))
-    }
-
-    fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(async move {
-            let blob = &lock_of(&hold.attempt).blob;
-            tokens::next_token(&self.store, blob, &lease_id(hold.attempt.id), lease_of(hold)?).await
-        })
-    }
-
-    fn lease_id(&self, hold: &Holding) -> Option<String> {
-        Some(lease_id(hold.attempt.id))
-    }
-
-    fn observe(&self, hold: &Arc<Holding>) {
-        // If the lease is finite, its renewals already detect a loss.
-        if hold.attempt.spec.lease.is_some() {
-            return;
-        }
-        let (store, lock) = (self.store.clone(), lock_of(&hold.attempt).clone());
-        self.in_flight.spawn(watch::watch_hold(store, lock, Arc::downgrade(hold)));
-    }
-
-    fn records(&self) -> Option<&dyn RecordStore> {
-        self.store.container().is_some().then_some(self as _)
-    }
-
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(with_timeout(&self.store, INSPECT_TIMEOUT, async move {
-            inspect::inspect(&self.store, target, &*self.blob(target)?).await
-        }))
-    }
-
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(with_timeout(&self.store, LIST_TIMEOUT, inspect::list(&self.store)))
-    }
-
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(crate::prune::prune(&self.store, older_than, is_dry_run))
-    }
-
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(with_timeout(&self.store, INSPECT_TIMEOUT, async move {
-            inspect::force_release(&self.store, &*self.blob(target)?, None).await
-        }))
-    }
-
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(with_timeout(&self.store, INSPECT_TIMEOUT, async move {
-            inspect::force_release(&self.store, &*self.blob(target)?, Some(holders)).await
-        }))
-    }
-
-    fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
-        Box::pin(with_timeout(&self.store, LIST_TIMEOUT, doctor::diagnose(&self.store)))
+#[warn(clippy::missing_trait_methods)]
+impl RecordStore for AzureBackend {
+    forward! { RecordStore:
+        fn read<'a>(key: &'a RecordKey) -> Reply<'a, Option<Record>>;
+        fn write<'a>(key: &'a RecordKey, record: &'a NewRecord) -> Reply<'a, bool>;
+        fn changed<'a>(key: &'a RecordKey, seen: Option<RecordVersion>) -> Reply<'a, ()>;
+        fn list_jobs() -> Reply<'_, Vec<ListedJob>>;
+        fn read_limit() -> Option<usize>;
     }
 }

@@ -32,16 +32,21 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Checks the container's configuration and returns the findings.
 pub(crate) async fn diagnose(store: &Store) -> Result<Vec<Finding>> {
     with_timeout(store, FIRST_REQUEST_TIMEOUT, inspect::check(store)).await?;
-    let mut findings = vec![Finding::fine("use", "the container is reachable and usable")];
+    // With ETags, the protocol goes on to test the permissions on a real lock, and no lease is infinite.
+    let uses_leases = !store.options.uses_etags;
+    let mut findings =
+        Vec::from_iter(uses_leases.then(|| Finding::fine("use", "the container is reachable and usable")));
     findings.push(check_transport(store));
     let (container, headers) = check_container(store).await;
     findings.extend(check_credential(store, headers.as_ref()));
     findings.push(container);
     findings.extend(headers.map(|headers| check_clock(&headers, matches!(store.options.access, Access::Key(_)))));
     findings.push(check_soft_delete(store).await);
-    findings.push(check_permissions(store).await?);
+    if uses_leases {
+        findings.push(check_permissions(store).await?);
+    }
     findings.extend(check_listing(store).await);
-    findings.push(check_lease_expiry(store));
+    findings.extend(uses_leases.then(|| check_lease_expiry(store)));
     if store.has_lost_tokens.load(Ordering::Relaxed) {
         findings.push(
             Finding::warning("tokens", "a fencing token counter went back; tokens continue from the service's clock")
@@ -66,7 +71,7 @@ fn why_unreadable(subject: &str, error: &azure_core::Error) -> String {
 fn check_transport(store: &Store) -> Finding {
     let BlobLocation::Endpoint { endpoint, .. } = &store.options.location else {
         return Finding::note("client", "the retries and timeouts of a client that the program supplies are unknown")
-            .advice("make the client time out within a few seconds, since a lease lasts 15 s to 60 s");
+            .advice("make the client time out within a few seconds, and turn off its retries");
     };
     match endpoint.scheme() {
         "https" => Finding::fine("transport", "requests use TLS"),
@@ -132,29 +137,35 @@ fn check_immutability(headers: &Headers) -> Finding {
 
 /// Checks whether deleted blobs are kept for a while.
 async fn check_soft_delete(store: &Store) -> Finding {
-    const ADVICE: &str = "keep the blobs (keep-blobs=true), or disable soft delete for this account";
+    let (cause, advice) = match store.options.uses_etags {
+        true => ("each write of a lock leaves a deleted snapshot", "use an account without soft delete and versioning"),
+        false => (
+            "each release leaves a deleted blob",
+            "keep the blobs (keep-blobs=true), or disable soft delete for this account",
+        ),
+    };
     if store.keeps_blobs() {
         return Finding::fine("soft delete", "the blobs of locks are never deleted");
     }
     let Some(service) = store.service() else {
         return Finding::note("soft delete", "can't check soft delete with a client that the program supplies")
-            .advice(ADVICE);
+            .advice(advice);
     };
     let answer = retry(store, || service.get_properties(None).map(require_service_reply)).await.answer;
     let policy = match answer.and_then(|found| found.into_model()) {
         Ok(properties) => properties.delete_retention_policy,
         Err(error) => {
             let why = why_unreadable("service", &error);
-            return Finding::note("soft delete", format!("can't check soft delete: {why}")).advice(ADVICE);
+            return Finding::note("soft delete", format!("can't check soft delete: {why}")).advice(advice);
         }
     };
     match policy.filter(|policy| policy.enabled == Some(true)) {
         None => Finding::fine("soft delete", "soft delete is disabled"),
         Some(policy) => Finding::warning(
             "soft delete",
-            format!("each release leaves a deleted blob for {} days, which costs storage", policy.days.unwrap_or(0)),
+            format!("{cause} for {} days, which costs storage", policy.days.unwrap_or(0)),
         )
-        .advice(ADVICE),
+        .advice(advice),
     }
 }
 

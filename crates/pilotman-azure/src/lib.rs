@@ -1,8 +1,11 @@
-//! Distributed locks on Azure Storage, as leases on blobs.
+//! Distributed locks on Azure Storage, as leases on blobs or by conditional writes.
 //!
-//! This backend has mutexes, elections and jobs. A lease expires after 30 s unless it is renewed, which happens in the
-//! background. Waiters poll, so use another backend for heavily contended locks. **It was tested only on the emulator
-//! Azurite.**
+//! By default, a lock is a blob lease, which gives you mutexes, elections and jobs. With `locking=etag`, a lock is the
+//! content of a blob, which adds reader-writer locks, semaphores and holds across steps. **The two kinds don't exclude
+//! each other**, so all clients must use the same kind.
+//!
+//! A hold expires after 30 s unless it is renewed, which happens in the background. Waiters poll, so use another
+//! backend for heavily contended locks. **It was tested only on the emulator Azurite.**
 //!
 //! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `azure`, and pass a URL such as
 //! `azblob://locks?account=contoso&auth=entra` to `Locks::connect`. This crate also works alone:
@@ -26,16 +29,18 @@
 //!
 //! - [`entra`](AzureBlob::entra), [`account_key`](AzureBlob::account_key) and [`sas`](AzureBlob::sas) are the ways to
 //!   log in.
-//! - [`keep_blobs`](AzureBlob::keep_blobs) leaves the blobs of released locks in place. Set it if the account has soft
+//! - [`etag_locking`](AzureBlob::etag_locking) is `locking=etag`.
+//! - [`keep_blobs`](AzureBlob::keep_blobs) leaves the blobs of released leases in place. Set it if the account has soft
 //!   delete or versioning, or you pay for each deleted blob for days.
 //! - [`container_client`](AzureBlob::container_client) uses an SDK client that your program already has. Turn that
 //!   client's retries off.
 //!
 //! # What can give two holders
 //!
-//! If somebody breaks the lease or removes the container, the holder finds out only at its next renewal, within a third
-//! of the lease. A holder that is paused for longer than its lease also overlaps with the next one, and a failover to
-//! another region may lose leases. The module [`fence`] makes a blob reject the writes of such holders.
+//! If somebody breaks the lease, or removes the lock's blob or the container, the holder finds out only at its next
+//! renewal, within a third of the lease. A holder that is paused for longer than its lease also overlaps with the next
+//! one, and a failover to another region may lose holds. The module [`fence`] makes a blob reject the writes of such
+//! holders.
 //!
 //! The [crate's README](https://crates.io/crates/pilotman-azure) lists every such case, and has the permissions, the
 //! limits and what was not tested.
@@ -45,9 +50,11 @@
 #![doc = include_str!("url.md")]
 #![forbid(unsafe_code)]
 
-// Each module imports only those listed after it, except that `backend` asks `url` for the identity of a URL:
+// Each module imports only those listed after it, except that `lease_backend` asks `url` for an identity:
 // - `url`, `fence`: URLs, and fenced writes
-// - `records`, `backend`: the interface to the engine
+// - `backend`: chooses between the next two
+// - `etag`: `locking=etag`, as a store of `pilotman-store`
+// - `records`, `lease_backend`: `locking=lease`
 // - `doctor`, `prune`, `inspect`: checking the setup, and removing, listing and force-releasing locks
 // - `in_flight`: running attempts, which continue when their callers give up
 // - `watch`: detects the loss of infinite leases
@@ -68,6 +75,7 @@ mod bearer;
 mod blob;
 mod connection_string;
 mod doctor;
+mod etag;
 mod failure;
 pub mod fence;
 mod hold;
@@ -76,6 +84,7 @@ mod identity;
 mod in_flight;
 mod inspect;
 mod lease;
+mod lease_backend;
 mod names;
 mod options;
 mod prune;

@@ -131,7 +131,7 @@ fn hashed(valid: &str, name: &str, max_units: usize) -> String {
 
 /// Keeps *plain* names unchanged: short ones of letters, digits and `-_.`, with no dot at either end. Other names get a
 /// `~` and a hash, so they can't collide with a plain name.
-fn strict(name: &str) -> String {
+pub(crate) fn strict(name: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
     if name.len() <= MAX_PLAIN_LENGTH && name.chars().all(plain) && !name.ends_with('.') && !name.starts_with('.') {
         return name.to_owned();

@@ -20,6 +20,9 @@ pub(crate) const SHORTEST_LEASE: Duration = Duration::from_secs(15);
 pub(crate) const LONGEST_LEASE: Duration = Duration::from_secs(60);
 pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
+pub(crate) const UNVERIFIED: &str = "Azure itself, including soft delete, immutability policies, failovers and Entra \
+                                     ID tokens. Tested only with Azurite 3.35.";
+
 /// The emulator's well-known account name.
 const EMULATOR_ACCOUNT: &str = "devstoreaccount1";
 /// The emulator's well-known account key.
@@ -45,11 +48,12 @@ const MAX_PREFIX_LENGTH: usize = 200;
 pub struct AzureBlob {
     pub(crate) location: BlobLocation,
     pub(crate) access: Access,
-    pub(crate) names: NameRule,
+    pub(crate) uses_etags: bool,
+    pub(crate) names: Option<NameRule>,
     pub(crate) prefix: String,
     pub(crate) lease: Option<Duration>,
     pub(crate) create_container: bool,
-    pub(crate) keep_blobs: bool,
+    pub(crate) keep_blobs: Option<bool>,
     pub(crate) connect_timeout: Duration,
     pub(crate) ca: Option<Source<Vec<u8>>>,
 }
@@ -192,7 +196,7 @@ impl AzureBlob {
     /// minute, but this crate cancels each request after the operation timeout of 2 s.
     ///
     /// Prefer a client with `RetryOptions::none()`. After a lost response, the SDK's retry can make a successful
-    /// release report a lost hold. With any supplied client, a force release keeps the lock unavailable for 3 s, so
+    /// release report a lost hold. With any supplied client, a force release keeps a blob lease unavailable for 3 s, so
     /// that a retried request can't break the next holder's lease. This period ends early if the old holder releases.
     pub fn container_client(client: BlobContainerClient) -> Self {
         Self::with_location(BlobLocation::Container(Arc::new(client)))
@@ -201,18 +205,19 @@ impl AzureBlob {
     /// Uses an existing client for one blob. It provides a single lock, named after the blob. The blob can have any
     /// type. If it doesn't exist, it is created as an empty block blob.
     pub fn blob_client(client: BlobClient) -> Self {
-        Self { names: NameRule::Exact, ..Self::with_location(BlobLocation::Blob(Arc::new(client))) }
+        Self { names: Some(NameRule::Exact), ..Self::with_location(BlobLocation::Blob(Arc::new(client))) }
     }
 
     fn with_location(location: BlobLocation) -> Self {
         Self {
             location,
             access: Access::None,
-            names: NameRule::default(),
+            uses_etags: false,
+            names: None,
             prefix: String::new(),
             lease: Some(DEFAULT_LEASE),
             create_container: false,
-            keep_blobs: false,
+            keep_blobs: None,
             connect_timeout: Duration::from_secs(5),
             ca: None,
         }
@@ -280,9 +285,22 @@ impl AzureBlob {
         Ok(self.credential(crate::identity::from_environment()?))
     }
 
+    /// Sets whether each lock is the content of a blob, which is replaced only if its ETag is unchanged. That adds
+    /// reader-writer locks, semaphores and [detached holds](pilotman_core::Guard::detach). In a URL, this is
+    /// `locking=etag`. Default: `false`, so a lock is a blob lease.
+    ///
+    /// **The two kinds of lock don't exclude each other**, so all clients must use the same kind.
+    ///
+    /// [`names`](Self::names), [`keep_blobs`](Self::keep_blobs), [`infinite_lease`](Self::infinite_lease) and
+    /// [`blob_client`](Self::blob_client) are only for blob leases. With ETags, creating the backend refuses them.
+    pub fn etag_locking(mut self, uses_etags: bool) -> Self {
+        self.uses_etags = uses_etags;
+        self
+    }
+
     /// Sets how lock names become blob names. Default: [`NameRule::DotNet`].
     pub fn names(mut self, rule: NameRule) -> Self {
-        self.names = rule;
+        self.names = Some(rule);
         self
     }
 
@@ -310,6 +328,7 @@ impl AzureBlob {
     }
 
     /// Sets the default lease duration: 15 s to 60 s. Requests to Azure round it up to whole seconds. Default: 30 s.
+    /// With [ETags](Self::etag_locking), the options of a lock can set any lease from 1 s to 24 h.
     ///
     /// # Errors
     ///
@@ -341,7 +360,7 @@ impl AzureBlob {
     /// avoids the cost of deleted blobs in an account with soft delete. But the blobs then stay forever. Default:
     /// `false`, so a release deletes the blob that was created for the lock, as in the .NET library.
     pub fn keep_blobs(mut self, keep: bool) -> Self {
-        self.keep_blobs = keep;
+        self.keep_blobs = Some(keep);
         self
     }
 
@@ -403,6 +422,7 @@ impl fmt::Debug for AzureBlob {
         f.debug_struct("AzureBlob")
             .field("location", &self.location)
             .field("access", &self.access)
+            .field("uses_etags", &self.uses_etags)
             .field("names", &self.names)
             .field("prefix", &self.prefix)
             .field("lease", &self.lease)

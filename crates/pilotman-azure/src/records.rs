@@ -6,9 +6,9 @@ use futures_util::TryFutureExt;
 use pilotman_core::backend::{BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
 use pilotman_core::{Error, Result};
 
-use crate::backend::AzureBackend;
 use crate::blob::{Blob, Metadata, Properties, RECORD_KEY};
 use crate::inspect::{LIST_TIMEOUT, list_blobs};
+use crate::lease_backend::LeaseBackend;
 use crate::retry::retry;
 use crate::store::with_timeout;
 use crate::{failure, names};
@@ -54,7 +54,7 @@ fn parse_record(properties: &Properties) -> Option<Record> {
     Some(Record { version, value, age: Record::age_at(since, Duration::from_secs(properties.reported_at)) })
 }
 
-impl AzureBackend {
+impl LeaseBackend {
     fn record_blob(&self, key: &RecordKey) -> Result<Blob> {
         let lock = self.store.blob_of(&key.name)?;
         let unsupported = || {
@@ -114,7 +114,7 @@ fn not_a_record(blob: &Blob) -> Error {
         .with_advice("use another name, or delete the blob if no other lock or program uses it")
 }
 
-impl RecordStore for AzureBackend {
+impl RecordStore for LeaseBackend {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
         Box::pin(async {
             let blob = self.record_blob(key)?;

@@ -87,7 +87,7 @@ impl Store {
             }
         };
         Ok(Self {
-            naming: Naming::new(options.names, &options.prefix, &url),
+            naming: Naming::new(options.names.unwrap_or_default(), &options.prefix, &url),
             unsettled: Unsettled::default(),
             clients,
             environment: OnceLock::new(),
@@ -191,7 +191,7 @@ impl Store {
     }
 
     pub(crate) fn keeps_blobs(&self) -> bool {
-        self.options.keep_blobs
+        self.options.keep_blobs == Some(true)
     }
 
     /// Returns whether to try to delete a blob that was created for a lock.

@@ -45,15 +45,19 @@ pilotman_core::url_options! {
     CA_FILE = "ca-file", default "the system's";
     /// The time limit for connecting, creating the container and getting an Entra token.
     CONNECT_TIMEOUT = "connect-timeout", default "5 s";
-    /// How lock names become blob names: `dotnet`, `strict` or `exact`.
+    /// `lease`: a lock is a blob lease. `etag`: a lock is the content of a blob, which adds reader-writer locks,
+    /// semaphores and holds across steps. The two don't exclude each other.
+    LOCKING = "locking", default "`lease`";
+    /// How lock names become blob names: `dotnet`, `strict` or `exact`. Not with `locking=etag`.
     NAMES = "names", default "`dotnet`";
     /// A prefix for all blob names, such as `locks/`.
     PREFIX = "prefix";
-    /// Makes the default lease infinite. Then only a force release frees the lock of a dead process.
+    /// Makes the default lease infinite. Then only a force release frees the lock of a dead process. Not with
+    /// `locking=etag`.
     INFINITE_LEASE = "infinite-lease", default "`false`";
     /// Creates the container if it is missing.
     CREATE_CONTAINER = "create-container", default "`false`";
-    /// Keeps the blobs of released locks, so that the next holder doesn't have to create them.
+    /// Keeps the blobs of released locks, so that the next holder doesn't have to create them. Not with `locking=etag`.
     KEEP_BLOBS = "keep-blobs", default "`false`";
 }
 
@@ -92,6 +96,11 @@ fn read(address: &mut Address) -> Result<AzureBlob> {
         advice,
     )?;
     let mut azure = with_credential(location(&container, query)?, query)?;
+    match query.take_word(LOCKING).as_deref() {
+        Some("etag") => azure = azure.etag_locking(true),
+        Some("lease") | None => {}
+        Some(_) => return Err(Error::misconfigured("the option 'locking' must be lease or etag")),
+    }
     if let Some(rule) = query.take_names(NAMES)? {
         azure = azure.names(rule);
     }
@@ -173,7 +182,7 @@ fn with_credential(azure: AzureBlob, query: &mut Query) -> Result<AzureBlob> {
     }
 }
 
-/// Returns where the locks of a URL are.
+/// Returns where the leases of a URL are.
 pub(crate) fn identity(url: &str) -> Result<Identity> {
     let mut address = URL_FORMAT.address(url)?;
     let location = address.location("azblob", &[PREFIX]);
@@ -219,6 +228,8 @@ mod tests {
             "azblob://locks?account=contoso&sas=sv%3D1%26sp%3Drwd%26sig%3Dx",
             account().sas("sv=1&sp=rwd&sig=x"),
         );
+        assert_parses("azblob://locks?account=contoso&locking=lease", Ok(account()));
+        assert_parses("azblob://locks?account=contoso&locking=etag", Ok(account().etag_locking(true)));
         assert_parses("azblob://locks?emulator=true", AzureBlob::emulator("locks"));
         let endpoint = AzureBlob::endpoint("http://127.0.0.1:1/acc", "locks");
         assert_parses("azblob://locks?endpoint=http://127.0.0.1:1/acc", endpoint.clone());
@@ -251,6 +262,7 @@ mod tests {
             ("azblob://locks?account=contoso&account-key=aHVudGVyMg==&sas=sv%3D1%26sig%3Dhunter2", "more than once"),
             ("azblob://locks?account=contoso&sas=hunter2", "shared access signature"),
             ("azblob://locks?account=contoso&auth=hunter2", "entra"),
+            ("azblob://locks?account=contoso&locking=hunter2", "lease or etag"),
             ("azblob://locks?account=contoso&password=hunter2", "account-key-file"),
             ("azblob://locks?account=contoso&server-name=x", "endpoint"),
             ("azblob://locks?account=contoso&acount-key=hunter2", "account-key"),

@@ -1,5 +1,5 @@
-//! Runs the conformance suite on Azurite with a shared key. With `--include-ignored`, it also runs with a shared access
-//! signature.
+//! Runs the conformance suite on Azurite with a shared key, on leases and on ETags. With `--include-ignored`, it also
+//! runs on leases with a shared access signature.
 
 mod shared;
 mod suite;
@@ -14,6 +14,6 @@ fn main() -> std::process::ExitCode {
     let sas = suite::azurite("azure-sas", suite::Access::Sas, NameRule::Strict);
     let sas = sas.map(|under_test| under_test.lease_cases(LeaseCases::None).async_only().full_tier_only());
     pilotman_conformance::main_all(
-        key.map(|under_test| under_test.lease_cases(LeaseCases::Async)).into_iter().chain(sas),
+        key.map(|under_test| under_test.lease_cases(LeaseCases::Async)).into_iter().chain(sas).chain(suite::etags()),
     )
 }

@@ -117,7 +117,10 @@ async fn entra_tokens_work_over_tls() {
     guard.release().await.unwrap();
 
     // Even without `create_container`, the token is fetched before the first attempt.
-    locks_with(azure().ca(&ca)).mutex("a").acquire().await.unwrap().release().await.unwrap();
+    for uses_etags in [false, true] {
+        let locks = locks_with(azure().ca(&ca).etag_locking(uses_etags));
+        locks.mutex("a").acquire().await.unwrap().release().await.unwrap();
+    }
 
     let error = locks_with(azure().connect_timeout(Duration::from_secs(5))).mutex("a").acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
@@ -296,6 +299,9 @@ async fn doctor_warns_about_soft_delete() {
     assert!(soft.severity == Severity::Warning && soft.to_string().contains("7 days"), "{soft}");
     let found = locks_with(options(&server.endpoint(), "locks").keep_blobs(true)).diagnose().await.unwrap();
     assert_eq!(finding(&found, "soft delete").severity, Severity::Fine);
+    let found = locks_with(options(&server.endpoint(), "locks").etag_locking(true)).diagnose().await.unwrap();
+    let soft = finding(&found, "soft delete");
+    assert!(soft.severity == Severity::Warning && soft.to_string().contains("each write"), "{soft}");
 }
 
 /// Collects the log.
@@ -330,7 +336,7 @@ async fn no_secret_is_logged() {
     let signature = sas.split("sig=").nth(1).unwrap().to_owned();
     let decoded = signature.replace("%2B", "+").replace("%2F", "/").replace("%3D", "=");
     let by_sas = || AzureBlob::endpoint(&endpoint, &name).unwrap().sas(&sas).unwrap();
-    for azure in [key_options(&endpoint, &name), by_sas()] {
+    for azure in [key_options(&endpoint, &name), by_sas(), by_sas().etag_locking(true)] {
         let locks = locks_with(azure);
         locks.mutex("a").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
         locks.list().await.unwrap();

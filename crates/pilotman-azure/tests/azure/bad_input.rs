@@ -129,11 +129,13 @@ async fn invalid_responses_cause_no_panic_and_no_hang() {
 async fn unsupported_primitives_are_explained() {
     let endpoint = azurite();
     let locks = locks_with(key_options(&endpoint, "locks"));
-    let error = locks.rw_lock("a").read().await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unsupported);
-    assert!(error.to_string().contains("one lease"), "{error}");
-    let error = locks.semaphore("a", 2).acquire().await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unsupported);
+    for error in [
+        locks.rw_lock("a").read().await.unwrap_err(),
+        locks.semaphore("a", 2).acquire().await.unwrap_err(),
+        locks.mutex("a").check_detach(Duration::from_secs(60)).unwrap_err(),
+    ] {
+        assert!(error.kind() == ErrorKind::Unsupported && error.to_string().contains("locking=etag"), "{error}");
+    }
 }
 
 #[tokio::test]

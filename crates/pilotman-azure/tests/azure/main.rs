@@ -6,6 +6,7 @@ mod bad_input;
 mod common;
 mod dotnet;
 mod entra;
+mod etag;
 mod faults;
 mod fence;
 mod front;

@@ -9,7 +9,7 @@ use pilotman_core::Locks;
 use crate::common::{azurite, key_options, locks_with, new_container};
 
 /// Starts a job that runs at most once an hour, and returns whether it ran.
-async fn job_runs(locks: &Locks, name: &str) -> bool {
+pub(crate) async fn job_runs(locks: &Locks, name: &str) -> bool {
     let has_run = AtomicBool::new(false);
     let job = locks.mutex(name).job().at_least(Duration::from_secs(3600));
     let work = |_| {

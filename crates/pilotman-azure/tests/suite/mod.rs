@@ -79,10 +79,26 @@ impl Admin {
 
 /// Returns the setup for Azurite, or `None` if its tests are skipped.
 pub(crate) fn azurite(name: &'static str, access: Access, rule: NameRule) -> Option<UnderTest> {
+    let under_test = in_containers(UnderTest::new(name, move |namespace| connect(namespace, access, rule)))?;
+    Some(under_test.short_lease(AzureBackend::SHORTEST_LEASE).lose(break_lease).leak_check(check_leftovers))
+}
+
+/// Returns the setup for `locking=etag`, or `None` if the tests of Azurite are skipped.
+pub(crate) fn etags() -> Option<UnderTest> {
+    let connect = |namespace: &str| {
+        let azure = AzureBlob::endpoint(&endpoint(namespace), namespace).expect("a valid endpoint");
+        AzureBackend::new(azure.account_key(KEY).expect("a valid key").etag_locking(true)).expect("valid options")
+    };
+    let under_test = in_containers(UnderTest::new("azure-etag", connect))?;
+    Some(under_test.short_lease(Duration::from_secs(3)).waiters(200).settle(Duration::from_millis(400)))
+}
+
+/// Gives each case a container of its own.
+fn in_containers(under_test: UnderTest) -> Option<UnderTest> {
     if !is_available("azurite") {
         return None;
     }
-    let under_test = UnderTest::new(name, move |namespace| connect(namespace, access, rule))
+    let under_test = under_test
         .each_case(move || {
             let shared = shared("azurite").expect("azurite");
             let endpoint =
@@ -93,14 +109,11 @@ pub(crate) fn azurite(name: &'static str, access: Access, rule: NameRule) -> Opt
             admin.runtime.block_on(admin.container.create(None)).expect("a container");
             (namespace, Box::new(()) as Box<dyn Any>)
         })
-        .short_lease(AzureBackend::SHORTEST_LEASE)
         // Scale down the load test, and give waiters more time to queue: Azurite serves one request at a time, and each
         // can take tens of milliseconds on a busy machine.
         .names(40)
         .waiters(300)
         .settle(Duration::from_millis(300))
-        .lose(break_lease)
-        .leak_check(check_leftovers)
         .clean_up(|namespace| {
             let admin = Admin::new(namespace);
             admin.runtime.block_on(admin.container.delete(None)).expect("the container is deleted");
