@@ -283,6 +283,15 @@ pub const BACKENDS: &[BackendNeeds] = &[
         servers: if cfg!(target_os = "linux") { &["minio"] } else { &[] },
         full_tier_servers: &[],
     },
+    // Only the full tier builds the library and the command with it.
+    BackendNeeds {
+        backend: "mongodb",
+        crates: &["pilotman-store", "pilotman-mongodb"],
+        programs: &[],
+        full_tier_programs: &[],
+        servers: if cfg!(target_os = "linux") { &["mongodb"] } else { &[] },
+        full_tier_servers: if cfg!(target_os = "linux") { &["mongodb-oldest"] } else { &[] },
+    },
 ];
 
 /// Returns the test prerequisites of one backend.

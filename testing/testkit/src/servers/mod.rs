@@ -11,6 +11,8 @@ pub mod kubernetes;
 #[cfg(unix)]
 pub mod minio;
 #[cfg(unix)]
+pub mod mongodb;
+#[cfg(unix)]
 pub mod mysql;
 #[cfg(unix)]
 mod port;
@@ -84,6 +86,10 @@ pub const SERVERS: &[ServerKind] = &[
     kubernetes::DEFAULT,
     #[cfg(unix)]
     minio::DEFAULT,
+    #[cfg(unix)]
+    mongodb::DEFAULT,
+    #[cfg(unix)]
+    mongodb::OLDEST,
 ];
 
 /// A kind of server: its programs, and how to start a temporary one.

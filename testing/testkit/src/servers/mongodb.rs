@@ -1,0 +1,190 @@
+//! Starts MongoDB. conda-forge's package has no shell, so this module sends the few commands of a setup itself.
+
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, TcpStream};
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tempfile::TempDir;
+
+use super::{Scratch, ServerKind, Started, port};
+use crate::needs::Program;
+use crate::process::Process;
+use crate::servers;
+
+/// The database in all URLs.
+pub const DATABASE: &str = "locks";
+/// The arguments that make a server a member of a replica set.
+pub const MEMBER: [&str; 2] = ["--replSet", SET_NAME];
+
+const SET_NAME: &str = "rs";
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// A fifth of the default, so that a failover is quick.
+const ELECTION_TIMEOUT_MS: i32 = 2000;
+
+const PROGRAM: Program = Program::of_conda("mongodb=8", "mongodb-8/bin/mongod");
+const OLDEST_PROGRAM: Program = Program::of_conda("mongodb=5", "mongodb-5/bin/mongod");
+
+pub(super) const DEFAULT: ServerKind = ServerKind {
+    name: "mongodb",
+    about: "MongoDB 8, as a replica set of one",
+    programs: &[PROGRAM],
+    start: |scratch| start_shared(&PROGRAM, scratch),
+};
+
+pub(super) const OLDEST: ServerKind = ServerKind {
+    name: "mongodb-oldest",
+    about: "MongoDB 5, as a replica set of one",
+    programs: &[OLDEST_PROGRAM],
+    start: |scratch| start_shared(&OLDEST_PROGRAM, scratch),
+};
+
+fn start_shared(program: &Program, scratch: &Scratch) -> io::Result<Started> {
+    let mut server = Mongod::launch(&scratch.program(program)?, scratch.path(), &MEMBER, None)?;
+    server.initiate(&[server.port])?;
+    Ok(Started { urls: vec![server.url()], processes: vec![server.process] })
+}
+
+/// A server that a test owns. Dropping it stops the server.
+#[derive(Debug)]
+pub struct Mongod {
+    // Drop order matters: the process must exit before its directory is removed.
+    process: Process,
+    port: u16,
+    _temp_dir: Option<Arc<TempDir>>,
+}
+
+impl Mongod {
+    /// Starts a server with these further arguments. It accepts the commands that inject faults.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server is not installed or doesn't start. The error contains the end of its log.
+    pub fn start(arguments: &[&str]) -> io::Result<Self> {
+        let temp_dir = servers::temp_dir("mongodb")?;
+        Self::launch(&servers::program(&PROGRAM)?, temp_dir.path(), arguments, Some(temp_dir.clone()))
+    }
+
+    /// Starts a replica set of one.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server doesn't start, or doesn't become the primary.
+    pub fn start_primary(arguments: &[&str]) -> io::Result<Self> {
+        let mut server = Self::start(&[&MEMBER, arguments].concat())?;
+        server.initiate(&[server.port])?;
+        Ok(server)
+    }
+
+    fn launch(program: &Path, directory: &Path, extra: &[&str], temp_dir: Option<Arc<TempDir>>) -> io::Result<Self> {
+        let (process, port) = port::start_on_free(|port| {
+            let mut command = Command::new(program);
+            command.args(["--bind_ip", "127.0.0.1", "--port", &port.to_string(), "--nounixsocket", "--quiet"]);
+            command.args(["--wiredTigerCacheSizeGB", "0.25", "--dbpath"]).arg(directory).args(extra);
+            for parameter in ["diagnosticDataCollectionEnabled=false", "enableTestCommands=1"] {
+                command.args(["--setParameter", parameter]);
+            }
+            let mut process = Process::spawn("mongod", command, &directory.join("mongod.log"))?;
+            process.wait_ready(STARTUP_TIMEOUT, || hello(port).is_ok())?;
+            Ok(process)
+        })?;
+        Ok(Self { process, port, _temp_dir: temp_dir })
+    }
+
+    /// Forms a replica set of the [members](MEMBER) on these ports, and waits until this server is its primary. A port
+    /// may be that of a proxy. The first must lead to this server.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server refuses, or doesn't become the primary.
+    pub fn initiate(&mut self, ports: &[u16]) -> io::Result<()> {
+        let member = |(index, port): (i32, &u16)| {
+            let fields = [number("_id", index), text("host", &format!("127.0.0.1:{port}"))];
+            element(DOCUMENT, &index.to_string(), &document(&fields))
+        };
+        let members = document(&Vec::from_iter((0..).zip(ports).map(member)));
+        let timing = [number("electionTimeoutMillis", ELECTION_TIMEOUT_MS), number("heartbeatIntervalMillis", 500)];
+        let settings = element(DOCUMENT, "settings", &document(&timing));
+        let configuration = document(&[text("_id", SET_NAME), element(ARRAY, "members", &members), settings]);
+        send(self.port, element(DOCUMENT, "replSetInitiate", &configuration))?;
+        let port = self.port;
+        self.process.wait_ready(STARTUP_TIMEOUT, || is_primary(port))
+    }
+
+    /// Returns the TCP port on 127.0.0.1.
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Returns a URL that leads only to this server, so it also works with the port of a proxy.
+    pub fn url(&self) -> String {
+        format!("mongodb://127.0.0.1:{}/{DATABASE}?directConnection=true", self.port)
+    }
+
+    /// Returns the server's process, to freeze or kill it.
+    pub fn process(&mut self) -> &mut Process {
+        &mut self.process
+    }
+}
+
+/// Returns whether the server on this port answers, and takes itself for the primary.
+pub fn is_primary(port: u16) -> bool {
+    hello(port).is_ok_and(|reply| contains(&reply, &element(BOOLEAN, "isWritablePrimary", &[1])))
+}
+
+fn hello(port: u16) -> io::Result<Vec<u8>> {
+    send(port, number("hello", 1))
+}
+
+/// Sends a command to the database `admin`, and returns the reply if it reports success.
+fn send(port: u16, command: Vec<u8>) -> io::Result<Vec<u8>> {
+    const OP_MSG: usize = 2013;
+    let body = document(&[command, text("$db", "admin")]);
+    // The length, two ids, the operation and its flags. The zero after them introduces the body.
+    let header = [21 + body.len(), 1, 0, OP_MSG, 0].map(length).concat();
+    let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
+    stream.set_read_timeout(Some(STARTUP_TIMEOUT))?;
+    stream.write_all(&[header, vec![0], body].concat())?;
+    let (mut size, mut reply) = ([0; 4], Vec::new());
+    stream.read_exact(&mut size)?;
+    stream.take(u32::from_le_bytes(size).saturating_sub(4).into()).read_to_end(&mut reply)?;
+    match contains(&reply, &element(DOUBLE, "ok", &1_f64.to_le_bytes())) {
+        true => Ok(reply),
+        false => Err(io::Error::other(format!("MongoDB refused a command: {}", reply.escape_ascii()))),
+    }
+}
+
+fn contains(bytes: &[u8], part: &[u8]) -> bool {
+    bytes.windows(part.len()).any(|window| window == part)
+}
+
+// The types of BSON.
+const DOUBLE: u8 = 1;
+const STRING: u8 = 2;
+const DOCUMENT: u8 = 3;
+const ARRAY: u8 = 4;
+const BOOLEAN: u8 = 8;
+const INTEGER: u8 = 16;
+
+fn element(kind: u8, name: &str, value: &[u8]) -> Vec<u8> {
+    [&[kind], name.as_bytes(), &[0], value].concat()
+}
+
+fn number(name: &str, value: i32) -> Vec<u8> {
+    element(INTEGER, name, &value.to_le_bytes())
+}
+
+fn text(name: &str, value: &str) -> Vec<u8> {
+    element(STRING, name, &[&length(value.len() + 1), value.as_bytes(), &[0]].concat())
+}
+
+fn document(elements: &[Vec<u8>]) -> Vec<u8> {
+    let elements = elements.concat();
+    [&length(elements.len() + 5), &elements[..], &[0]].concat()
+}
+
+fn length(bytes: usize) -> [u8; 4] {
+    u32::try_from(bytes).expect("the commands are short").to_le_bytes()
+}
