@@ -38,7 +38,7 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
       - run: cargo xtask test --install --require-servers
-      # For Kubernetes and MinIO.
+      # For Kubernetes, MinIO and MongoDB.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
@@ -81,7 +81,11 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
-      - run: cargo test --locked -p pilotman-mssql --test conformance -- --include-ignored mssql-server
+      # This comes first, so that its writers also race to create the table.
+      - name: Racing writes of records
+        run: cargo test --locked -p pilotman-mssql --test mssql latest_of_racing_first_writes_is_stored
+      - name: Conformance, with elections, jobs and pruning
+        run: cargo test --locked -p pilotman-mssql --test conformance -- --include-ignored mssql-server
       # The fencing tests take their tokens from Redis.
       - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends redis-server
       - run: cargo test --locked -p pilotman --features mssql,redis --test fencing mssql
@@ -106,7 +110,8 @@ jobs:
         run: docker exec -i oracle sqlplus -s -l / as sysdba < crates/pilotman-oracle/tests/real/processes.sql
       - name: Grant what the page of the backend lists
         run: docker exec -i oracle sqlplus -s -l / as sysdba < crates/pilotman-oracle/tests/real/grants.sql
-      - run: cargo test --package pilotman-oracle --test conformance
+      - name: Conformance, with semaphores, elections, jobs and pruning
+        run: cargo test --package pilotman-oracle --test conformance
         env:
           PILOTMAN_TEST_ORACLE_URL: oracle://PILOTMAN:pilotman@127.0.0.1:1521/FREEPDB1
 

@@ -19,7 +19,9 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    for backend in ["azure", "kubernetes", "mssql", "mysql", "oracle", "postgres", "redis", "s3", "zookeeper"] {
+    let backends =
+        ["azure", "kubernetes", "mongodb", "mssql", "mysql", "oracle", "postgres", "redis", "s3", "zookeeper"];
+    for backend in backends {
         let arguments = ["--package", "pilotman", "--no-default-features", "--features", backend];
         let tree = tree(&mut shell::cargo(), &arguments)?;
         let has_provider = tree.lines().any(|line| line.starts_with("rustls v") && line.contains("aws_lc_rs"));

@@ -38,7 +38,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         }
         Some(Action::Install) => {
             let backends: Vec<_> =
-                BACKENDS.iter().filter(|needs| !matches!(needs.backend, "kubernetes" | "s3")).collect();
+                BACKENDS.iter().filter(|needs| !matches!(needs.backend, "kubernetes" | "mongodb" | "s3")).collect();
             test::prepare(&backends, &test::Options::requiring_servers(true)).map(drop)
         }
         Some(Action::Start { name }) => start(SERVERS, name, &search_path, wait_for_interrupt),

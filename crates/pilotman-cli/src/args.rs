@@ -101,7 +101,7 @@ pub(crate) enum Command {
     /// Hold a lock across several steps, and print its lease id
     ///
     /// No process stays. The mutex is held until `release --lease-id`, or until DURATION has passed. This needs Redis,
-    /// Kubernetes, S3, or a database URL with scope=lease.
+    /// Kubernetes, MongoDB, S3, a SQL database URL with scope=lease, or an Azure URL with locking=etag.
     Acquire(Acquire),
     /// End the hold of `acquire`, or break a held lock
     Release(Release),

@@ -104,6 +104,12 @@ impl Builder {
         self.use_result(kubernetes.into_backend())
     }
 
+    /// Uses documents on a MongoDB replica set.
+    #[cfg(feature = "mongodb")]
+    pub fn use_mongodb(self, mongodb: pilotman_mongodb::MongoDb) -> Self {
+        self.use_result(mongodb.into_backend())
+    }
+
     /// Uses objects in an S3 bucket.
     #[cfg(feature = "s3")]
     pub fn use_s3(self, s3: pilotman_s3::S3) -> Self {

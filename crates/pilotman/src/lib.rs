@@ -99,6 +99,7 @@
 //! | [`redis`](https://docs.rs/pilotman-redis) | machines, on Redis or Valkey, or on a quorum of them | `redis://10.0.0.5` |
 //! | [`postgres`](https://docs.rs/pilotman-postgres) | machines, on PostgreSQL | `postgres://app@db/shop` |
 //! | [`mysql`](https://docs.rs/pilotman-mysql) | machines, on MySQL or MariaDB | `mysql://app@db/shop` |
+//! | [`mongodb`](https://docs.rs/pilotman-mongodb) | machines, on a MongoDB replica set | `mongodb://db1,db2,db3/shop` |
 //! | [`zookeeper`](https://docs.rs/pilotman-zookeeper) | machines, on ZooKeeper | `zookeeper://zk1,zk2,zk3` |
 //! | [`kubernetes`](https://docs.rs/pilotman-kubernetes) | pods, on Leases | `kubernetes://` |
 //! | [`s3`](https://docs.rs/pilotman-s3) | machines, in a bucket; tested only on MinIO | `s3://reports/locks` |
@@ -112,7 +113,7 @@
 //! | `metrics` | [counters and histograms](pilotman_core#metrics), through the crate `metrics` |
 //! | `serde` | `Config`, which reads the settings from your configuration file |
 //! | `oracle-odpi` | Oracle's C client library as another driver |
-//! | `full` | everything but `kubernetes`, `oracle` and `oracle-odpi` |
+//! | `full` | everything but `kubernetes`, `mongodb`, `oracle` and `oracle-odpi` |
 //!
 //! To lock through a connection pool that you already have, add [`pilotman-sqlx`](https://docs.rs/pilotman-sqlx) or
 //! [`pilotman-diesel`](https://docs.rs/pilotman-diesel). To write a backend, start at [`backend`].
@@ -147,6 +148,8 @@ pub use pilotman_azure as azure;
 pub use pilotman_file as file;
 #[cfg(feature = "kubernetes")]
 pub use pilotman_kubernetes as kubernetes;
+#[cfg(feature = "mongodb")]
+pub use pilotman_mongodb as mongodb;
 #[cfg(feature = "mssql")]
 pub use pilotman_mssql as mssql;
 #[cfg(feature = "mysql")]

@@ -48,6 +48,13 @@ const BACKENDS: &[BackendInfo] = &[
     backend!("file", "file", pilotman_file::URL_FORMAT, ["file"], "file:///var/lib/myjob/locks"),
     backend!("kubernetes", "kubernetes", pilotman_kubernetes::URL_FORMAT, ["kubernetes"], "kubernetes://default"),
     backend!("memory", "memory", pilotman_core::memory::URL_FORMAT, ["memory"], "memory://"),
+    backend!(
+        "mongodb",
+        "mongodb",
+        pilotman_mongodb::URL_FORMAT,
+        ["mongodb", "mongodb+srv"],
+        "mongodb://10.0.0.1,10.0.0.2,10.0.0.3/shop"
+    ),
     backend!("mssql", "mssql", pilotman_mssql::URL_FORMAT, ["mssql", "sqlserver"], "mssql://app@127.0.0.1/shop"),
     backend!("mysql", "mysql", pilotman_mysql::URL_FORMAT, ["mysql", "mariadb"], "mysql://app@127.0.0.1/shop"),
     backend!("oracle", "oracle", pilotman_oracle::URL_FORMAT, ["oracle"], "oracle://app@127.0.0.1:1521/SHOP"),
@@ -107,8 +114,8 @@ const TABLES: &[BackendInfo] = &[
 
 /// Returns all backends, including those that this build lacks. It connects to nothing.
 ///
-/// `kubernetes`, `s3` and `table` are listed only if they are built. `table` has a scheme for each built database, and
-/// the URL format of the first.
+/// `kubernetes`, `mongodb`, `s3` and `table` are listed only if they are built. `table` has a scheme for each built
+/// database, and the URL format of the first.
 ///
 /// # URLs
 ///
@@ -119,7 +126,7 @@ const TABLES: &[BackendInfo] = &[
 pub fn backends() -> Vec<BackendInfo> {
     let capabilities = |info: &BackendInfo| Some(info.url_format?.open(info.example_url).ok()?.0.capabilities());
     // Released programs enable the features of their time, and expect that no backend is missing.
-    let listed = BACKENDS.iter().filter(|info| info.built || !matches!(info.kind, "kubernetes" | "s3"));
+    let listed = BACKENDS.iter().filter(|info| info.built || !matches!(info.kind, "kubernetes" | "mongodb" | "s3"));
     let mut all: Vec<_> =
         listed.cloned().chain(table()).map(|info| BackendInfo { capabilities: capabilities(&info), ..info }).collect();
     all.sort_by_key(|info| info.kind);

@@ -79,7 +79,7 @@ fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
         SessionSuite => matches!(to, Core | Session | Testkit),
         // These two have no database sessions.
         Backend("redis" | "zookeeper") => matches!(to, Core | Connect),
-        Backend("kubernetes" | "s3") => matches!(to, Core | Connect | Store),
+        Backend("kubernetes" | "mongodb" | "s3") => matches!(to, Core | Connect | Store),
         Backend(_) => matches!(to, Core | Connect | Session | Store),
         Facade => matches!(to, Core | Session | Store | Backend(_)),
         Adapter => matches!(to, Core | Session | Store),

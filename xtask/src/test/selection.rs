@@ -14,8 +14,8 @@ use super::Options;
 use crate::{simulate, workspace};
 
 /// The backends, features and crates that are left to `--rest`.
-pub(super) const REST: [&str; 9] =
-    ["azure", "kubernetes", "mssql", "mysql", "oracle", "s3", "sqlx", "store", "zookeeper"];
+pub(super) const REST: [&str; 10] =
+    ["azure", "kubernetes", "mongodb", "mssql", "mysql", "oracle", "s3", "sqlx", "store", "zookeeper"];
 
 /// The crates that `cargo xtask clients` tests. The quick tier doesn't build them.
 const ADAPTERS: [&str; 2] = ["pilotman-diesel", "pilotman-sqlx08"];
@@ -86,7 +86,7 @@ pub(crate) fn packages(options: &Options) -> Result<Vec<String>> {
         return Ok(names.into_iter().map(argument).collect());
     }
     if options.full {
-        return Ok(vec!["--workspace".to_owned(), "--features=pilotman-cli/oracle".to_owned()]);
+        return Ok(vec!["--workspace".to_owned(), "--features=pilotman-cli/mongodb,pilotman-cli/oracle".to_owned()]);
     }
     // `--rest` selects the default run's packages too, because they contribute features.
     let mut packages = workspace::metadata()?.packages;
@@ -193,6 +193,14 @@ mod tests {
     }
 
     #[test]
+    fn default_run_does_not_depend_on_the_driver_of_mongodb() {
+        for (options, has_driver) in [(Options::default(), false), (rest(), true)] {
+            let tree = shell::output(shell::cargo().arg("tree").args(packages(&options).unwrap())).unwrap();
+            assert_eq!(tree.contains(" mongodb v"), has_driver);
+        }
+    }
+
+    #[test]
     fn rest_runs_only_the_named_and_the_listed_tests_of_the_command() {
         assert!(!rest_includes("pilotman-cli::cli jobs::a"));
         for test in ["jobs::a_on_s3", "distant::mariadb::a", "sql::a"] {
@@ -230,8 +238,8 @@ mod tests {
     fn rest_runs_the_tests_that_the_default_run_does_not_build() {
         let needs_rest = |attribute: &syn::Attribute| {
             let Ok(list) = attribute.meta.require_list() else { return false };
-            // Only `--full` builds the library and the command with Oracle.
-            let mut features = REST.iter().filter(|name| **name != "oracle");
+            // Only `--full` builds the library and the command with these.
+            let mut features = REST.iter().filter(|name| !matches!(**name, "mongodb" | "oracle"));
             features.any(|name| list.tokens.to_string().contains(&format!("feature = \"{name}\"")))
         };
         let is_test = |attribute: &syn::Attribute| attribute.path().segments.iter().any(|part| part.ident == "test");

@@ -41,6 +41,23 @@ fn table_has_a_scheme_for_each_built_database() {
 }
 
 #[test]
+fn mongodb_is_listed_only_if_it_is_built_and_otherwise_names_its_feature() {
+    assert_eq!(backends().iter().any(|backend| backend.kind == "mongodb"), cfg!(feature = "mongodb"));
+    // Opening a URL looks up no name.
+    for url in ["mongodb://127.0.0.1/shop", "mongodb+srv://cluster.db.invalid/shop"] {
+        match Locks::open(url) {
+            Ok(locks) => assert_eq!(locks.backend_kind(), "mongodb"),
+            Err(error) => assert!(error.to_string().contains("--features mongodb"), "{error}"),
+        }
+    }
+    #[cfg(feature = "mongodb")]
+    {
+        let options = pilotman::mongodb::MongoDb::from_url("mongodb://127.0.0.1").unwrap();
+        assert_eq!(Locks::builder().use_mongodb(options).build().unwrap().backend_kind(), "mongodb");
+    }
+}
+
+#[test]
 fn each_backend_reads_exactly_its_documented_options() {
     for backend in backends().into_iter().filter(|backend| backend.capabilities.is_some()) {
         let format = backend.url_format.unwrap();

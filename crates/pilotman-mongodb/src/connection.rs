@@ -1,0 +1,122 @@
+//! Creates the client, and sends commands to the primary.
+//!
+//! Every request is a `run_command`. It ignores a client's concerns and read preference, and the driver repeats it only
+//! if an overloaded server has refused to start it.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use mongodb::bson::{Document, doc};
+use mongodb::error::Result as Reply;
+use mongodb::options::ClientOptions;
+use mongodb::{Client, Database};
+use pilotman_core::backend::{Environment, before_timeout, within};
+use pilotman_core::{Error, Result};
+use tokio::sync::OnceCell;
+
+use crate::MongoDb;
+use crate::failure::{self, NO_PRIMARY_ADVICE};
+use crate::options::Source;
+
+/// The time limit for finding the primary and logging in for the first time.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const LONGEST_SELECTION: Duration = Duration::from_secs(3);
+/// The server ends a command after this time, or after a longer operation timeout. Without a majority, it would wait
+/// for ever.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Firewalls drop idle connections silently.
+const MAX_IDLE_TIME: Duration = Duration::from_secs(60);
+const MAX_REQUESTS: u32 = 32;
+/// A request that has timed out keeps its connection, so the pool needs more than [`MAX_REQUESTS`].
+const POOL_SIZE: u32 = 200;
+/// The program's pool has ten connections by default.
+const MAX_REQUESTS_OF_PROGRAM: u32 = 8;
+const MAX_APP_NAME_BYTES: usize = 128;
+
+pub(crate) struct Connection {
+    pub(crate) options: MongoDb,
+    environment: OnceLock<Environment>,
+    database: OnceCell<Database>,
+}
+
+impl Connection {
+    pub(crate) fn new(options: MongoDb) -> Self {
+        Self { options, environment: OnceLock::new(), database: OnceCell::new() }
+    }
+
+    pub(crate) fn start(&self, environment: &Environment) {
+        self.environment.get_or_init(|| environment.clone());
+    }
+
+    fn environment(&self) -> &Environment {
+        self.environment.get().expect("the protocol starts a store before it uses it")
+    }
+
+    pub(crate) fn max_requests(&self) -> usize {
+        let limit = match self.options.source {
+            Source::Url { pool_size, .. } => pool_size.unwrap_or(POOL_SIZE).min(MAX_REQUESTS),
+            Source::Program(_) => MAX_REQUESTS_OF_PROGRAM,
+        };
+        limit as usize
+    }
+
+    async fn open(&self) -> Reply<Database> {
+        let text = match &self.options.source {
+            Source::Url { connection_string, .. } => connection_string.clone(),
+            Source::Program(database) => return Ok(database.clone()),
+        };
+        let mut options = in_task(async { ClientOptions::parse(text).await }).await?;
+        let environment = self.environment();
+        (options.retry_reads, options.retry_writes, options.max_adaptive_retries) = (Some(false), Some(false), Some(0));
+        // The driver's error says what is wrong with each server, so it should come before the operation timeout.
+        options.server_selection_timeout = Some(before_timeout(environment.operation_timeout()).min(LONGEST_SELECTION));
+        options.connect_timeout.get_or_insert(CONNECT_TIMEOUT);
+        options.max_idle_time = Some(MAX_IDLE_TIME);
+        // By default, two logins that get no answer would block all others.
+        options.max_connecting = Some(*options.max_pool_size.get_or_insert(POOL_SIZE));
+        options.app_name.get_or_insert_with(|| environment.labelled("pilotman", MAX_APP_NAME_BYTES));
+        Ok(Client::with_options(options)?.database(&self.options.database))
+    }
+
+    /// Sends a command once, and returns the driver's result.
+    pub(crate) async fn send(&self, mut command: Document) -> Reply<Document> {
+        let database = self.database.get_or_try_init(|| self.open()).await?.clone();
+        let limit = self.environment().operation_timeout().max(SERVER_TIMEOUT);
+        command.insert("maxTimeMS", i32::try_from(limit.as_millis()).unwrap_or(i32::MAX));
+        in_task(async move { database.run_command(command).await }).await
+    }
+
+    pub(crate) async fn run(&self, command: Document) -> Result<Document> {
+        self.send(command).await.map_err(|cause| failure::convert(&cause, &self.options))
+    }
+
+    /// Finds the server and logs in, which can take longer than a request may. Returns how it describes itself.
+    pub(crate) async fn hello(&self) -> Result<Document> {
+        let hello = async {
+            loop {
+                match self.send(doc! { "hello": 1 }).await {
+                    Err(cause) if failure::is_still_searching(&cause) => {}
+                    reply => break reply.map_err(|cause| failure::convert(&cause, &self.options)),
+                }
+            }
+        };
+        within(&self.environment().clock, SETUP_TIMEOUT, hello).await.unwrap_or_else(|| {
+            let message = format!("no primary of MongoDB answered within {SETUP_TIMEOUT:?}");
+            Err(Error::unavailable(message).with_advice(NO_PRIMARY_ADVICE))
+        })
+    }
+
+    pub(crate) fn close(&self) {
+        if let (Source::Url { .. }, Some(database)) = (&self.options.source, self.database.get()) {
+            // The driver says goodbye to the server without a time limit, so nobody waits for it.
+            let client = database.client().clone();
+            tokio::spawn(async { client.shutdown().immediate(true).await });
+        }
+    }
+}
+
+/// The protocol may drop a request at any point, but the driver's futures must be polled to their end.
+async fn in_task<T: Send + 'static>(call: impl Future<Output = Reply<T>> + Send + 'static) -> Reply<T> {
+    tokio::spawn(call).await.unwrap_or_else(|error| Err(std::io::Error::from(error).into()))
+}

@@ -1,0 +1,120 @@
+//! Converts the driver's errors. None becomes a source, because they can quote a command with the secret ids of holds.
+
+use std::time::Duration;
+
+use mongodb::bson::Document;
+use mongodb::error::{Error as Cause, ErrorKind};
+use pilotman_core::Error;
+use pilotman_core::backend::printable;
+
+use crate::MongoDb;
+
+pub(crate) const NO_PRIMARY_ADVICE: &str = "check that a majority of the replica set runs, and that this machine \
+    reaches the members under their names in rs.conf(); through a tunnel, set directConnection=true";
+
+/// How much of a message of the server or the driver an error quotes.
+const MAX_MESSAGE_CHARS: usize = 1000;
+
+const DUPLICATE_KEY: i32 = 11000;
+/// `Unauthorized`, and Atlas's code for the same.
+const DENIED: [i32; 2] = [13, 8000];
+const NOT_PRIMARY: [i32; 3] = [10107, 13435, 13436];
+/// The server doesn't understand the command, or the collection can't hold locks.
+const UNSUITABLE: [i32; 14] = [2, 9, 14, 20, 59, 72, 73, 115, 121, 123, 166, 168, 303, 13297];
+
+/// Whether a write failed because the document exists.
+pub(crate) fn is_duplicate(cause: &Cause) -> bool {
+    matches!(&*cause.kind, ErrorKind::Command(error) if error.code == DUPLICATE_KEY)
+}
+
+/// Whether the driver has found no primary yet, although no server has failed.
+pub(crate) fn is_still_searching(cause: &Cause) -> bool {
+    matches!(&*cause.kind, ErrorKind::ServerSelection { message, .. } if server_errors(message).is_empty())
+}
+
+/// Returns `HOST: ERROR` for each server that has failed. The driver has them only as text.
+fn server_errors(message: &str) -> Vec<String> {
+    let describe = |server: &str| {
+        let (address, error) = (server.split(',').next()?, server.split_once("Error: Kind: ")?.1);
+        Some(format!("{address}: {}", error.split(", labels: ").next()?.trim_start_matches("I/O error: ")))
+    };
+    message.split("Address: ").skip(1).filter_map(describe).collect()
+}
+
+pub(crate) fn convert(cause: &Cause, options: &MongoDb) -> Error {
+    let shown = |text: &str| printable(text.trim_end_matches('.'), MAX_MESSAGE_CHARS);
+    match &*cause.kind {
+        ErrorKind::Command(error) if DENIED.contains(&error.code) => {
+            Error::misconfigured(format!("MongoDB denies this user access to {}", options.namespace()))
+                .with_advice("log in as a user with the actions find, insert and update on it, and remove to prune")
+        }
+        ErrorKind::Command(error) if NOT_PRIMARY.contains(&error.code) => transient(not_primary()),
+        ErrorKind::Command(error) => {
+            let message = format!("MongoDB answered {} ({}): {}", error.code_name, error.code, shown(&error.message));
+            match UNSUITABLE.contains(&error.code) {
+                true => Error::misconfigured(message)
+                    .with_advice("use an ordinary collection, on a replica set of MongoDB 4.4 or newer"),
+                false => transient(Error::unavailable(message)),
+            }
+        }
+        // The driver reports every error of the server during a login in this way.
+        ErrorKind::Authentication { message, .. } if !is_interruption(message) => {
+            Error::misconfigured(format!("MongoDB refused the login ({})", shown(message))).with_advice(
+                "check the user and the password; if the user is defined in another database, set authSource, \
+                 as in authSource=admin",
+            )
+        }
+        ErrorKind::ServerSelection { message, .. } => no_primary(&shown(&server_errors(message).join("; "))),
+        ErrorKind::DnsResolve { message, .. } => {
+            Error::unavailable(format!("can't look up the servers of MongoDB ({})", shown(message)))
+                .with_advice("check the host name")
+                .no_effect(true)
+        }
+        ErrorKind::InvalidArgument { message, .. }
+        | ErrorKind::InvalidTlsConfig { message, .. }
+        | ErrorKind::IncompatibleServer { message, .. } => {
+            Error::misconfigured(format!("MongoDB's driver can't use these settings: {}", shown(message)))
+        }
+        // The driver opens no other file without explaining itself.
+        ErrorKind::Io(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            Error::misconfigured("tlsCertificateKeyFile names a file that doesn't exist")
+        }
+        other => {
+            transient(Error::unavailable(format!("the request to MongoDB failed ({})", shown(&other.to_string()))))
+        }
+    }
+}
+
+fn is_interruption(message: &str) -> bool {
+    let message = message.to_ascii_lowercase();
+    ["shut", "interrupt", "quiesce"].iter().any(|word| message.contains(word))
+}
+
+fn no_primary(server_errors: &str) -> Error {
+    if server_errors.contains("invalid peer certificate") {
+        return Error::misconfigured(format!("the certificate of MongoDB is not trusted ({server_errors})"))
+            .with_advice("name its authority with tlsCAFile, and use a host name that the certificate has");
+    }
+    let message = match server_errors {
+        "" => "MongoDB has no primary".to_owned(),
+        _ => format!("can't reach a primary of MongoDB ({server_errors})"),
+    };
+    Error::unavailable(message).with_advice(NO_PRIMARY_ADVICE).no_effect(true)
+}
+
+pub(crate) fn not_primary() -> Error {
+    Error::unavailable("this MongoDB server is a secondary, or otherwise not the primary")
+        .with_advice("list the members of the replica set in the URL, without directConnection=true")
+}
+
+/// Returns the error for a write that the primary has applied, and that a failover may still undo.
+pub(crate) fn unconfirmed(concern_error: &Document) -> Error {
+    let reason = printable(concern_error.get_str("errmsg").unwrap_or_default(), MAX_MESSAGE_CHARS);
+    let error = Error::unavailable(format!("no majority of the replica set confirmed the write ({reason})"));
+    transient(error.with_advice("check the secondaries with rs.status()"))
+}
+
+/// Lets the protocol try again within the same call.
+fn transient(error: Error) -> Error {
+    error.with_retry_after(Some(Duration::ZERO))
+}

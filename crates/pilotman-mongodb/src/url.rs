@@ -1,0 +1,160 @@
+//! Parses `mongodb://` URLs, and turns them into connection strings for the driver.
+
+use std::sync::Arc;
+
+use mongodb::error::ErrorKind;
+use mongodb::options::{ConnectionString, ServerAddress};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use pilotman_core::address::{Address, Query, UrlFormat, secret};
+use pilotman_core::{Error, Result};
+
+use crate::MongoDb;
+use crate::options::Source;
+
+/// The forms and options of `mongodb://` URLs.
+pub const URL_FORMAT: UrlFormat = UrlFormat {
+    kind: "mongodb",
+    schemes: &["mongodb", "mongodb+srv"],
+    forms: &[
+        (
+            "mongodb://[USER:PASSWORD@]HOST[:PORT],…[/DATABASE]",
+            "The primary of the replica set of these servers. The default database is `pilotman`.",
+        ),
+        ("mongodb+srv://[USER:PASSWORD@]NAME[/DATABASE]", "The servers that DNS lists for this name, with TLS."),
+    ],
+    options: &[OPTIONS, DRIVER_OPTIONS, IGNORED_OPTIONS],
+    parse: Address::parse_with_hosts,
+    create: |address| Ok(Arc::new(read(address)?.into_backend()?)),
+};
+
+pilotman_core::url_options! {
+    const OPTIONS;
+    /// The collection of the locks.
+    COLLECTION = "collection", default "`pilotman_locks`";
+    /// The user name, as an alternative to `USER@` in the URL.
+    USERNAME = "username" | "user";
+    /// The password, or the environment variable or file that contains it. A file is read once.
+    PASSWORD = "password" | "password-env" | "password-file";
+}
+
+pilotman_core::url_options! {
+    const DRIVER_OPTIONS;
+    /// The database in which the user is defined.
+    AUTH_SOURCE = "authSource", default "the URL's database, or `admin`";
+    /// `SCRAM-SHA-256`, `SCRAM-SHA-1`, `MONGODB-X509` or `PLAIN`.
+    MECHANISM = "authMechanism", default "SCRAM";
+    /// The name that the replica set must have.
+    REPLICA_SET = "replicaSet";
+    /// `true` uses only the one host in the URL, as through a tunnel.
+    DIRECT = "directConnection", default "`false`";
+    /// `true` if the host is a load balancer in front of `mongos`.
+    LOAD_BALANCED = "loadBalanced", default "`false`";
+    /// `true` turns TLS on.
+    TLS = "tls" | "ssl", default "on with `mongodb+srv://` or a TLS option";
+    /// A PEM file with the authorities to trust.
+    CA_FILE = "tlsCAFile", default "Mozilla's list";
+    /// A PEM file with the client's certificate and its unencrypted key.
+    KEY_FILE = "tlsCertificateKeyFile";
+    /// `true` accepts any certificate.
+    INSECURE = "tlsAllowInvalidCertificates" | "tlsInsecure", default "`false`";
+    /// The client's name in the server's log.
+    APP_NAME = "appName", default "`pilotman` and the labels";
+    /// The time limit for connecting, in milliseconds.
+    CONNECT_TIMEOUT = "connectTimeoutMS", default "5000";
+    /// The most connections to one server.
+    POOL_SIZE = "maxPoolSize", default "200";
+    /// The service in the name of the SRV record.
+    SERVICE = "srvServiceName", default "`mongodb`";
+}
+
+pilotman_core::url_options! {
+    const IGNORED_OPTIONS;
+    /// No effect. They are accepted so that your program's connection string works.
+    IGNORED = "w" | "journal" | "wtimeoutMS" | "readConcernLevel" | "readPreference" | "readPreferenceTags"
+        | "maxStalenessSeconds" | "retryReads" | "retryWrites" | "serverSelectionTimeoutMS" | "socketTimeoutMS"
+        | "minPoolSize" | "maxIdleTimeMS" | "compressors";
+}
+
+/// The others need a callback, or features of the driver that this crate leaves off.
+const MECHANISMS: [&str; 4] = ["SCRAM-SHA-256", "SCRAM-SHA-1", "MONGODB-X509", "PLAIN"];
+
+impl MongoDb {
+    /// Returns the options that a URL sets. [`URL_FORMAT`] lists its forms and options.
+    ///
+    /// # Errors
+    ///
+    /// `Misconfigured` for an invalid URL, an unknown option, or a lock option such as `lease`.
+    pub fn from_url(url: &str) -> Result<Self> {
+        URL_FORMAT.read(url, read)
+    }
+}
+
+fn read(address: &mut Address) -> Result<MongoDb> {
+    let (given_hosts, database) = (address.hosts()?, database(address)?);
+    let mut hosts = given_hosts.iter().map(|host| normalize_host(host)).collect::<Result<Vec<_>>>()?;
+    hosts.sort();
+    let login = login(address)?;
+    let connection_string = format!(
+        "{}://{login}{}/{}?{}",
+        address.url.scheme(),
+        given_hosts.join(",").replace('/', "%2F"),
+        encode(database.as_deref().unwrap_or_default()),
+        driver_options(&mut address.query)?,
+    );
+    // The driver's messages could quote a host, a password or a mechanism, but those have been checked.
+    let parsed = ConnectionString::parse(&connection_string).map_err(|error| match *error.kind {
+        ErrorKind::InvalidArgument { message, .. } => Error::misconfigured(format!("this URL is not valid: {message}")),
+        _ => Error::misconfigured("this URL is not valid"),
+    })?;
+    let source = Source::Url { connection_string, hosts, pool_size: parsed.max_pool_size };
+    let options = MongoDb::new(database.unwrap_or_else(|| "pilotman".to_owned()), source);
+    address.query.take_all(IGNORED);
+    Ok(address.query.take(COLLECTION).into_iter().fold(options, MongoDb::collection))
+}
+
+fn database(address: &Address) -> Result<Option<String>> {
+    match &address.segments()?[..] {
+        [] => Ok(None),
+        // With an @, it is probably the rest of a password.
+        [name] if !name.contains(['@', '/', '\\', '.', ' ', '"', '$', '\0']) => Ok(Some(name.clone())),
+        _ => Err(Error::misconfigured("the path of this URL is not the name of a database")
+            .with_advice("set the collection with ?collection=NAME, and write any / in a password as %2F")),
+    }
+}
+
+fn normalize_host(host: &str) -> Result<String> {
+    let parsed = ServerAddress::parse(host).ok().filter(|_| !host.contains(['@', '?', ',']));
+    parsed.map(|host| host.to_string()).ok_or_else(|| {
+        Error::misconfigured("a host of this URL is missing or not valid")
+            .with_advice("write the hosts as in mongodb://db1:27017,db2:27017/shop")
+    })
+}
+
+/// Returns `USER:PASSWORD@`, or as much of it as the URL has.
+fn login(address: &mut Address) -> Result<String> {
+    let (user, password) = (address.username()?, address.password()?);
+    let user = address.query.take_or(USERNAME, user, "user name")?;
+    match (user, secret::take(&mut address.query, PASSWORD, password)?) {
+        (Some(user), Some(password)) => Ok(format!("{}:{}@", encode(&user), encode(&password))),
+        (Some(user), None) => Ok(format!("{}@", encode(&user))),
+        (None, Some(_)) => Err(Error::misconfigured("this URL has a password but no user name")),
+        (None, None) => Ok(String::new()),
+    }
+}
+
+fn driver_options(query: &mut Query) -> Result<String> {
+    let mut pairs = Vec::new();
+    for &option in DRIVER_OPTIONS {
+        let Some(value) = query.take(option) else { continue };
+        if option == MECHANISM && !MECHANISMS.contains(&&*value) {
+            return Err(Error::misconfigured(format!("authMechanism must be one of {}", MECHANISMS.join(", ")))
+                .with_advice("for another mechanism, pass your own client to MongoDb::database"));
+        }
+        pairs.push(format!("{}={}", option.names[0], encode(&value)));
+    }
+    Ok(pairs.join("&"))
+}
+
+fn encode(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
