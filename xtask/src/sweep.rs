@@ -17,7 +17,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let mut build = shell::cargo();
     build.args(["build", "--package", "pilotman-sweep"]);
     if !options.arguments.iter().any(|argument| argument.starts_with("--command") || argument == "--help") {
-        build.args(["--package", "pilotman-cli"]);
+        build.args(["--package", "pilotman-cli", "--features", "pilotman-cli/mongodb"]);
     }
     shell::run(&mut build)?;
     let programs = workspace::metadata()?.target_directory.join("debug");

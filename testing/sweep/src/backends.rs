@@ -13,7 +13,7 @@ use pilotman_testkit_mssql::{Encryption, StandIn};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use rustls::{ClientConfig, RootCertStore};
 
-use crate::protocol::Protocol::{self, Http, MySql, Postgres, Redis, Tds, ZooKeeper};
+use crate::protocol::Protocol::{self, Http, MongoDb, MySql, Postgres, Redis, Tds, ZooKeeper};
 
 /// The clients' time limit for one request.
 pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -27,12 +27,14 @@ pub(crate) const BACKENDS: &[Backend] = &[
     Backend::sessions("postgres", "postgres", Postgres, "heartbeat=2s"),
     Backend::sessions("pgbouncer", "pgbouncer", Postgres, "heartbeat=2s&scope=transaction"),
     Backend::sessions("mariadb", "mariadb", MySql, "heartbeat=2s&ssl-mode=disabled"),
-    Backend::sessions("mssql", "stand-in", Tds, "heartbeat=2s&tls=disable").started_by(mssql).without_records(),
+    Backend::sessions("mssql", "stand-in", Tds, "heartbeat=2s&tls=disable").started_by(mssql),
     Backend::leases("zookeeper", "zookeeper", ZooKeeper, "session-timeout=10s"),
     Backend::leases("azurite", "azurite", Http, "lease=15s"),
+    Backend::leases("azurite-etag", "azurite", Http, "lease=15s&locking=etag"),
     Backend::leases("postgres-lease", "postgres", Postgres, "lease=15s&scope=lease"),
     Backend::leases("kubernetes", "kubernetes", Http, "lease=15s").started_by(kubernetes),
     Backend::leases("minio", "minio", Http, "lease=15s"),
+    Backend::leases("mongodb", "mongodb", MongoDb, "lease=15s"),
 ];
 
 pub(crate) struct Backend {
@@ -42,8 +44,6 @@ pub(crate) struct Backend {
     pub(crate) protocol: Protocol,
     /// Whether a hold ends with its connection.
     pub(crate) has_sessions: bool,
-    /// Whether it supports jobs and elections.
-    pub(crate) has_records: bool,
     options: &'static str,
     start: Start,
 }
@@ -52,7 +52,7 @@ type Start = fn(&'static Backend) -> io::Result<Server>;
 
 impl Backend {
     const fn leases(name: &'static str, server: &'static str, protocol: Protocol, options: &'static str) -> Self {
-        Self { name, server, protocol, has_sessions: false, has_records: true, options, start: from_test_kit }
+        Self { name, server, protocol, has_sessions: false, options, start: from_test_kit }
     }
 
     const fn sessions(name: &'static str, server: &'static str, protocol: Protocol, options: &'static str) -> Self {
@@ -61,10 +61,6 @@ impl Backend {
 
     const fn started_by(self, start: Start) -> Self {
         Self { start, ..self }
-    }
-
-    const fn without_records(self) -> Self {
-        Self { has_records: false, ..self }
     }
 
     pub(crate) fn start(&'static self) -> io::Result<Server> {

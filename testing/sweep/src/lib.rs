@@ -136,7 +136,7 @@ pub fn run(arguments: impl IntoIterator<Item = impl Into<String>>) -> io::Result
 
 fn warm_up(server: &Server, options: &Options) -> io::Result<()> {
     let mut case = Case::new(&options.command, server, None)?;
-    scenarios::warm_up(&mut case, server.backend.has_records)?;
+    scenarios::warm_up(&mut case)?;
     if case.verdict.findings.is_empty() {
         return Ok(());
     }
@@ -148,7 +148,7 @@ fn warm_up(server: &Server, options: &Options) -> io::Result<()> {
 fn plan_cases<'a>(servers: &'a [Server], options: &Options) -> io::Result<Vec<Plan<'a>>> {
     let mut healthy = Vec::new();
     for scenario in SCENARIOS {
-        for server in servers.iter().filter(|server| server.backend.has_records || !scenario.needs_records) {
+        for server in servers {
             let name = format!("{}/{}", server.backend.name, scenario.name);
             healthy.extend(options.selects(&name).then_some(Plan { name, server, scenario, target: None }));
         }

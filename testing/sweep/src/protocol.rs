@@ -8,6 +8,7 @@ pub(crate) enum Protocol {
     Tds,
     ZooKeeper,
     Http,
+    MongoDb,
 }
 
 impl Protocol {
@@ -37,6 +38,11 @@ impl Protocol {
             },
             (Self::Http, _) if text.contains("watch=true") => "watch",
             (Self::Http, _) => first_word(text.split("x-ms-lease-action:").nth(1).unwrap_or(&text)),
+            // The command is the name of the first field, which follows the header, the body's length and a type.
+            (Self::MongoDb, _) => {
+                let name = request.iter().skip(26).take_while(|byte| **byte != 0);
+                return name.map(|byte| char::from(byte.to_ascii_lowercase())).collect();
+            }
             (Self::Redis, [b'*', ..]) => first_word(&text),
             (Self::Redis | Self::ZooKeeper, _) => "request",
         };
@@ -54,8 +60,11 @@ impl Protocol {
         }
     }
 
-    /// Returns whether a part of the request is missing. Only HTTP clients send a request in several writes.
+    /// Returns whether a part of the request is missing. The other clients send a request in one write.
     pub(crate) fn is_partial(self, request: &[u8]) -> bool {
+        if self == Self::MongoDb {
+            return request.first_chunk().is_none_or(|length| request.len() < u32::from_le_bytes(*length) as usize);
+        }
         if self != Self::Http {
             return false;
         }

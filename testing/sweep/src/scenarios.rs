@@ -21,25 +21,23 @@ const TICK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(crate) struct Scenario {
     pub(crate) name: &'static str,
-    pub(crate) needs_records: bool,
     /// The phases to break. The first login is the same everywhere, and only a leader works long enough to renew.
     pub(crate) phases: &'static [Phase],
     pub(crate) run: fn(&mut Case<'_>) -> io::Result<()>,
 }
 
 pub(crate) const SCENARIOS: &[Scenario] = &[
-    Scenario { name: "election", needs_records: true, phases: &[Acquire, Work, End], run: election },
-    Scenario { name: "wait", needs_records: false, phases: &[Acquire, Handoff, End], run: wait },
-    Scenario { name: "job", needs_records: true, phases: &[Acquire, End], run: job },
-    Scenario { name: "tick", needs_records: true, phases: &[Acquire, End], run: tick },
-    Scenario { name: "takeover", needs_records: true, phases: &[Acquire, Handoff], run: takeover },
-    Scenario { name: "attempt", needs_records: false, phases: &[Login, Acquire, End], run: attempt },
+    Scenario { name: "election", phases: &[Acquire, Work, End], run: election },
+    Scenario { name: "wait", phases: &[Acquire, Handoff, End], run: wait },
+    Scenario { name: "job", phases: &[Acquire, End], run: job },
+    Scenario { name: "tick", phases: &[Acquire, End], run: tick },
+    Scenario { name: "takeover", phases: &[Acquire, Handoff], run: takeover },
+    Scenario { name: "attempt", phases: &[Login, Acquire, End], run: attempt },
 ];
 
 /// Makes the server create its tables, scripts and containers, so that all later runs have the same exchanges.
-pub(crate) fn warm_up(case: &mut Case<'_>, has_records: bool) -> io::Result<()> {
-    let job = if has_records { " --at-least 1h" } else { "" };
-    let client = case.start("first client", &format!("run -w 30s --retry-unreachable{job}"))?;
+pub(crate) fn warm_up(case: &mut Case<'_>) -> io::Result<()> {
+    let client = case.start("first client", "run -w 30s --retry-unreachable --at-least 1h")?;
     let client = case.finish(client)?;
     case.verdict.require_run(&client);
     Ok(())

@@ -46,7 +46,9 @@ macro_rules! backends {
 
 backends! {
     "azure" azure: Server::shared("azurite", "prefix={unique}/"), 3 s, "lease=15s";
+    "azure" azure_store: Server::shared("azurite", "locking=etag&prefix={unique}/"), 2 s, "lease=6s";
     "kubernetes" kubernetes: Server::kubernetes(), 2 s, "lease=6s";
+    "mongodb" mongodb: Server::shared("mongodb", "collection={unique}"), 2 s, "lease=6s";
     "mssql" mssql: Server::mssql(), 1 s, "heartbeat=2s";
     "mysql" mariadb: Server::shared("mariadb", ""), 1 s, "heartbeat=2s";
     "mysql" mariadb_table: Server::shared("mariadb", "scope=lease&lock-table={unique}"), 1 s, "lease=3s";
