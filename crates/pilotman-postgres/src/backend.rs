@@ -6,12 +6,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordKey, RecordKind,
-    RecordStore,
+    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Primitive, Result, Target, Waiting};
 use pilotman_session::names::postgres::for_lock;
-use pilotman_session::{Sessions, delegate_to_sessions};
+use pilotman_session::{Sessions, delegate_records, delegate_to_sessions};
 
 use crate::connect::Connector;
 use crate::inspect::KilledHolders;
@@ -29,7 +28,7 @@ use crate::{doctor, inspect};
 /// - A force release can't end a prepared transaction.
 /// - Before PostgreSQL 14, a first waiter whose process is stopped blocks a semaphore.
 pub struct PostgresBackend {
-    pub(crate) sessions: Sessions<PostgresDriver>,
+    sessions: Sessions<PostgresDriver>,
     connector: Arc<Connector>,
 }
 
@@ -63,9 +62,8 @@ impl PostgresBackend {
 
     /// Returns the lock of a job, if the session that holds it can serve the job's record. Behind a pooler, a record
     /// needs the checks of an idle session. A direct session ends before its server can become a standby.
-    pub(crate) fn job_lock(&self, record: &RecordKey) -> Option<PostgresKey> {
-        let is_served = record.kind == RecordKind::Job && !self.connector.postgres.trusts_pooler;
-        self.key(&Target { name: record.name.clone(), primitive: Primitive::Mutex }).ok().filter(|_| is_served)
+    fn job_lock(&self, target: &Target) -> Option<PostgresKey> {
+        self.key(target).ok().filter(|_| !self.connector.postgres.trusts_pooler)
     }
 
     /// Ends the sessions that hold `target`. If `only` is set, ends just the sessions of those holders.
@@ -106,6 +104,8 @@ fn physical_key(target: &Target) -> Result<PostgresKey> {
         _ => Ok(key),
     }
 }
+
+delegate_records!(PostgresBackend);
 
 impl Backend for PostgresBackend {
     fn kind(&self) -> &'static str {
@@ -191,7 +191,7 @@ impl Backend for PostgresBackend {
     }
 
     fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(self.prune_records(older_than, is_dry_run))
+        Box::pin(self.sessions.prune_records(older_than, is_dry_run))
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

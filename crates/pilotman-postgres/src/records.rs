@@ -1,38 +1,57 @@
-//! Stores the records of elections and jobs in a table, which the first write creates.
+//! The statements for the table with the records of elections and jobs.
 
-use std::time::Duration;
+use std::collections::BTreeSet;
 
-use pilotman_core::backend::{BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
-use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::{RECORD_READ_LIMIT, from_hex, hex, listed_job, record_id};
+use pilotman_core::backend::{NewRecord, RecordVersion};
+use pilotman_core::{Name, Primitive, Result, Target};
+use pilotman_session::record_table::{OldRecord, RecordTable, Row, Selection, Upserted};
+use pilotman_session::{from_hex, hex};
+use tokio_postgres::SimpleQueryRow;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
-use crate::backend::PostgresBackend;
-use crate::failure;
+use crate::key::{PostgresKey, THIS_DATABASE};
 use crate::session::PostgresSession;
-use crate::statements;
 use crate::tokens::NOW_MICROS;
-
-mod prune;
+use crate::{failure, inspect, statements};
 
 /// The maximum number of characters of a name that the table keeps for display.
 const MAX_SHOWN_CHARS: usize = 200;
 
-fn parse_record(row: &SimpleQueryRow) -> Result<Record> {
-    let record = || {
-        let number = |index: usize| row.get(index)?.parse::<u64>().ok();
-        Some(Record {
-            version: RecordVersion { token: number(0)?, revision: number(1)?.try_into().ok()? },
-            value: String::from_utf8(from_hex(row.get(4)?)?).ok()?,
-            age: Record::age_at(Duration::from_micros(number(2)?), Duration::from_micros(number(3)?)),
-        })
-    };
-    record().ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned an invalid record").no_effect(true))
+fn parse_row(row: &SimpleQueryRow) -> Row {
+    Row {
+        id: row.get(5).unwrap_or_default().to_owned(),
+        name: row.get(6).unwrap_or_default().to_owned(),
+        numbers: [0, 1, 2, 3].map(|index| row.get(index)?.parse().ok()),
+        value: row.get(4).and_then(|digits| String::from_utf8(from_hex(digits)?).ok()),
+    }
 }
 
-impl PostgresSession {
-    async fn select_records(&self, condition: &str) -> Result<Vec<SimpleQueryMessage>> {
+/// Returns the keys that a mutex may have, under any rule.
+fn keys(name: &Name) -> impl Iterator<Item = PostgresKey> {
+    let (target, name) = (Target { name: name.clone(), primitive: Primitive::Mutex }, name.as_str());
+    let mapped = [false, true].map(|is_strict| PostgresKey::for_target(&target, is_strict));
+    mapped.into_iter().chain(name.parse::<PostgresKey>().ok()).chain(PostgresKey::from_decimal(name))
+}
+
+fn is_missing_table(error: &tokio_postgres::Error) -> bool {
+    error.code() == Some(&SqlState::UNDEFINED_TABLE)
+}
+
+impl RecordTable for PostgresSession {
+    const PAGE_ROWS: usize = 500;
+
+    fn prefix(&self) -> &'static str {
+        ""
+    }
+
+    async fn select(&mut self, selection: Selection<'_>, _: bool) -> Result<Vec<Row>> {
+        let condition = match selection {
+            Selection::Id(id) => format!("id='{id}'"),
+            // The pattern ensures that the next page's `id` needs no escaping.
+            Selection::After(id) => {
+                format!("id>'{id}' and id~'^[a-z]+:[0-9a-f]+$' order by id limit {}", Self::PAGE_ROWS)
+            }
+        };
         let sql = format!(
             "select where {} is null;\
              select token,revision,(extract(epoch from since)*1000000)::int8,{NOW_MICROS},\
@@ -41,60 +60,39 @@ impl PostgresSession {
             self.connector.postgres.quoted_record_table(),
         );
         match self.query(&sql).await {
-            Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Ok(Vec::new()),
-            messages => messages.map_err(failure::statement_error),
+            Err(error) if is_missing_table(&error) => Ok(Vec::new()),
+            messages => Ok(statements::rows(&messages.map_err(failure::statement_error)?).map(parse_row).collect()),
         }
     }
 
-    async fn read_record(&self, key: &RecordKey) -> Result<Option<Record>> {
-        let messages = self.select_records(&format!("id='{}'", record_id(key))).await?;
-        statements::first_row(&messages).map(parse_record).transpose()
-    }
-
-    async fn list_jobs(&self) -> Result<Vec<ListedJob>> {
-        let job = |row: &SimpleQueryRow| {
-            Ok(listed_job(row.get(5).unwrap_or_default(), row.get(6).unwrap_or_default(), "", parse_record(row)?))
-        };
-        statements::rows(&self.select_records("id like 'job:%'").await?).map(job).collect()
-    }
-
-    async fn write_record(&self, key: &RecordKey, record: &NewRecord) -> Result<bool> {
+    async fn upsert(&mut self, id: &str, name: &str, record: &NewRecord, _: bool) -> Result<Upserted> {
         let table = self.connector.postgres.quoted_record_table();
         let NewRecord { version: RecordVersion { token, revision }, value, .. } = record;
         // This name is only for display. Keep printable ASCII, which every database encoding supports, and drop
         // the characters that would need escaping.
-        let name: String = key
-            .name
-            .as_str()
-            .chars()
-            .filter(|c| (' '..='~').contains(c) && !"'\\".contains(*c))
-            .take(MAX_SHOWN_CHARS)
-            .collect();
+        let name: String =
+            name.chars().filter(|c| (' '..='~').contains(c) && !"'\\".contains(*c)).take(MAX_SHOWN_CHARS).collect();
         let sql = format!(
             "insert into {table} as old (id,name,token,revision,since,value) \
-             values ('{}','{name}','{token}'::int8,'{revision}'::int8,pg_catalog.clock_timestamp(),\
+             values ('{id}','{name}','{token}'::int8,'{revision}'::int8,pg_catalog.clock_timestamp(),\
              pg_catalog.decode('{}','hex')) \
              on conflict (id) do update set token=excluded.token,revision=excluded.revision,value=excluded.value,\
              since=case when old.token=excluded.token then old.since else excluded.since end \
              where (old.token,old.revision)<=(excluded.token,excluded.revision) returning 1",
-            record_id(key),
             hex(value.as_bytes())
         );
-        let written = match self.write(&sql).await {
-            Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => {
-                self.create_record_table(&table).await?;
-                self.write(&sql).await
-            }
-            written => written,
-        };
-        Ok(statements::first_row(&written.map_err(failure::statement_error)?).is_some())
+        match self.write(&sql).await {
+            Ok(messages) => Ok(Upserted::Done(statements::first_row(&messages).is_some())),
+            Err(error) if is_missing_table(&error) => Ok(Upserted::NoTable(failure::statement_error(error))),
+            Err(error) => Err(failure::statement_error(error)),
+        }
     }
 
-    /// Creates the table. Also succeeds if another client has just created it.
-    async fn create_record_table(&self, table: &str) -> Result<()> {
+    async fn create_table(&mut self) -> Result<()> {
         let sql = format!(
-            "create table if not exists {table} (id text primary key, name text not null, token int8 not null, \
-             revision int8 not null, since timestamptz not null, value bytea not null)"
+            "create table if not exists {} (id text primary key, name text not null, token int8 not null, \
+             revision int8 not null, since timestamptz not null, value bytea not null)",
+            self.connector.postgres.quoted_record_table()
         );
         let advice = format!(
             "elections and jobs need a table: let an administrator create it ({sql}), and grant select, insert and \
@@ -105,33 +103,22 @@ impl PostgresSession {
             _ => Ok(()),
         }
     }
-}
 
-impl RecordStore for PostgresBackend {
-    fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
-        let lock = self.job_lock(key).filter(|lock| self.sessions.should_visit_holder(lock, None));
-        let key = key.clone();
-        Box::pin(
-            self.sessions
-                .visit_holder(lock, move |session, _| Box::pin(async move { session.read_record(&key).await })),
-        )
+    async fn are_free(&mut self, records: &[OldRecord]) -> Result<Vec<bool>> {
+        let sql = format!("select classid::int8,objid::int8,objsubid from pg_catalog.pg_locks where {THIS_DATABASE}");
+        let messages = self.query(&sql).await.map_err(failure::statement_error)?;
+        let in_use: BTreeSet<_> = statements::rows(&messages).map(|row| inspect::key_at(row, 0)).collect();
+        Ok(records.iter().map(|record| !keys(&record.name).any(|key| in_use.contains(&key))).collect())
     }
 
-    fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
-        Box::pin(self.sessions.visit(|session| Box::pin(session.list_jobs())))
-    }
-
-    fn read_limit(&self) -> Option<usize> {
-        Some(RECORD_READ_LIMIT)
-    }
-
-    fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
-        let lock = self.job_lock(key).filter(|lock| self.sessions.should_visit_holder(lock, Some(record)));
-        let (key, record) = (key.clone(), record.clone());
-        Box::pin(
-            self.sessions.visit_holder(lock, move |session, _| {
-                Box::pin(async move { session.write_record(&key, &record).await })
-            }),
-        )
+    async fn delete(&mut self, records: &[OldRecord]) -> Result<Vec<String>> {
+        let table = self.connector.postgres.quoted_record_table();
+        let version = |old: &OldRecord| format!("('{}',{},{})", old.id, old.version.token, old.version.revision);
+        let versions = records.iter().map(version).collect::<Vec<_>>().join(",");
+        let sql = format!("delete from {table} where (id,token,revision) in (values {versions}) returning id");
+        let deleted = self.write(&sql).await.map_err(|error| {
+            failure::statement_error_with_advice(error, format!("pruning needs select and delete on {table}"))
+        })?;
+        Ok(statements::rows(&deleted).filter_map(|row| row.get(0)).map(str::to_owned).collect())
     }
 }

@@ -43,6 +43,8 @@
 // - `table`: leases in a table, which need no session
 // - `client`: the traits of such a client, its requests and its errors
 // - `backend`, `setters`, `url`: the methods, option setters and URL options that all database backends share
+// - `record_table`: reads, writes, lists and prunes the records of elections and jobs
+// - `permits`: semaphores, for databases that have only plain locks
 // - `pool`: the session pool, on which `Sessions` runs attempts, waits and releases
 // - `driver`: the traits that a backend implements for its database
 // - `options`: limits, idle timeout and heartbeat
@@ -64,7 +66,11 @@ pub mod fence;
 pub mod names;
 mod object_name;
 mod options;
+#[doc(hidden)]
+pub mod permits;
 mod pool;
+#[doc(hidden)]
+pub mod record_table;
 mod records;
 mod setters;
 #[cfg(feature = "table")]
