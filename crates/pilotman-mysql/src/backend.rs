@@ -5,18 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordKey, RecordKind,
-    RecordStore,
+    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
-use pilotman_session::{Sessions, delegate_to_sessions};
+use pilotman_session::{Sessions, delegate_records, delegate_to_sessions};
 
 use crate::connect::Connector;
 use crate::locking::MySqlDriver;
 use crate::names::LockName;
 use crate::options::MySql;
 use crate::request::MySqlRequest;
-use crate::{doctor, inspect};
+use crate::{doctor, inspect, list};
 
 /// The MySQL and MariaDB backend, based on `GET_LOCK`. See the [crate documentation](crate).
 ///
@@ -25,7 +24,7 @@ use crate::{doctor, inspect};
 /// - Anonymous and proxy users can't see their own sessions, so their waits lose their place at each heartbeat.
 /// - With a strict `sql_mode`, a server whose `maximum-wait-timeout` is below 25 days refuses the sessions.
 pub struct MySqlBackend {
-    pub(crate) sessions: Sessions<MySqlDriver>,
+    sessions: Sessions<MySqlDriver>,
     connector: Arc<Connector>,
 }
 
@@ -68,10 +67,8 @@ impl MySqlBackend {
         }
     }
 
-    /// Returns the lock that protects a record, if that is a job's.
-    pub(crate) fn job_lock(&self, record: &RecordKey) -> Option<LockName> {
-        let lock = self.name(&Target { name: record.name.clone(), primitive: Primitive::Mutex });
-        lock.ok().filter(|_| record.kind == RecordKind::Job)
+    fn job_lock(&self, target: &Target) -> Option<LockName> {
+        self.name(target).ok()
     }
 
     async fn end_holders(&self, target: &Target, only_holders: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
@@ -101,6 +98,8 @@ impl fmt::Debug for MySqlBackend {
     }
 }
 
+delegate_records!(MySqlBackend);
+
 impl Backend for MySqlBackend {
     fn kind(&self) -> &'static str {
         "mysql"
@@ -123,6 +122,7 @@ impl Backend for MySqlBackend {
         // connection only once a second.
         capabilities.frees_dead_holder_within = Duration::from_millis(1100);
         capabilities.inspect = true;
+        capabilities.list = true;
         capabilities.force_release = true;
         capabilities.force_release_ends_session = true;
         capabilities.records = true;
@@ -181,8 +181,12 @@ impl Backend for MySqlBackend {
         })
     }
 
+    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
+        Box::pin(self.sessions.visit(|session| Box::pin(list::list(session))))
+    }
+
     fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(self.prune_records(older_than, is_dry_run))
+        Box::pin(self.sessions.prune_records(older_than, is_dry_run))
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

@@ -1,5 +1,7 @@
 //! Finds lock holders, as far as the user's privileges allow.
 
+use std::collections::BTreeMap;
+
 use mysql_async::Row;
 use pilotman_core::backend::{Holder, Inspection, printable};
 use pilotman_core::{Primitive, Result, Target};
@@ -39,7 +41,7 @@ async fn find(session: &mut MySqlSession, name: &LockName) -> Result<LockState> 
     let physical = name.on_server(session.is_mariadb()).to_owned();
     let id = holder_id(session, name).await?;
     let holder = match id {
-        Some(id) => Some(describe_holder(session, id).await?),
+        Some(id) => describe_holders(session, &[id]).await?.remove(&id),
         None => None,
     };
     let (waiters, locks_in_session) = match id {
@@ -56,30 +58,34 @@ pub(crate) async fn holder_id(session: &mut MySqlSession, name: &LockName) -> Re
     Ok(rows.first().and_then(|row| number(row, 0)))
 }
 
-async fn describe_holder(session: &mut MySqlSession, id: u64) -> Result<Holder> {
-    let sql = format!("SELECT USER, HOST FROM information_schema.PROCESSLIST WHERE ID={id}");
-    let rows = session.rows(&sql).await.map_err(failure::statement_error)?;
-    // The limit leaves room for the longest labels and host names.
-    let sanitize = |text: String| printable(&text, 300);
-    let mut holder = Holder::default();
-    holder.owner = match rows.first().map(|row| (text(row, 0), text(row, 1))) {
-        Some((Some(user), Some(host))) => format!("connection {id}, user {}, from {}", sanitize(user), sanitize(host)),
-        // This user may lack permission to see the sessions of others.
-        _ => format!("connection {id}"),
-    };
-    // The holder's labels are a connection attribute. Only the performance schema keeps such attributes, and on MariaDB
+/// Describes the sessions with these connection ids. `ids` isn't empty.
+pub(crate) async fn describe_holders(session: &mut MySqlSession, ids: &[u64]) -> Result<BTreeMap<u64, Holder>> {
+    let list = ids.iter().map(u64::to_string).collect::<Vec<_>>().join(",");
+    // This user may lack permission to see the sessions of others.
+    let sql = format!("SELECT ID, USER, HOST FROM information_schema.PROCESSLIST WHERE ID IN ({list})");
+    let sessions = session.rows(&sql).await.map_err(failure::statement_error)?;
+    // A holder's labels are a connection attribute. Only the performance schema keeps such attributes, and on MariaDB
     // that schema is off by default.
     let sql = format!(
-        "SELECT ATTR_VALUE FROM performance_schema.session_account_connect_attrs \
-         WHERE PROCESSLIST_ID={id} AND ATTR_NAME='{LABELS_ATTRIBUTE}'"
+        "SELECT PROCESSLIST_ID, ATTR_VALUE FROM performance_schema.session_account_connect_attrs \
+         WHERE PROCESSLIST_ID IN ({list}) AND ATTR_NAME='{LABELS_ATTRIBUTE}'"
     );
-    if let Ok(Some(labels)) = session.query_value(&sql).await
-        && !labels.is_empty()
-    {
-        holder.owner += &format!(", {}", sanitize(labels));
+    let labels = session.rows(&sql).await.unwrap_or_default();
+    let mut holders: BTreeMap<_, _> = ids.iter().map(|id| (*id, Holder::default())).collect();
+    for (id, holder) in &mut holders {
+        (holder.owner, holder.primitive) = (format!("connection {id}"), Some("mutex"));
     }
-    holder.primitive = Some("mutex");
-    Ok(holder)
+    for (rows, column, label) in [(&sessions, 1, "user "), (&sessions, 2, "from "), (&labels, 1, "")] {
+        for row in rows {
+            if let Some(holder) = number(row, 0).and_then(|id| holders.get_mut(&id))
+                && let Some(text) = text(row, column).filter(|text| !text.is_empty())
+            {
+                // The limit leaves room for the longest labels and host names.
+                holder.owner += &format!(", {label}{}", printable(&text, 300));
+            }
+        }
+    }
+    Ok(holders)
 }
 
 /// Returns the number of waiters for a lock, and the number of locks that the holder's session holds. Both come from

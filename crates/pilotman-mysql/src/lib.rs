@@ -57,6 +57,7 @@
 // - `session`: the state of one session, and its calls to the server
 // - `locking`: the acquire, wait and release operations that the session pool calls
 // - `tokens`: fencing tokens
+// - `list`: all locks of the server
 // - `records`: records of elections and jobs
 // - `table`: leases in a table
 // - `statements`: the SQL, and how results are read
@@ -70,6 +71,7 @@ mod doctor;
 mod failure;
 pub mod fence;
 mod inspect;
+mod list;
 mod locking;
 mod login;
 mod options;

@@ -1,19 +1,21 @@
-//! Stores the records of elections and jobs in a table. The first write creates the table.
-
-use std::time::Duration;
+//! The statements for the table with the records of elections and jobs.
+//!
+//! Pruning keeps the rows of the token table: without its row, version 0.1.0 would start a lock's tokens at 1 again.
 
 use mysql_async::Row;
-use pilotman_core::backend::{BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
-use pilotman_core::{Error, ErrorKind, Name, Result};
-use pilotman_session::{RECORD_READ_LIMIT, from_hex, hex, listed_job, record_id};
+use pilotman_core::backend::{NewRecord, RecordVersion};
+use pilotman_core::{Error, NameRule, Result};
+use pilotman_session::record_table::{self, OldRecord, RecordTable, Selection, Upserted, only_row};
+use pilotman_session::{from_hex, hex};
 
-use crate::backend::MySqlBackend;
 use crate::failure;
+use crate::names::LockName;
 use crate::session::MySqlSession;
-use crate::statements::{self, number, text};
+use crate::statements::{self, is_on, literal, number, text};
 use crate::tokens::NOW_MICROS;
 
-mod prune;
+/// The longest lock name that MySQL accepts, in characters.
+const MAX_MYSQL_CHARS: usize = 64;
 
 /// Runs statements in one round trip. Returns the rows of the last one, or the first error and the index of its
 /// statement. Unless the session `is_checked`, they run only if it is still on the primary.
@@ -29,125 +31,116 @@ async fn run(
     last.map_err(|error| (results.len().saturating_sub(all.len() - sql.len()), error))
 }
 
-async fn select(session: &mut MySqlSession, is_checked: bool, condition: &str) -> Result<Vec<Row>> {
-    let table = session.mysql().quoted_record_table();
-    let sql =
-        format!("SELECT token,revision,since,{NOW_MICROS},HEX(value),id,HEX(name) FROM {table} WHERE {condition}");
-    match run(session, is_checked, &[&sql]).await {
-        Err((_, error)) if failure::is_missing_table(&error) => Ok(Vec::new()),
-        rows => rows.map_err(|(_, error)| failure::statement_error(error)),
+fn parse_row(row: &Row) -> record_table::Row {
+    let bytes = |index: usize| from_hex(&text(row, index)?);
+    record_table::Row {
+        id: text(row, 5).unwrap_or_default(),
+        name: String::from_utf8_lossy(&bytes(6).unwrap_or_default()).into_owned(),
+        numbers: [0, 1, 2, 3].map(|index| number(row, index)),
+        value: bytes(4).and_then(|value| String::from_utf8(value).ok()),
     }
 }
 
-async fn read(session: &mut MySqlSession, is_checked: bool, key: RecordKey) -> Result<Option<Record>> {
-    let condition = format!("id='{}'", record_id(&with_prefix(session, key)?));
-    only_row(&select(session, is_checked, &condition).await?)?.map(parse_record).transpose()
+/// Returns an SQL condition: the mutex with this name is free, under every rule.
+fn is_free(name: &str, is_mariadb: bool) -> String {
+    let fits_mysql = |name: &str| name.chars().count() <= MAX_MYSQL_CHARS && name.chars().all(|c| c.len_utf16() == 1);
+    let locks = [NameRule::DotNet, NameRule::Strict, NameRule::Exact].map(|rule| LockName::new(name, rule));
+    let names = locks.iter().flatten().map(|lock| lock.on_server(is_mariadb));
+    let names = names.filter(|name| is_mariadb || fits_mysql(name));
+    names.map(|name| format!("IS_USED_LOCK({}) IS NULL", literal(name))).collect::<Vec<_>>().join(" AND ")
 }
 
-async fn list_jobs(session: &mut MySqlSession) -> Result<Vec<ListedJob>> {
-    let prefix = session.mysql().prefix.clone();
-    let condition = format!("id LIKE 'job:%' AND LEFT(name,{})=X'{}'", prefix.len(), hex(prefix.as_bytes()));
-    let job = |row: &Row| {
-        let name = text(row, 6).and_then(|digits| from_hex(&digits)).unwrap_or_default();
-        Ok(listed_job(&text(row, 5).unwrap_or_default(), &String::from_utf8_lossy(&name), &prefix, parse_record(row)?))
-    };
-    select(session, true, &condition).await?.iter().map(job).collect()
-}
+impl RecordTable for MySqlSession {
+    const PAGE_ROWS: usize = 200;
 
-fn parse_record(row: &Row) -> Result<Record> {
-    let record = || {
-        Some(Record {
-            version: RecordVersion { token: number(row, 0)?, revision: number(row, 1)?.try_into().ok()? },
-            value: String::from_utf8(from_hex(&text(row, 4)?)?).ok()?,
-            age: Record::age_at(Duration::from_micros(number(row, 2)?), Duration::from_micros(number(row, 3)?)),
-        })
-    };
-    record().ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned an invalid record").no_effect(true))
-}
+    fn prefix(&self) -> &str {
+        &self.mysql().prefix
+    }
 
-async fn write(session: &mut MySqlSession, is_checked: bool, key: RecordKey, record: &NewRecord) -> Result<bool> {
-    let key = &with_prefix(session, key)?;
-    let table = session.mysql().quoted_record_table();
-    let (id, NewRecord { version: RecordVersion { token, revision }, value, .. }) = (record_id(key), record);
-    // An SQL condition: the new record's version is at least the stored one.
-    let is_not_older = format!("(token<{token} OR token={token} AND revision<={revision})");
-    // MySQL assigns from left to right, and later expressions see the new values. So `token` is assigned last.
-    let sql = format!(
-        "INSERT INTO {table} (id,name,token,revision,since,value) \
-         VALUES ('{id}',LEFT(X'{}',256),{token},{revision},{NOW_MICROS},X'{}') \
-         ON DUPLICATE KEY UPDATE value=IF({is_not_older},VALUES(value),value),\
-         since=IF(token<{token},VALUES(since),since),\
-         revision=IF({is_not_older},{revision},revision),token=GREATEST(token,{token})",
-        hex(key.name.as_str().as_bytes()),
-        hex(value.as_bytes())
-    );
-    let read_back = format!("SELECT token,revision FROM {table} WHERE id='{id}'");
-    let found = match run(session, is_checked, &[&sql, &read_back]).await {
-        Err((0, error)) if failure::is_missing_table(&error) => {
-            let create_table = format!(
-                "CREATE TABLE IF NOT EXISTS {table} (id VARCHAR(80) CHARACTER SET ascii COLLATE ascii_bin NOT NULL \
-                 PRIMARY KEY, name VARBINARY(256) NOT NULL, token BIGINT UNSIGNED NOT NULL, \
-                 revision INT UNSIGNED NOT NULL, since BIGINT UNSIGNED NOT NULL, value VARBINARY(2048) NOT NULL) \
-                 ENGINE=InnoDB"
-            );
-            session.rows(&create_table).await.map_err(|error| {
-                let advice = format!(
-                    "elections and jobs need a table: let an administrator create it ({create_table}), \
-                     and grant SELECT, INSERT and UPDATE"
-                );
-                failure::create_table_error(error, advice)
-            })?;
-            run(session, is_checked, &[&sql, &read_back]).await
+    async fn select(&mut self, selection: Selection<'_>, is_checked: bool) -> Result<Vec<record_table::Row>> {
+        let condition = match selection {
+            Selection::Id(id) => format!("id='{id}'"),
+            Selection::After(id) => {
+                format!("id>_ascii X'{}' ORDER BY id LIMIT {}", hex(id.as_bytes()), Self::PAGE_ROWS)
+            }
+        };
+        let table = self.mysql().quoted_record_table();
+        let sql =
+            format!("SELECT token,revision,since,{NOW_MICROS},HEX(value),id,HEX(name) FROM {table} WHERE {condition}");
+        match run(self, is_checked, &[&sql]).await {
+            Ok(rows) => Ok(rows.iter().map(parse_row).collect()),
+            Err((_, error)) if failure::is_missing_table(&error) => Ok(Vec::new()),
+            Err((_, error)) => Err(failure::statement_error(error)),
         }
-        found => found,
-    };
-    let found = found.map_err(|(index, error)| match index {
-        0 => failure::statement_error(error),
-        _ => failure::statement_error(error).may_have_taken_effect(),
-    })?;
-    let found = only_row(&found).map_err(Error::may_have_taken_effect)?;
-    let column_equals = |index: usize, expected: u64| found.and_then(|row| number(row, index)) == Some(expected);
-    Ok(column_equals(0, *token) && column_equals(1, u64::from(*revision)))
-}
-
-/// Returns the row of a record, if there is one. A table without a key gets another row with each write.
-fn only_row(rows: &[Row]) -> Result<Option<&Row>> {
-    if rows.len() > 1 {
-        return Err(Error::misconfigured("the record table needs a unique key on id")
-            .with_advice("delete duplicate rows, and add the key")
-            .no_effect(true));
-    }
-    Ok(rows.first())
-}
-
-/// Adds the prefix to the key's name, so that applications with separate locks also have separate records.
-fn with_prefix(session: &MySqlSession, key: RecordKey) -> Result<RecordKey> {
-    if key.name.is_physical() {
-        return Ok(key);
-    }
-    Ok(RecordKey { name: Name::new(format!("{}{}", session.mysql().prefix, key.name.as_str()))?, kind: key.kind })
-}
-
-impl RecordStore for MySqlBackend {
-    fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
-        let lock = self.job_lock(key).filter(|lock| self.sessions.should_visit_holder(lock, None));
-        let key = key.clone();
-        Box::pin(self.sessions.visit_holder(lock, move |session, is_checked| Box::pin(read(session, is_checked, key))))
     }
 
-    fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
-        Box::pin(self.sessions.visit(|session| Box::pin(list_jobs(session))))
+    async fn upsert(&mut self, id: &str, name: &str, record: &NewRecord, is_checked: bool) -> Result<Upserted> {
+        let table = self.mysql().quoted_record_table();
+        let NewRecord { version: RecordVersion { token, revision }, value, .. } = record;
+        // An SQL condition: the new record's version is at least the stored one.
+        let is_not_older = format!("(token<{token} OR token={token} AND revision<={revision})");
+        // MySQL assigns from left to right, and later expressions see the new values. So `token` is assigned last.
+        let sql = format!(
+            "INSERT INTO {table} (id,name,token,revision,since,value) \
+             VALUES ('{id}',LEFT(X'{}',256),{token},{revision},{NOW_MICROS},X'{}') \
+             ON DUPLICATE KEY UPDATE value=IF({is_not_older},VALUES(value),value),\
+             since=IF(token<{token},VALUES(since),since),\
+             revision=IF({is_not_older},{revision},revision),token=GREATEST(token,{token})",
+            hex(name.as_bytes()),
+            hex(value.as_bytes())
+        );
+        let read_back = format!("SELECT token,revision FROM {table} WHERE id='{id}'");
+        match run(self, is_checked, &[&sql, &read_back]).await {
+            Ok(found) => {
+                let found = only_row(&found).map_err(Error::may_have_taken_effect)?;
+                let version = found.and_then(|row| number(row, 0).zip(number(row, 1)));
+                Ok(Upserted::Done(version == Some((*token, u64::from(*revision)))))
+            }
+            Err((0, error)) if failure::is_missing_table(&error) => {
+                Ok(Upserted::NoTable(failure::statement_error(error)))
+            }
+            Err((0, error)) => Err(failure::statement_error(error)),
+            Err((_, error)) => Err(failure::statement_error(error).may_have_taken_effect()),
+        }
     }
 
-    fn read_limit(&self) -> Option<usize> {
-        Some(RECORD_READ_LIMIT)
+    async fn create_table(&mut self) -> Result<()> {
+        let sql = format!(
+            "CREATE TABLE IF NOT EXISTS {} (id VARCHAR(80) CHARACTER SET ascii COLLATE ascii_bin NOT NULL \
+             PRIMARY KEY, name VARBINARY(256) NOT NULL, token BIGINT UNSIGNED NOT NULL, \
+             revision INT UNSIGNED NOT NULL, since BIGINT UNSIGNED NOT NULL, value VARBINARY(2048) NOT NULL) \
+             ENGINE=InnoDB",
+            self.mysql().quoted_record_table()
+        );
+        let advice = format!(
+            "elections and jobs need a table: let an administrator create it ({sql}), and grant SELECT, INSERT and \
+             UPDATE"
+        );
+        self.rows(&sql).await.map(drop).map_err(|error| failure::create_table_error(error, advice))
     }
 
-    fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
-        let lock = self.job_lock(key).filter(|lock| self.sessions.should_visit_holder(lock, Some(record)));
-        let (key, record) = (key.clone(), record.clone());
-        Box::pin(self.sessions.visit_holder(lock, move |session, is_checked| {
-            Box::pin(async move { write(session, is_checked, key, &record).await })
-        }))
+    async fn are_free(&mut self, records: &[OldRecord]) -> Result<Vec<bool>> {
+        let conditions: Vec<_> = records.iter().map(|old| is_free(old.name.as_str(), self.is_mariadb())).collect();
+        let rows = self.rows(&format!("SELECT {}", conditions.join(","))).await.map_err(failure::statement_error)?;
+        Ok((0..records.len()).map(|index| rows.first().is_some_and(|row| is_on(row, index))).collect())
+    }
+
+    async fn delete(&mut self, records: &[OldRecord]) -> Result<Vec<String>> {
+        let table = self.mysql().quoted_record_table();
+        // Replicas know no locks, so this statement must not ask for them.
+        let versions = records.iter().map(|OldRecord { id, version, .. }| {
+            format!("(id='{id}' AND token={} AND revision={})", version.token, version.revision)
+        });
+        let sql = format!("DELETE FROM {table} WHERE {}", versions.collect::<Vec<_>>().join(" OR "));
+        self.rows(&sql).await.map_err(|error| match failure::lacks_permission(&error) {
+            true => failure::statement_error(error).with_advice(format!("pruning needs SELECT and DELETE on {table}")),
+            false => failure::statement_error(error),
+        })?;
+        let mut ids: Vec<_> = records.iter().map(|record| record.id.clone()).collect();
+        let sql = format!("SELECT id FROM {table} WHERE id IN ('{}')", ids.join("','"));
+        let kept = self.rows(&sql).await.map_err(failure::statement_error)?;
+        let kept: Vec<_> = kept.iter().filter_map(|row| text(row, 0)).collect();
+        ids.retain(|id| !kept.contains(id));
+        Ok(ids)
     }
 }

@@ -9,6 +9,7 @@ mod doctor;
 mod faults;
 mod fence;
 mod init_connect;
+mod list;
 mod names;
 mod physical;
 mod prepared;

@@ -8,9 +8,12 @@ use pilotman_core::{NameRule, Primitive};
 use pilotman_mysql::mysql_async::prelude::Queryable;
 use pilotman_mysql::mysql_async::{Conn, OptsBuilder};
 use pilotman_mysql::{MySql, MySqlBackend};
-use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, LOCKER, PASSWORD};
+use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, PASSWORD};
 use pilotman_testkit::servers::{is_available, shared};
 use tokio::runtime::Runtime;
+
+/// A user like the test kit's, who may also list locks.
+const USER: &str = "lister";
 
 /// The maximum number of cases that can run at the same time.
 const MAX_CONCURRENT_CASES: u32 = 64;
@@ -31,7 +34,7 @@ impl<'a> Namespace<'a> {
 
     fn connect(&self, rule: NameRule) -> MySqlBackend {
         let mysql = MySql::host(format!("127.0.0.1:{}", self.port)).expect("the host is invalid");
-        let mysql = mysql.user(LOCKER).password(PASSWORD).database(self.database);
+        let mysql = mysql.user(USER).password(PASSWORD).database(self.database);
         let mysql = mysql.names(rule).prefix(format!("{}.", self.database));
         MySqlBackend::new(mysql).expect("the options are invalid")
     }
@@ -66,7 +69,9 @@ fn reserve_database(port: u16) -> (String, Admin) {
         if admin.value(&format!("SELECT GET_LOCK('run {run}',0)")).as_deref() == Some("1") {
             let name = format!("run_{run}");
             admin.value(&format!("CREATE DATABASE IF NOT EXISTS {name}"));
-            admin.value(&format!("GRANT ALL PRIVILEGES ON {name}.* TO '{LOCKER}'@'%'"));
+            admin.value(&format!("CREATE USER IF NOT EXISTS '{USER}'@'%' IDENTIFIED BY '{PASSWORD}'"));
+            admin.value(&format!("GRANT ALL PRIVILEGES ON {name}.* TO '{USER}'@'%'"));
+            admin.value(&format!("GRANT SELECT ON performance_schema.* TO '{USER}'@'%'"));
             return (name, admin);
         }
     }
