@@ -4,12 +4,15 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Holder, Inspection, Prepared};
+use pilotman_core::backend::{
+    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
+};
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Result, Target, Waiting};
-use pilotman_session::{Session, Sessions, delegate_to_sessions};
+use pilotman_session::{Session, Sessions, delegate_records, delegate_to_sessions};
 
 use crate::connect::Connector;
 use crate::locking::MsSqlDriver;
+use crate::names::Resource;
 use crate::options::MsSql;
 use crate::request::MsSqlRequest;
 use crate::{doctor, inspect};
@@ -50,6 +53,10 @@ impl MsSqlBackend {
             .await
     }
 
+    fn job_lock(&self, target: &Target) -> Option<Arc<Resource>> {
+        self.connector.mssql.naming.resource(target).ok().map(Arc::new)
+    }
+
     fn resources(&self, target: &Target) -> Result<inspect::Resources> {
         inspect::resources(target, &self.connector.mssql.naming)
     }
@@ -60,6 +67,8 @@ impl fmt::Debug for MsSqlBackend {
         f.debug_struct("MsSqlBackend").field("sessions", &self.sessions).finish()
     }
 }
+
+delegate_records!(MsSqlBackend);
 
 impl Backend for MsSqlBackend {
     fn kind(&self) -> &'static str {
@@ -88,6 +97,8 @@ impl Backend for MsSqlBackend {
         capabilities.list = true;
         capabilities.force_release = true;
         capabilities.force_release_ends_session = true;
+        capabilities.records = true;
+        capabilities.prune = true;
         capabilities.physical_names = true;
         capabilities.unverified = Some(
             "Unverified against a real server: tested on a stand-in that implements the protocol and the locks as \
@@ -120,6 +131,10 @@ impl Backend for MsSqlBackend {
         Box::pin(self.sessions.visit(|session| Box::pin(async move { session.ping().await })))
     }
 
+    fn records(&self) -> Option<&dyn RecordStore> {
+        Some(self)
+    }
+
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move {
             let (resources, target) = (self.resources(target)?, target.clone());
@@ -131,6 +146,10 @@ impl Backend for MsSqlBackend {
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
         Box::pin(self.sessions.visit(|session| Box::pin(inspect::list(session))))
+    }
+
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        Box::pin(self.sessions.prune_records(older_than, is_dry_run))
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

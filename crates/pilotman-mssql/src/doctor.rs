@@ -6,8 +6,7 @@ use pilotman_core::backend::Finding;
 use crate::driver::{Row, Value};
 use crate::session::MsSqlSession;
 use crate::statements::{SEQUENCE_RIGHTS, SETTINGS};
-use crate::tokens;
-use crate::{failure, inspect};
+use crate::{failure, inspect, records, tokens};
 
 /// The engine editions of Azure SQL Database, Managed Instance, and SQL database in Fabric.
 const AZURE_EDITIONS: [i64; 3] = [5, 8, 12];
@@ -97,6 +96,7 @@ pub(crate) async fn diagnose(
     });
     let sequence = sequence_finding(session).await?;
     findings.push(session.tokens().finding(sequence));
+    findings.push(records::finding(session).await?);
     Ok(findings)
 }
 

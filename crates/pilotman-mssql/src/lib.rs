@@ -58,6 +58,7 @@
 // - `waiting`: waits that block on the server
 // - `permits`: semaphores
 // - `tokens`: fencing tokens
+// - `records`: records of elections and jobs
 // - `statements`: the SQL
 // - `failure`: errors, and driver panics
 // - `fence`: fenced writes
@@ -76,6 +77,7 @@ mod names;
 mod options;
 mod permits;
 mod prelogin;
+mod records;
 mod request;
 mod session;
 mod socket;

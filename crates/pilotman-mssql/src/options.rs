@@ -41,6 +41,7 @@ pub struct MsSql {
     pub(crate) connect_timeout: Duration,
     pub(crate) naming: Naming,
     pub(crate) token_sequence: String,
+    pub(crate) record_table: String,
     pub(crate) sessions: SessionOptions,
 }
 
@@ -186,6 +187,7 @@ impl MsSql {
             connect_timeout: Duration::from_secs(5),
             naming: Naming { rule: NameRule::default(), prefix: String::new(), dotnet_rw: false },
             token_sequence: "dbo.pilotman_fencing_token".to_owned(),
+            record_table: "dbo.pilotman_record".to_owned(),
             sessions: SessionOptions::default(),
         }
     }
@@ -293,6 +295,22 @@ impl MsSql {
         Ok(self)
     }
 
+    /// Sets the table with the records of elections and jobs, as `table` or `schema.table`. The first write creates it.
+    /// All participants of an election or a job must use the same table. Default: `dbo.pilotman_record`.
+    ///
+    /// # Errors
+    ///
+    /// `Misconfigured` if the name is invalid.
+    pub fn record_table(mut self, name: impl Into<String>) -> Result<Self> {
+        self.record_table = OBJECT_NAMES.check("table", name.into())?;
+        Ok(self)
+    }
+
+    /// Returns the name of the record table, quoted for use in SQL.
+    pub(crate) fn quoted_record_table(&self) -> String {
+        OBJECT_NAMES.quote(&self.record_table)
+    }
+
     /// Returns the schema of the sequence, if its name includes one.
     pub(crate) fn sequence_schema(&self) -> Option<&str> {
         self.token_sequence.split_once('.').map(|(schema, _)| schema)
@@ -316,6 +334,7 @@ impl fmt::Debug for MsSql {
             .field("connect_timeout", &self.connect_timeout)
             .field("naming", &self.naming)
             .field("token_sequence", &self.token_sequence)
+            .field("record_table", &self.record_table)
             .field("sessions", &self.sessions)
             .finish_non_exhaustive()
     }

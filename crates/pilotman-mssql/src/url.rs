@@ -48,6 +48,8 @@ pilotman_core::url_options! {
     RW = "rw";
     /// The sequence of the fencing tokens: `name` or `schema.name`.
     TOKEN_SEQUENCE = "token-sequence", default "`dbo.pilotman_fencing_token`";
+    /// The table with the records of elections and jobs: `name` or `schema.name`.
+    RECORD_TABLE = "record-table", default "`dbo.pilotman_record`";
 }
 
 impl MsSql {
@@ -110,6 +112,9 @@ fn read(address: &mut Address) -> Result<MsSql> {
     }
     if let Some(sequence) = query.take(TOKEN_SEQUENCE) {
         mssql = mssql.token_sequence(sequence)?;
+    }
+    if let Some(table) = query.take(RECORD_TABLE) {
+        mssql = mssql.record_table(table)?;
     }
     if query.take_dotnet(RW)? {
         mssql = mssql.dotnet_rw(true);
@@ -201,6 +206,7 @@ mod tests {
         assert_parses("mssql://h?tls=require&rw=dotnet", host("h").tls(TlsMode::Require).dotnet_rw(true));
         assert_parses("mssql://h?entra-token=t", host("h").entra_token("t"));
         assert_parses("mssql://h?token-sequence=a.b", host("h").token_sequence("a.b").unwrap());
+        assert_parses("mssql://h?record-table=a.b", host("h").record_table("a.b").unwrap());
     }
 
     #[test]

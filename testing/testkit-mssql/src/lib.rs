@@ -25,10 +25,12 @@
 //!   some system views with left joins and `WHERE`; `EXEC`; `IF`, `WHILE`, `BEGIN … END`; `DECLARE` and `SET`; `BEGIN`,
 //!   `COMMIT` and `ROLLBACK`; `KILL`; `WAITFOR DELAY`; `RAISERROR(…, 0, 1) WITH NOWAIT`; `CREATE SEQUENCE`, `ALTER
 //!   SEQUENCE`, `DROP SEQUENCE`, `NEXT VALUE FOR`, `sp_sequence_get_range` (without its output parameters).
+//! - Tables: `CREATE TABLE` with a key of one column; `SELECT` with `TOP` and `ORDER BY`; `INSERT … SELECT`; `UPDATE`
+//!   and `DELETE` with `WHERE`; `@@ROWCOUNT`. Racing inserts of one key get error 2627, even with `NOT EXISTS`.
 //!
-//! The interpreter runs the backend's real T-SQL: the loops over permits, batched releases and the repair of sequences.
-//! Fixed replies would test none of that logic. The interpreter also runs the statements of tedious and of earlier
-//! releases, which differ from the backend's.
+//! The interpreter runs the backend's real T-SQL: the loops over permits, batched releases, the repair of sequences
+//! and the conditional writes of records. Fixed replies would test none of that logic. The interpreter also runs the
+//! statements of tedious and of earlier releases, which differ from the backend's.
 //!
 //! # Where the rules were taken from
 //!
@@ -89,6 +91,7 @@
 //! - the errors of logins: 18456; 4060 together with 18456; 18452
 //! - the errors of `KILL`: 6102, 6104, 6106, 6107, 6115. A statement that the killed session was running gets error 596
 //! - the errors of sequences: 208, 2714, 262, 3906, 11728
+//! - the errors of tables: 207, 208, 229, 262, 515, 2627, 2714, 3906, 8152
 //! - a description in `sys.dm_tran_locks` is `principal:[first 32 characters]:(hash)` (the hash differs)
 
 #![forbid(unsafe_code)]

@@ -7,14 +7,21 @@ use crate::common::{
     assert_error, assert_no_locks, connection, execute, heartbeat, locks, locks_with, options, server, token,
 };
 
-const ALL_PERMISSIONS: Permissions =
-    Permissions { execute: true, kill: true, view_server_state: true, create_sequence: true, use_sequence: true };
+const ALL_PERMISSIONS: Permissions = Permissions {
+    execute: true,
+    kill: true,
+    view_server_state: true,
+    create_sequence: true,
+    use_sequence: true,
+    create_table: true,
+    use_table: true,
+};
 
 type Change = fn(&StandIn);
 
 /// Each row has a finding's subject (`about`), its text on a healthy server, a configuration change, and the
 /// resulting severity and text.
-const FINDINGS: [(&str, &str, Change, (Severity, &str)); 7] = [
+const FINDINGS: [(&str, &str, Change, (Severity, &str)); 9] = [
     (
         "locks",
         "may acquire and release",
@@ -45,6 +52,18 @@ const FINDINGS: [(&str, &str, Change, (Severity, &str)); 7] = [
         "creates the sequence",
         |server| server.permissions(Permissions { use_sequence: false, ..ALL_PERMISSIONS }),
         (Severity::Note, "but not use it"),
+    ),
+    (
+        "records",
+        "may create the table",
+        |server| server.permissions(Permissions { create_table: false, ..ALL_PERMISSIONS }),
+        (Severity::Note, "lacks permission to create"),
+    ),
+    (
+        "records",
+        "may create the table",
+        |server| server.permissions(Permissions { use_table: false, ..ALL_PERMISSIONS }),
+        (Severity::Note, "lacks permission to create and use"),
     ),
     ("version", "SQL Server 15", |_| {}, (Severity::Fine, "SQL Server 15")),
 ];

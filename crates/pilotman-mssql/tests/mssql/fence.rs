@@ -1,5 +1,5 @@
-//! Tests fence validation. The stand-in has no tables, so the tests of fenced writes need a real server. They are in
-//! the `pilotman` crate.
+//! Tests fence validation. The stand-in's tables have no transactions, so the tests of fenced writes need a real
+//! server. They are in the `pilotman` crate.
 
 use pilotman_core::{ErrorKind, Fence};
 use pilotman_mssql::fence;

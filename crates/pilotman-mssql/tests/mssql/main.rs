@@ -7,6 +7,7 @@ mod doctor;
 mod fence;
 mod permits;
 mod physical;
+mod records;
 mod rights;
 mod sessions;
 mod statements;

@@ -55,6 +55,7 @@ impl Run<'_> {
         let unqualified = name.rsplit('.').next().unwrap_or(name).to_uppercase();
         match unqualified.as_str() {
             "DATEDIFF" | "DB_ID" | "OBJECT_ID" | "LEN" | "HAS_PERMS_BY_NAME" => Some(Type::Int),
+            "DATEDIFF_BIG" => Some(Type::BigInt),
             "XACT_STATE" | "APPLOCK_TEST" => Some(Type::SmallInt),
             "SYSUTCDATETIME" => Some(Type::DateTime),
             "ISNULL" => arguments.iter().find_map(|argument| self.type_of(argument, source_columns)),

@@ -120,7 +120,7 @@ fn comparison(left: &Value, right: &Value, predicate: impl Fn(Ordering) -> bool)
 }
 
 /// Compares two values. Text is compared as in the default collation, which ignores case and trailing spaces.
-fn compare(left: &Value, right: &Value) -> Option<Ordering> {
+pub(super) fn compare(left: &Value, right: &Value) -> Option<Ordering> {
     match (left, right) {
         (Value::Null, _) | (_, Value::Null) => None,
         (Value::Text(left), Value::Text(right)) => {

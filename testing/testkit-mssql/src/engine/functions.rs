@@ -18,6 +18,7 @@ impl Run<'_> {
         match name {
             "spid" => number(self.session.id.into()),
             "trancount" => number(self.state.transactions.into()),
+            "rowcount" => number(self.row_count.cast_signed()),
             "lock_timeout" => number(self.state.lock_timeout),
             "max_connections" => number(32_767),
             _ => {
@@ -42,9 +43,14 @@ impl Run<'_> {
             }
             // Style 126 formats a time as text. The views already store times as text, so nothing needs converting.
             ("CONVERT", [_, time, Expression::Value(Value::Int(126))]) => return self.evaluate(time, row),
-            ("DATEDIFF", [Expression::Column(None, part), from, to]) => {
+            ("DATEDIFF" | "DATEDIFF_BIG", [Expression::Column(None, part), from, to]) => {
                 let (from, to) = (self.evaluate(from, row)?, self.evaluate(to, row)?);
-                return date_diff(part, &from, &to).ok_or_else(|| no_function(name).into());
+                return match date_diff(part, &from, &to) {
+                    Some(Value::Int(number)) if unqualified == "DATEDIFF" && i32::try_from(number).is_err() => {
+                        Err(SqlError::new(535, "The datediff function resulted in an overflow.").into())
+                    }
+                    difference => difference.ok_or_else(|| no_function(name).into()),
+                };
             }
             _ => {}
         }
@@ -145,11 +151,14 @@ fn scalar_function(name: &str, values: &[Value]) -> Option<Value> {
     }
 }
 
-/// Evaluates the two supported forms of `DATEDIFF`: days since 1970, and milliseconds since midnight.
+/// Evaluates the supported forms of `DATEDIFF`: days and microseconds since 1970, and milliseconds since midnight.
 fn date_diff(part: &str, from: &Value, to: &Value) -> Option<Value> {
     let Value::DateTime(days, ticks) = to else { return None };
     match (part.to_lowercase().as_str(), from) {
         ("day", Value::Text(from)) if from == "19700101" => Some(Value::Int((days - DAYS_BEFORE_1970).into())),
+        ("microsecond", Value::Text(from)) if from == "19700101" => {
+            Some(Value::Int(i64::from(days - DAYS_BEFORE_1970) * 86_400_000_000 + i64::from(*ticks) * 10_000 / 3))
+        }
         ("millisecond", Value::DateTime(from, _)) if from == days => Some(Value::Int(i64::from(*ticks) * 10 / 3)),
         _ => None,
     }

@@ -17,5 +17,6 @@ pub(crate) mod server;
 pub(crate) mod session;
 pub(crate) mod settings;
 pub(crate) mod state;
+mod tables;
 mod transactions;
 mod views;

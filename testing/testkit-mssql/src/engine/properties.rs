@@ -1,6 +1,7 @@
 //! Evaluates the functions that report server properties, database properties and permissions.
 
 use super::run::Run;
+use super::sequences::object_key;
 use crate::wire::types::Value;
 
 impl Run<'_> {
@@ -52,7 +53,12 @@ impl Run<'_> {
     fn object_id(&self, name: &str) -> Value {
         let name = name.replace(['[', ']'], "");
         let sequence = self.server.sequences().get(&self.state.database, &name).map(|sequence| sequence.object_id);
-        sequence.map_or(Value::Null, Value::Int)
+        sequence.or_else(|| self.table_id(&name)).map_or(Value::Null, Value::Int)
+    }
+
+    fn table_id(&self, name: &str) -> Option<i64> {
+        let key = object_key(&self.state.database, &name.replace(['[', ']'], ""));
+        self.server.tables().get(&key).map(|table| table.object_id)
     }
 
     /// Returns 1 if the permission is granted, 0 if it is denied, and NULL if it is unknown.
@@ -67,6 +73,9 @@ impl Run<'_> {
             // In other editions, it comes with `CONTROL` on the database, but doesn't allow `KILL`.
             "KILL DATABASE CONNECTION" => true,
             "CREATE SEQUENCE" => permissions.create_sequence,
+            "CREATE TABLE" | "ALTER" => permissions.create_table,
+            "SELECT" | "INSERT" => permissions.use_table,
+            "UPDATE" if self.table_id(&object.text()).is_some() => permissions.use_table,
             "UPDATE" => permissions.use_sequence,
             _ => return Value::Null,
         };

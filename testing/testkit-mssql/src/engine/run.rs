@@ -33,6 +33,8 @@ pub(crate) struct Run<'a> {
     pub(crate) variables: BTreeMap<String, (Type, Value)>,
     /// The nesting depth of procedures and dynamic batches.
     pub(crate) depth: u32,
+    /// `@@ROWCOUNT`: how many rows the last statement returned or changed.
+    pub(super) row_count: u64,
 }
 
 impl<'a> Run<'a> {
@@ -43,7 +45,7 @@ impl<'a> Run<'a> {
         reply: &'a mut Reply,
         flush: Flush<'a>,
     ) -> Self {
-        Self { server, session, state, reply, flush, variables: BTreeMap::new(), depth: 0 }
+        Self { server, session, state, reply, flush, variables: BTreeMap::new(), depth: 0, row_count: 0 }
     }
 
     /// Executes a request.
@@ -71,6 +73,7 @@ impl<'a> Run<'a> {
 
     /// Reports the end of a statement, with its row count if it returned a result set.
     pub(super) fn done(&mut self, rows: Option<u64>) {
+        self.row_count = rows.unwrap_or(0);
         match self.depth {
             0 => self.reply.done(rows),
             // A result set needs its end token even with NOCOUNT.
@@ -102,12 +105,12 @@ impl<'a> Run<'a> {
         }
         let outer_variables = std::mem::replace(&mut self.variables, variables);
         // When a nested batch ends, the options that it changed return to their previous values.
-        let (xact_abort, no_count) = (self.state.xact_abort, self.state.no_count);
+        let options = (self.state.xact_abort, self.state.no_count, self.state.lock_timeout);
         // A nested batch, such as one that `sp_executesql` runs, counts as running inside a procedure.
         self.depth += 1;
         let result = self.execute_batch(text);
         self.depth -= 1;
-        (self.state.xact_abort, self.state.no_count) = (xact_abort, no_count);
+        (self.state.xact_abort, self.state.no_count, self.state.lock_timeout) = options;
         let variables = std::mem::replace(&mut self.variables, outer_variables);
         result.map(|()| variables)
     }
@@ -142,6 +145,7 @@ impl<'a> Run<'a> {
             Statement::Block(statements) => return self.execute_all(statements),
             Statement::If { condition, then, otherwise } => {
                 let chosen = if self.condition(condition)? { Some(then) } else { otherwise.as_ref() };
+                self.row_count = 0;
                 return chosen.map_or(Ok(()), |chosen| self.execute_all(std::slice::from_ref(chosen)));
             }
             Statement::While { condition, body } => return self.execute_while(condition, body),
@@ -178,6 +182,8 @@ impl<'a> Run<'a> {
             Statement::CreateSequence(new) => self.create_sequence(new)?,
             Statement::AlterSequence { name, increment, restart } => self.alter_sequence(name, *increment, *restart)?,
             Statement::DropSequence(name) => self.drop_sequence(name)?,
+            Statement::CreateTable(name, columns) => self.create_table(name, columns)?,
+            Statement::Change(table, change) => return self.change_table(table, change),
         }
         self.done(None);
         Ok(())

@@ -1,10 +1,10 @@
 //! Executes `SELECT` statements and subqueries.
 
-use super::error::Stop;
-use super::evaluate::{Row, is_true};
+use super::error::{Stop, no_column};
+use super::evaluate::{Row, compare, is_true};
 use super::run::Run;
 use super::views::{Column, View};
-use crate::sql::ast::Select;
+use crate::sql::ast::{Expression, Select};
 use crate::wire::types::{Type, Value};
 
 /// Names and types of the columns.
@@ -31,9 +31,23 @@ impl Run<'_> {
             .zip(&views)
             .map(|(source, view)| (source.alias.as_str(), view.columns.as_slice()))
             .collect();
-        let joined = self.join_sources(select, &views)?;
+        // The server checks the names before it reads any row.
+        for (item, _) in &select.items {
+            if let Expression::Column(_, name) = item
+                && !views.iter().flat_map(|view| &view.columns).any(|column| column.name.eq_ignore_ascii_case(name))
+            {
+                return Err(no_column(name).into());
+            }
+        }
+        let mut ordered = Vec::new();
+        for row in self.join_sources(select, &views)? {
+            ordered.push((select.order.as_ref().map_or(Ok(Value::Null), |order| self.evaluate(order, &row))?, row));
+        }
+        // NULL sorts first.
+        let by_null = |left: &Value, right: &Value| (*left != Value::Null).cmp(&(*right != Value::Null));
+        ordered.sort_by(|(left, _), (right, _)| compare(left, right).unwrap_or_else(|| by_null(left, right)));
         let mut rows = Vec::new();
-        for row in &joined {
+        for (_, row) in ordered.iter().take(select.top.unwrap_or(usize::MAX)) {
             rows.push(select.items.iter().map(|(value, _)| self.evaluate(value, row)).collect::<Result<Vec<_>, _>>()?);
         }
         let headers = self.headers(select, &source_columns, &rows);

@@ -34,13 +34,14 @@ impl Sequence {
 /// All sequences, by database, schema and name.
 #[derive(Debug, Default)]
 pub(crate) struct Sequences {
-    by_name: BTreeMap<(String, String, String), Sequence>,
+    by_name: BTreeMap<ObjectKey, Sequence>,
 }
 
-type SequenceKey = (String, String, String);
+/// The database, schema and name of a sequence or table.
+pub(super) type ObjectKey = (String, String, String);
 
 /// Resolves a name that may be qualified.
-fn sequence_key(database: &str, name: &str) -> SequenceKey {
+pub(super) fn object_key(database: &str, name: &str) -> ObjectKey {
     let mut parts: Vec<&str> = name.split('.').collect();
     let unqualified = parts.pop().unwrap_or_default().to_lowercase();
     let schema = parts.pop().filter(|part| !part.is_empty()).unwrap_or("dbo").to_lowercase();
@@ -50,22 +51,22 @@ fn sequence_key(database: &str, name: &str) -> SequenceKey {
 
 impl Sequences {
     pub(crate) fn get(&mut self, database: &str, name: &str) -> Option<&mut Sequence> {
-        self.by_name.get_mut(&sequence_key(database, name))
+        self.by_name.get_mut(&object_key(database, name))
     }
 
     /// Creates a sequence. Returns `false` if it already exists.
     pub(crate) fn create(&mut self, database: &str, name: &str, sequence: Sequence) -> bool {
-        let sequence_key = sequence_key(database, name);
-        let is_new = !self.by_name.contains_key(&sequence_key);
+        let key = object_key(database, name);
+        let is_new = !self.by_name.contains_key(&key);
         if is_new {
-            self.by_name.insert(sequence_key, sequence);
+            self.by_name.insert(key, sequence);
         }
         is_new
     }
 
     /// Drops a sequence. Returns `false` if it doesn't exist.
     pub(crate) fn remove(&mut self, database: &str, name: &str) -> bool {
-        self.by_name.remove(&sequence_key(database, name)).is_some()
+        self.by_name.remove(&object_key(database, name)).is_some()
     }
 
     pub(crate) fn in_database(&self, database: &str) -> Vec<Sequence> {

@@ -12,6 +12,7 @@ use super::faults::Faults;
 use super::sequences::Sequences;
 use super::session::{Identity, Interrupt, Item, Session};
 use super::settings::Settings;
+use super::tables::Tables;
 use crate::gate::Gate;
 use crate::locks::Table;
 
@@ -36,6 +37,8 @@ pub(crate) struct Server {
     settings: Mutex<Settings>,
     locks: Mutex<Table>,
     sequences: Mutex<Sequences>,
+    tables: Mutex<Tables>,
+    table_writer: Mutex<()>,
     sessions: Mutex<BTreeMap<i32, Arc<Session>>>,
     statements: Mutex<Vec<Statement>>,
     /// The requests that the stand-in didn't understand.
@@ -56,6 +59,8 @@ impl Server {
             settings: Mutex::new(settings),
             locks: Mutex::default(),
             sequences: Mutex::default(),
+            tables: Mutex::default(),
+            table_writer: Mutex::default(),
             sessions: Mutex::default(),
             statements: Mutex::default(),
             unknown_statements: Mutex::default(),
@@ -81,7 +86,16 @@ impl Server {
         locked(&self.sequences)
     }
 
-    /// Returns a unique id for a transaction, a sequence or a prepared statement.
+    pub(crate) fn tables(&self) -> MutexGuard<'_, Tables> {
+        locked(&self.tables)
+    }
+
+    /// Lets one statement at a time change a table. Take it before any other mutex.
+    pub(crate) fn table_writer(&self) -> MutexGuard<'_, ()> {
+        locked(&self.table_writer)
+    }
+
+    /// Returns a unique id for a transaction, a sequence, a table or a prepared statement.
     pub(crate) fn next_id(&self) -> u64 {
         self.last_id.fetch_add(1, Ordering::SeqCst) + 1
     }

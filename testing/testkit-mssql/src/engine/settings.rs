@@ -20,11 +20,23 @@ pub struct Permissions {
     pub create_sequence: bool,
     /// `UPDATE` on sequences, which `NEXT VALUE FOR` needs. Without it, the statement fails with error 229.
     pub use_sequence: bool,
+    /// `CREATE TABLE` in the database, and `ALTER` on its schemas. Without them, the statement fails with error 262.
+    pub create_table: bool,
+    /// `SELECT`, `INSERT`, `UPDATE` and `DELETE` on tables. Without them, the statement fails with error 229.
+    pub use_table: bool,
 }
 
 impl Default for Permissions {
     fn default() -> Self {
-        Self { execute: true, kill: true, view_server_state: true, create_sequence: true, use_sequence: true }
+        Self {
+            execute: true,
+            kill: true,
+            view_server_state: true,
+            create_sequence: true,
+            use_sequence: true,
+            create_table: true,
+            use_table: true,
+        }
     }
 }
 

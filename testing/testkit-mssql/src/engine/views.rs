@@ -11,7 +11,7 @@ use crate::wire::types::{Type, Value};
 
 #[derive(Debug, Clone)]
 pub(super) struct Column {
-    pub(super) name: &'static str,
+    pub(super) name: String,
     pub(super) kind: Type,
 }
 
@@ -21,8 +21,8 @@ pub(super) struct View {
     pub(super) rows: Vec<Vec<Value>>,
 }
 
-fn column(name: &'static str, kind: Type) -> Column {
-    Column { name, kind }
+fn column(name: &str, kind: Type) -> Column {
+    Column { name: name.to_owned(), kind }
 }
 
 const TEXT: Type = Type::Text(Some(256));
@@ -42,6 +42,7 @@ impl Run<'_> {
             "dm_tran_locks" => Ok(self.tran_locks()?),
             "dm_exec_sessions" => Ok(self.exec_sessions()),
             "sequences" => Ok(self.sequences_view()),
+            _ if !name.to_lowercase().starts_with("sys.") => Ok(self.table_view(name)?),
             _ => {
                 self.server.log_unknown(format!("FROM {name}"));
                 Err(no_object(name).into())

@@ -42,6 +42,28 @@ pub(crate) enum Statement {
         restart: Option<i64>,
     },
     DropSequence(String),
+    CreateTable(String, Vec<NewColumn>),
+    /// Changes the rows of the named table.
+    Change(String, Change),
+}
+
+/// A column of `CREATE TABLE`.
+#[derive(Debug, Clone)]
+pub(crate) struct NewColumn {
+    pub(crate) name: String,
+    pub(crate) kind: Type,
+    /// `NOT NULL`.
+    pub(crate) is_required: bool,
+    pub(crate) is_key: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) enum Change {
+    /// The columns, and the query for their values.
+    Insert(Vec<String>, Box<Select>),
+    /// The assignments, and the condition.
+    Update(Vec<(String, Expression)>, Expression),
+    Delete(Expression),
 }
 
 /// The options of `CREATE SEQUENCE`.
@@ -71,6 +93,9 @@ pub(crate) struct Select {
     pub(crate) items: Vec<(Expression, String)>,
     pub(crate) from: Vec<Source>,
     pub(crate) condition: Option<Expression>,
+    /// `ORDER BY`, ascending.
+    pub(crate) order: Option<Expression>,
+    pub(crate) top: Option<usize>,
 }
 
 /// A view to read from, with its `ON` condition if it is left-joined.

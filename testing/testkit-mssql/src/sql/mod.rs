@@ -6,5 +6,6 @@ mod lexer;
 mod parser;
 mod select;
 mod statement;
+mod table;
 
 pub(crate) use parser::{declarations, parse};

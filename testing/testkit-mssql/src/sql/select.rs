@@ -1,4 +1,4 @@
-//! Parses `SELECT`, with sources, joins and a condition.
+//! Parses `SELECT`, with a limit, sources, joins, a condition and an order.
 
 use super::ast::{Expression, Select, Source};
 use super::parser::{Parsed, Parser};
@@ -12,6 +12,7 @@ impl Parser {
             return Err(self.unexpected());
         }
         self.expect_word("SELECT")?;
+        let top = self.eat_word("TOP").then(|| self.top()).transpose()?;
         let mut items = Vec::new();
         loop {
             items.push(self.item(depth)?);
@@ -21,7 +22,15 @@ impl Parser {
         }
         let from = if self.eat_word("FROM") { self.sources(depth)? } else { Vec::new() };
         let condition = if self.eat_word("WHERE") { Some(self.or(depth + 1)?) } else { None };
-        Ok(Select { items, from, condition })
+        let order = self.eat_words(&["ORDER", "BY"]).then(|| self.or(depth + 1)).transpose()?;
+        Ok(Select { items, from, condition, order, top })
+    }
+
+    fn top(&mut self) -> Parsed<usize> {
+        self.expect_symbol("(")?;
+        let count = usize::try_from(self.number()?).map_err(|_| self.unexpected())?;
+        self.expect_symbol(")")?;
+        Ok(count)
     }
 
     fn item(&mut self, depth: usize) -> Parsed<(Expression, String)> {

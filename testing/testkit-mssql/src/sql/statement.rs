@@ -72,6 +72,18 @@ impl Parser {
         if self.eat_word("RAISERROR") {
             return self.raiserror();
         }
+        if self.eat_words(&["CREATE", "TABLE"]) {
+            return self.create_table();
+        }
+        if self.eat_words(&["INSERT", "INTO"]) {
+            return self.insert();
+        }
+        if self.eat_word("UPDATE") {
+            return self.update();
+        }
+        if self.eat_words(&["DELETE", "FROM"]) {
+            return self.delete();
+        }
         if self.eat_words(&["CREATE", "SEQUENCE"]) {
             return self.create_sequence();
         }

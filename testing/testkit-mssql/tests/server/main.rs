@@ -14,3 +14,4 @@ mod protocol;
 mod queue;
 mod random;
 mod statements;
+mod tables;

@@ -107,6 +107,8 @@ async fn doctor_queries_reflect_the_settings() {
         view_server_state: false,
         create_sequence: false,
         use_sequence: false,
+        create_table: false,
+        use_table: false,
     };
     for (permissions, expected) in [(Permissions::default(), 1), (no_permissions, 0)] {
         server.permissions(permissions);
