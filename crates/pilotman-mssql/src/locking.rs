@@ -7,15 +7,16 @@ use std::sync::Arc;
 
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, LossReason, Result};
-use pilotman_session::{Attempted, Driver, Granted, Session, Stop};
+use pilotman_session::{Attempted, Driver, Granted, Session, Stop, permits};
 
 use crate::connect::Connector;
 use crate::driver::Client;
 use crate::failure;
+use crate::permits::Permits;
 use crate::request::{Cookie, Mode, MsSqlRequest};
 use crate::session::{Millis, MsSqlSession};
 use crate::statements::PING;
-use crate::{permits, tokens};
+use crate::tokens;
 
 /// The maximum number of locks that one statement releases.
 const MAX_RELEASES_PER_STATEMENT: usize = 32;
@@ -67,24 +68,26 @@ impl Session for MsSqlSession {
     async fn try_lock(&mut self, request: &MsSqlRequest, _: &[Cookie]) -> Result<Attempted<Cookie>> {
         let name = &request.resource.name;
         let permit = match request.mode {
-            Mode::Permit(permits) => permits::attempt(self, &request.resource, permits).await?,
+            Mode::Permit(limit) => Permits { session: self, resource: &request.resource, limit }.attempt().await?,
             // This session holds the lock for another request, and the server would grant it again.
             // `Elsewhere` makes the pool retry on another session.
             _ if self.held.contains(&**name) => return Ok(Attempted::Elsewhere),
             mode => self.request_lock(name, mode.name(), Millis::ZERO).await?.then_some(0),
         };
         match permit {
-            Some(cookie) => self.complete_grant(request, cookie).await.map(Attempted::Granted),
+            Some(cookie) => self.complete_grant(request, cookie.into()).await.map(Attempted::Granted),
             None => Ok(Attempted::Contended),
         }
     }
 
     async fn lock(&mut self, request: &MsSqlRequest, mut stop: Stop) -> Result<Option<Granted<Cookie>>> {
         let permit = match request.mode {
-            Mode::Permit(permits) => permits::wait(self, &request.resource, permits, &mut stop).await?,
+            Mode::Permit(limit) => {
+                permits::wait(&mut Permits { session: self, resource: &request.resource, limit }, &mut stop).await?
+            }
             mode => self.wait(&request.resource.name, mode, &mut stop).await?.then_some(0),
         };
-        Ok(permit.map(|cookie| Granted { cookie, token: None }))
+        Ok(permit.map(|cookie| Granted { cookie: cookie.into(), token: None }))
     }
 
     async fn complete_wait(&mut self, request: &MsSqlRequest, granted: Granted<Cookie>) -> Result<Granted<Cookie>> {
