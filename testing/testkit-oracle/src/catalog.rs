@@ -20,6 +20,10 @@ pub enum Privilege {
     CreateSequence,
     /// ALTER on sequences.
     AlterSequence,
+    /// CREATE TABLE.
+    CreateTable,
+    /// DELETE on tables.
+    DeleteRows,
 }
 
 /// A sequence. Only `last` and `increment` affect `NEXTVAL`; `ALL_SEQUENCES` shows the rest.

@@ -196,7 +196,10 @@ impl Connection {
             }
             Call::Commit | Call::Rollback => {
                 let result = shared.database.locks.check(sid).map_err(OraError::from);
-                shared.database.locks.end_transaction(sid);
+                match (&call, &result) {
+                    (Call::Commit, Ok(())) => shared.database.commit(sid),
+                    _ => shared.database.roll_back(sid),
+                }
                 (Reply::Transaction, result.map(|()| message::status()))
             }
             Call::Logoff => {

@@ -12,6 +12,7 @@ mod packet;
 mod password;
 mod plsql;
 mod server;
+mod tables;
 mod ttc;
 
 pub use catalog::{Catalog, Privilege, Sequence};

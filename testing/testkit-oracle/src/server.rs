@@ -10,10 +10,11 @@
 //!   ORA-01017. `Settings::has_old_password` and `Settings::demands_encryption` make the server require features that
 //!   some drivers lack.
 //! - **Execute, re-execute.** Runs anonymous blocks with IN, OUT and IN OUT binds of VARCHAR2, CHAR and NUMBER (64-bit
-//!   integers). Answers queries on DUAL and a few system views, directly or through a `REF CURSOR`. Also runs ALTER
-//!   SESSION SET, CREATE SEQUENCE, ALTER SEQUENCE and ALTER SYSTEM KILL SESSION.
-//! - **Ping, commit, rollback, logoff.** Answers all four. There are no transactions, so commit and rollback only free
-//!   the locks requested with `release_on_commit`.
+//!   integers). Answers queries on tables and a few system views, directly or through a `REF CURSOR`. Also runs
+//!   INSERT, UPDATE, DELETE, COMMIT, CREATE TABLE, CREATE SEQUENCE, ALTER SEQUENCE, ALTER SESSION SET and ALTER SYSTEM
+//!   KILL SESSION.
+//! - **Ping, commit, rollback, logoff.** Answers all four. Commit and rollback also free the locks requested with
+//!   `release_on_commit`.
 //! - **Piggybacks (data sent along with a call).** Reads the list of closed cursors, and session labels such as the
 //!   module and the action.
 //! - **Markers (packets that interrupt or reset a call).** An interrupt ends the running call. The server answers with
@@ -31,7 +32,7 @@ use std::{io, mem};
 use crate::builtin::Builtin;
 use crate::catalog::{Catalog, Privilege};
 use crate::connection;
-use crate::database::OraError;
+use crate::database::{OraError, Value};
 use crate::dbms_lock::{Entry, LockTable, Sid};
 use crate::faults::{Fault, FaultInjector, Moment, Reply};
 use crate::password::Verifier;
@@ -177,6 +178,18 @@ impl StandIn {
     #[must_use]
     pub fn lock_table(&self) -> &LockTable {
         &self.shared.database.locks
+    }
+
+    /// The committed rows of the table `OWNER.NAME`, in the order of their keys, or `None` if it doesn't exist.
+    #[must_use]
+    pub fn rows(&self, table: &str) -> Option<Vec<Vec<Value>>> {
+        self.shared.database.state().tables.read(None, table).ok().map(|(_, rows)| rows.into_values().collect())
+    }
+
+    /// Returns whether a statement has ever waited for a row that another transaction had locked.
+    #[must_use]
+    pub fn has_waited_for_row(&self) -> bool {
+        self.shared.database.state().has_waited_for_row
     }
 
     /// The sessions that are logged in.

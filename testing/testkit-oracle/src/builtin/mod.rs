@@ -1,16 +1,19 @@
 //! The database behind the stand-in: runs statements, and calls `DBMS_LOCK` and the other packages.
 
+mod dml;
 mod query;
 mod views;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use crate::catalog::{Catalog, Privilege};
 use crate::database::{Cell, OraError, Outcome, Value};
 use crate::dbms_lock::{Ended, Lock, LockTable, MAXWAIT, Sid};
 use crate::faults::Moment;
 use crate::plsql::{self, Assignable, Call, Expression, Sql, Statement};
+use crate::tables::Tables;
 
 /// The number of the only instance.
 const INSTANCE: u32 = 1;
@@ -28,6 +31,9 @@ pub(crate) struct Builtin {
 #[derive(Debug, Default)]
 pub(crate) struct State {
     pub(crate) catalog: Catalog,
+    pub(crate) tables: Tables,
+    /// Whether a statement has ever waited for a row that another transaction had locked.
+    pub(crate) has_waited_for_row: bool,
     pub(crate) sessions: BTreeMap<Sid, SessionState>,
     /// The injected errors, each with the text that triggers it.
     pub(crate) errors: HashMap<Moment, (String, OraError)>,
@@ -57,6 +63,8 @@ struct Execution<'a> {
     variables: BTreeMap<String, Value>,
     /// `None` outside a query.
     scope: Option<query::Scope>,
+    /// `SQL%ROWCOUNT`.
+    row_count: usize,
 }
 
 impl Builtin {
@@ -79,7 +87,10 @@ impl Builtin {
         self.locks.check(sid)?;
         *self.state().statement_counts.entry(sql.into()).or_default() += 1;
         self.fail_if_injected(Moment::Before, sql)?;
+        let savepoint = self.state().tables.savepoint(sid);
         let outcome = self.run(sid, sql, binds).inspect_err(|error| {
+            // A statement or a block that fails has no effect on the tables, except for what it has committed.
+            self.state().tables.roll_back(sid, savepoint);
             // These codes mean: unknown column, unknown table, and a statement that doesn't compile.
             if matches!(error.code, 904 | 942 | 6550) {
                 self.state().unknown_statements.push(sql.into());
@@ -98,6 +109,7 @@ impl Builtin {
             inputs: vec![false; binds.len()],
             variables: BTreeMap::new(),
             scope: None,
+            row_count: 0,
         };
         execution.execute(plsql::parse(sql)?)
     }
@@ -117,6 +129,17 @@ impl Builtin {
     pub(crate) fn close(&self, sid: Sid) {
         self.locks.close(sid);
         self.state().sessions.remove(&sid);
+        self.roll_back(sid);
+    }
+
+    pub(crate) fn commit(&self, sid: Sid) {
+        self.state().tables.commit(sid);
+        self.locks.end_transaction(sid);
+    }
+
+    pub(crate) fn roll_back(&self, sid: Sid) {
+        self.state().tables.roll_back(sid, 0);
+        self.locks.end_transaction(sid);
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
@@ -143,6 +166,17 @@ impl Execution<'_> {
         match sql {
             Sql::Select(query) => return self.select(&query),
             Sql::Block(statements) => return self.block(&statements),
+            Sql::Dml(dml) => self.dml(&dml)?,
+            Sql::CreateTable(name, layout) => {
+                self.database.commit(self.sid);
+                let name = self.qualify(&name)?;
+                let mut state = self.database.state();
+                state.catalog.require(Privilege::CreateTable)?;
+                if state.tables.exists(&name) || state.catalog.other_objects.contains(&name) {
+                    return Err(OraError::new(955, "name is already used by an existing object"));
+                }
+                state.tables.create(name, layout);
+            }
             Sql::AlterSession => {}
             Sql::KillSession(session) => self.kill_session(&session)?,
             Sql::CreateSequence(name, sequence) => {
@@ -179,8 +213,30 @@ impl Execution<'_> {
         if uses_locks && self.database.is_denied(Privilege::DbmsLock) {
             return Err(undeclared("SYS.DBMS_LOCK"));
         }
+        if let Some(cursor) = self.statements(statements)? {
+            return Ok(cursor);
+        }
+        // A bind that the block hasn't assigned is an input, even if only a skipped branch reads it.
+        let inputs = self.inputs.iter().zip(&self.outs).map(|(is_read, out)| *is_read || out.is_none()).collect();
+        Ok(Outcome::Block { outs: std::mem::take(&mut self.outs), inputs })
+    }
+
+    /// Runs statements. Stops at one that opens a cursor, and returns its rows.
+    fn statements(&mut self, statements: &[Statement]) -> Result<Option<Outcome>, OraError> {
         for statement in statements {
             match statement {
+                Statement::If(conditions, branch) => {
+                    if self.meets_all(conditions, true)?
+                        && let Some(cursor) = self.statements(branch)?
+                    {
+                        return Ok(Some(cursor));
+                    }
+                }
+                // The compiler finds a missing table, column or privilege in the SQL of a block.
+                Statement::Dml(dml) => self.dml(dml).map_err(|error| match error.code {
+                    904 | 942 | 1031 => OraError::not_compiled(format_args!("PL/SQL: {error}")),
+                    _ => error,
+                })?,
                 Statement::Assign(target, expression) => {
                     let value = self.evaluate(expression)?;
                     self.assign(target, value);
@@ -188,7 +244,7 @@ impl Execution<'_> {
                 Statement::Call(call) => self.procedure(call)?,
                 Statement::Open(query, using) => {
                     let binds = self.evaluate_all(using)?;
-                    return self.database.run(self.sid, query, &binds);
+                    return self.database.run(self.sid, query, &binds).map(Some);
                 }
                 Statement::Immediate(sql, into) => match (self.execute_immediate(sql)?, into) {
                     (Outcome::Rows { rows, .. }, Some(target)) => {
@@ -200,7 +256,7 @@ impl Execution<'_> {
                 },
             }
         }
-        Ok(Outcome::Block { outs: std::mem::take(&mut self.outs), inputs: std::mem::take(&mut self.inputs) })
+        Ok(None)
     }
 
     fn assign(&mut self, target: &Assignable, value: Value) {
@@ -231,6 +287,10 @@ impl Execution<'_> {
                 Ok(sent.clone())
             }
             Expression::Call(call) => self.function(call),
+            Expression::Case(conditions, choices) => {
+                let is_met = self.meets_all(conditions, true)?;
+                self.evaluate(&choices[usize::from(!is_met)])
+            }
         }
     }
 
@@ -287,8 +347,12 @@ impl Execution<'_> {
                     )
                 })?;
                 // `ALLOCATE_UNIQUE` commits the transaction, as documented.
-                self.database.locks.end_transaction(self.sid);
+                self.database.commit(self.sid);
                 self.assign(target, Value::Text(handle));
+            }
+            "DBMS_LOCK.SLEEP" => {
+                let seconds = self.arguments(call, &["SECONDS"])?.text("SECONDS")?.parse();
+                std::thread::sleep(Duration::from_secs_f64(seconds.map_err(|_| wrong_arguments(call))?));
             }
             "DBMS_APPLICATION_INFO.SET_MODULE" => {
                 let arguments = self.arguments(call, &["MODULE_NAME", "ACTION_NAME"])?;

@@ -1,15 +1,20 @@
 //! Parses the subset of SQL and PL/SQL that the stand-in executes.
 
+mod dml;
 mod sql;
 
 use crate::catalog::Sequence;
 use crate::database::OraError;
+use crate::tables::Layout;
+pub(crate) use dml::Dml;
 pub(crate) use sql::{Condition, Query};
 
 #[derive(Debug)]
 pub(crate) enum Sql {
     Block(Vec<Statement>),
     Select(Query),
+    Dml(Dml),
+    CreateTable(String, Layout),
     CreateSequence(String, Sequence),
     /// `ALTER SEQUENCE … INCREMENT BY`.
     SetIncrement(String, i64),
@@ -26,6 +31,9 @@ pub(crate) enum Statement {
     Immediate(String, Option<Assignable>),
     /// `OPEN :cursor FOR`, with its query and the values of its `USING` clause.
     Open(String, Vec<Expression>),
+    /// `IF … THEN … END IF`.
+    If(Vec<Condition>, Vec<Statement>),
+    Dml(Dml),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,6 +51,8 @@ pub(crate) enum Expression {
     Null,
     /// A call, or a column.
     Call(Call),
+    /// `CASE WHEN … THEN … ELSE … END`.
+    Case(Vec<Condition>, Box<[Expression; 2]>),
 }
 
 #[derive(Debug)]
@@ -63,13 +73,15 @@ enum Token {
     Symbol(&'static str),
 }
 
-const SYMBOLS: [&str; 9] = [":=", "=>", "||", "(", ")", ",", ";", ".", "="];
+const SYMBOLS: [&str; 14] = [":=", "=>", "||", "<=", ">=", "(", ")", ",", ";", ".", "=", "<", ">", "%"];
 
-/// Parses an anonymous block, a query or a DDL statement.
+/// Parses an anonymous block or an SQL statement.
 pub(crate) fn parse(sql: &str) -> Result<Sql, OraError> {
     let mut parser = Parser { tokens: tokens(sql)?, position: 0, binds: Vec::new(), variables: Vec::new() };
     let sql = if parser.eat_word("SELECT") {
-        parser.select()?
+        Sql::Select(parser.select()?)
+    } else if let Some(dml) = parser.dml()? {
+        Sql::Dml(dml)
     } else if parser.eat_word("CREATE") {
         parser.create()?
     } else if parser.eat_word("ALTER") {
@@ -102,6 +114,11 @@ fn tokens(sql: &str) -> Result<Vec<Token>, OraError> {
             let length = word_length(name);
             tokens.push(Token::Bind(name[..length].to_uppercase()));
             length + 1
+        } else if let Some(digits) = rest.strip_prefix("0.") {
+            // Values have no fractions, so a fraction stays a text, which its user converts.
+            let length = word_length(digits) + 2;
+            tokens.push(Token::Text(rest[..length].into()));
+            length
         } else {
             let length = word_length(rest);
             let text = &rest[..length];
@@ -160,6 +177,11 @@ impl Parser {
 
     fn eat_word(&mut self, word: &str) -> bool {
         self.eat(&Token::Word(word.into()))
+    }
+
+    /// Skips two keywords that belong together, if the first comes next.
+    fn eat_pair(&mut self, first: &str, second: &str) -> Result<bool, OraError> {
+        if self.eat_word(first) { self.expect_keyword(second).map(|()| true) } else { Ok(false) }
     }
 
     fn eat_symbol(&mut self, symbol: &'static str) -> bool {
@@ -223,23 +245,39 @@ impl Parser {
         } else {
             self.expect_keyword("BEGIN")?;
         }
+        let statements = self.statements()?;
+        self.expect_symbol(";")?;
+        Ok(Sql::Block(statements))
+    }
+
+    /// Parses statements, and the `END` that follows them.
+    fn statements(&mut self) -> Result<Vec<Statement>, OraError> {
         let mut statements = Vec::new();
         while !self.eat_word("END") {
             statements.push(self.statement()?);
             self.expect_symbol(";")?;
         }
-        self.expect_symbol(";")?;
-        Ok(Sql::Block(statements))
+        Ok(statements)
     }
 
     fn statement(&mut self) -> Result<Statement, OraError> {
+        if let Some(dml) = self.dml()? {
+            return Ok(Statement::Dml(dml));
+        }
+        if self.eat_word("IF") {
+            let conditions = self.conditions()?;
+            self.expect_keyword("THEN")?;
+            let statements = self.statements()?;
+            return self.expect_keyword("IF").map(|()| Statement::If(conditions, statements));
+        }
         if self.eat_word("OPEN") {
             let Expression::Assignable(Assignable::Bind(0)) = self.expression()? else {
                 return Err(self.unexpected_previous_token());
             };
             self.expect_keyword("FOR")?;
             let query = self.text()?;
-            return Ok(Statement::Open(query, if self.eat_word("USING") { self.expressions()? } else { Vec::new() }));
+            let using = if self.eat_word("USING") { self.list(Self::expression)? } else { Vec::new() };
+            return Ok(Statement::Open(query, using));
         }
         if self.eat_word("EXECUTE") {
             self.expect_keyword("IMMEDIATE")?;
@@ -261,12 +299,24 @@ impl Parser {
         }
     }
 
-    fn expressions(&mut self) -> Result<Vec<Expression>, OraError> {
-        let mut expressions = vec![self.expression()?];
+    /// Parses items that are separated by commas.
+    fn list<T>(&mut self, item: fn(&mut Self) -> Result<T, OraError>) -> Result<Vec<T>, OraError> {
+        let mut items = vec![item(self)?];
         while self.eat_symbol(",") {
-            expressions.push(self.expression()?);
+            items.push(item(self)?);
         }
-        Ok(expressions)
+        Ok(items)
+    }
+
+    /// Parses what follows `CASE`.
+    fn case(&mut self) -> Result<Expression, OraError> {
+        self.expect_keyword("WHEN")?;
+        let conditions = self.conditions()?;
+        self.expect_keyword("THEN")?;
+        let then = self.expression()?;
+        self.expect_keyword("ELSE")?;
+        let otherwise = self.expression()?;
+        self.expect_keyword("END").map(|()| Expression::Case(conditions, Box::new([then, otherwise])))
     }
 
     fn expression(&mut self) -> Result<Expression, OraError> {
@@ -280,6 +330,7 @@ impl Parser {
 
     fn operand(&mut self) -> Result<Expression, OraError> {
         Ok(match self.next() {
+            Some(Token::Text(text)) if text.is_empty() => Expression::Null,
             Some(Token::Text(text)) => Expression::Text(text),
             Some(Token::Number(number)) => Expression::Number(number),
             Some(Token::Bind(name)) => {
@@ -291,6 +342,10 @@ impl Parser {
             }
             Some(Token::Word(word)) => match word.as_str() {
                 "NULL" => Expression::Null,
+                "CASE" => self.case()?,
+                "SQL" if self.eat_symbol("%") => {
+                    Expression::Call(Call { routine: format!("SQL%{}", self.word()?), arguments: Vec::new() })
+                }
                 "TRUE" => Expression::Number(1),
                 "FALSE" => Expression::Number(0),
                 _ => {

@@ -5,3 +5,4 @@ mod driver;
 mod faults;
 mod python_driver;
 mod support;
+mod tables;
