@@ -4,16 +4,18 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Holder, Inspection, Prepared};
+use pilotman_core::backend::{
+    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
+};
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Primitive, Result, Target, Waiting};
-use pilotman_session::{Sessions, delegate_to_sessions};
+use pilotman_session::{Sessions, delegate_records, delegate_to_sessions};
 
 use crate::connect::Connector;
 use crate::driver::Driver;
 use crate::locking::OracleDriver;
 use crate::names::LockName;
 use crate::options::{MIN_HEARTBEAT, Oracle};
-use crate::request::{Mode, OracleRequest};
+use crate::request::OracleRequest;
 use crate::{doctor, inspect};
 
 /// A backend that implements locks with `DBMS_LOCK`. See the [crate documentation](crate).
@@ -21,7 +23,7 @@ use crate::{doctor, inspect};
 /// # Rare cases
 ///
 /// - A waiter whose process is stopped blocks the others if it was upgrading, was just taking its turn, or has missed
-///   three turns.
+///   three turns. A waiter for a semaphore keeps a permit if it was just taking one.
 pub struct OracleBackend {
     sessions: Sessions<OracleDriver>,
     connector: Arc<Connector>,
@@ -32,8 +34,9 @@ impl OracleBackend {
     ///
     /// # Errors
     ///
-    /// Returns `Misconfigured` if an option is invalid, the heartbeat is shorter than 2 s, or the options allow no
-    /// session. Returns `Unsupported` if the selected driver is not built in.
+    /// Returns `Misconfigured` if an option is invalid, the heartbeat is shorter than 2 s, the options allow no
+    /// session, or the record table names a schema and the token sequence doesn't. Returns `Unsupported` if the
+    /// selected driver is not built in.
     pub fn new(oracle: Oracle) -> Result<Self> {
         let driver = driver(&oracle)?;
         Self::with_driver(oracle, driver)
@@ -51,6 +54,12 @@ impl OracleBackend {
                 "the heartbeat is shorter than {MIN_HEARTBEAT:?}, the minimum for checks during a wait"
             )));
         }
+        if oracle.quoted_record_table().contains('.') && !oracle.token_sequence.contains('.') {
+            return Err(Error::misconfigured("record-table names a schema, but token-sequence doesn't").with_advice(
+                "add the schema to token-sequence too: tokens order the records, so users who share the table must \
+                 share the sequence",
+            ));
+        }
         let options = oracle.sessions.clone();
         let connector = Arc::new(Connector::new(oracle, driver));
         Ok(Self { sessions: Sessions::new(OracleDriver(connector.clone()), options)?, connector })
@@ -63,25 +72,30 @@ impl OracleBackend {
 
     /// Kills the sessions that hold `target`. If `only` is set, kills only the sessions of the listed holders.
     async fn end_holders(&self, target: &Target, only: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
-        let name = self.request(target, false)?.name;
+        let lock = self.request(target, false)?;
         self.sessions
-            .visit(move |session| Box::pin(async move { inspect::end_holders(session, &name, only.as_deref()).await }))
+            .visit(move |session| Box::pin(async move { inspect::end_holders(session, &lock, only.as_deref()).await }))
             .await
     }
 
     /// Builds the lock request for `target`. Sends nothing.
     fn request(&self, target: &Target, wants_token: bool) -> Result<OracleRequest> {
-        let unsupported = || {
-            self.unsupported(target.primitive).unwrap_or_else(|| Error::unsupported("this primitive is not supported"))
-        };
-        let mode = Mode::from_primitive(target.primitive).ok_or_else(unsupported)?;
         let name = match target.name.is_physical() {
             true => LockName::physical(target.name.as_str())?,
             false => LockName::new(target.name.as_str(), target.primitive, &self.connector.oracle)?,
         };
-        Ok(OracleRequest { name, mode, wants_token })
+        if let Primitive::Permit(_) = target.primitive {
+            name.ensure_semaphore()?;
+        }
+        Ok(OracleRequest::new(name, target.primitive, wants_token))
+    }
+
+    fn job_lock(&self, target: &Target) -> Option<LockName> {
+        self.request(target, false).ok().map(|request| request.name)
     }
 }
+
+delegate_records!(OracleBackend);
 
 /// Returns the driver that the options select.
 fn driver(oracle: &Oracle) -> Result<Arc<dyn Driver>> {
@@ -122,6 +136,8 @@ impl Backend for OracleBackend {
         capabilities.mutex = true;
         capabilities.rw_lock = true;
         capabilities.upgradeable = true;
+        capabilities.semaphore = true;
+        (capabilities.records, capabilities.prune) = (true, true);
         capabilities.fencing = Fencing::OnRequest;
         capabilities.fencing_scope = "Tokens keep increasing across restarts and crashes, among clients that use the \
                                       same sequence. By default each user has a separate sequence; to share one, \
@@ -150,13 +166,6 @@ impl Backend for OracleBackend {
         capabilities
     }
 
-    fn unsupported(&self, primitive: Primitive) -> Option<Error> {
-        inspect::unsupported_reason(primitive).map(|why| {
-            Error::unsupported(format!("Oracle Database has no {primitive} locks: {why}"))
-                .with_advice("use a mutex or a reader-writer lock, or a backend that supports them (postgres, redis)")
-        })
-    }
-
     fn start(&self, environment: Environment) {
         self.connector.environment.set(environment.clone());
         self.sessions.start(environment);
@@ -182,15 +191,23 @@ impl Backend for OracleBackend {
 
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move {
-            let (name, target) = (self.request(target, false)?.name, target.clone());
+            let (lock, target) = (self.request(target, false)?, target.clone());
             self.sessions
-                .visit(move |session| Box::pin(async move { inspect::inspect(session, &name, &target).await }))
+                .visit(move |session| Box::pin(async move { inspect::inspect(session, &lock, &target).await }))
                 .await
         })
     }
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
         Box::pin(self.sessions.visit(|session| Box::pin(async move { inspect::list(session).await })))
+    }
+
+    fn records(&self) -> Option<&dyn RecordStore> {
+        Some(self)
+    }
+
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        Box::pin(self.sessions.prune_records(older_than, is_dry_run))
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

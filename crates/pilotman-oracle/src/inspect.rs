@@ -1,6 +1,6 @@
 //! Lists and force-releases holds, if the user has the necessary permissions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, SystemTime};
 
 use pilotman_core::backend::{Holder, Inspection};
@@ -8,7 +8,8 @@ use pilotman_core::{Error, Primitive, Result, Target};
 
 use crate::driver::{Failure, Value};
 use crate::failure::{self, Answer, RDS_GRANT};
-use crate::names::LockName;
+use crate::names::semaphore_of;
+use crate::request::{Mode, OracleRequest};
 use crate::session::OracleSession;
 use crate::statements::{self, SessionId, number, text, unsigned};
 
@@ -21,6 +22,7 @@ const MARKED_FOR_KILL: u32 = 31;
 /// A hold or a wait of one session.
 struct Row {
     name: String,
+    is_permit: bool,
     held_mode: Option<i64>,
     is_waiting: bool,
     age: Option<Duration>,
@@ -37,6 +39,7 @@ fn parse_row(row: &[Value]) -> Row {
     let id_text = session.map_or_else(String::new, |id| format!(" {},{},@{}", id.sid, id.serial, id.instance));
     Row {
         name: text(row, 0).unwrap_or_default(),
+        is_permit: false,
         // Mode 0 means no hold, and mode 1 (`NL`, the null mode) excludes nobody.
         held_mode: number(row, 1).filter(|mode| *mode > 1),
         is_waiting: number(row, 2).is_some_and(|mode| mode > 0),
@@ -47,11 +50,20 @@ fn parse_row(row: &[Value]) -> Row {
 }
 
 impl Row {
+    /// Turns a row of a permit or a gate into a row of its semaphore. Returns other rows unchanged.
+    fn merge_into_semaphore(self) -> Self {
+        let Some((semaphore, is_gate)) = semaphore_of(&self.name) else { return self };
+        // Whoever has the gate is a waiter too. A waiter checks a permit by holding it in a shared mode.
+        let held_mode = self.held_mode.filter(|mode| !is_gate && *mode == Mode::Exclusive as i64);
+        Self { name: semaphore.to_owned(), is_permit: true, held_mode, is_waiting: is_gate, ..self }
+    }
+
     fn holder(&self) -> Holder {
         let mut holder = Holder::default();
         holder.owner = self.owner.clone();
         // Mode 2 is `SS` (sub shared), and mode 5 is `SSX` (shared sub exclusive).
         holder.primitive = match self.held_mode {
+            _ if self.is_permit => Some("permit"),
             Some(2) => Some("read"),
             Some(5) => Some("upgradeable_read"),
             // Other modes don't identify the primitive: a mutex, a write and an upgraded read all use `X`.
@@ -62,10 +74,24 @@ impl Row {
     }
 }
 
-async fn read_rows(session: &mut OracleSession, name: Option<&LockName>) -> Result<Vec<Row>> {
-    let rows = session.query(statements::holders(name.map(LockName::as_str))).await;
+async fn read_rows(session: &mut OracleSession, name: Option<&str>) -> Result<Vec<Row>> {
+    let rows = session.query(statements::holders(name)).await;
     let rows = rows.map_err(|failure| map_view_error(session, failure))?;
     Ok(rows.iter().map(|row| parse_row(row)).collect())
+}
+
+/// Returns the rows of one lock.
+async fn rows_of(session: &mut OracleSession, lock: &OracleRequest) -> Result<Vec<Row>> {
+    if lock.permits.is_none() {
+        return read_rows(session, Some(lock.name.as_str())).await;
+    }
+    let rows = read_rows(session, None).await?.into_iter().map(Row::merge_into_semaphore);
+    Ok(rows.filter(|row| row.is_permit && row.name == lock.name.as_str()).collect())
+}
+
+/// Returns the physical names of the locks that are held or waited for.
+pub(crate) async fn names_in_use(session: &mut OracleSession) -> Result<HashSet<String>> {
+    Ok(read_rows(session, None).await?.into_iter().map(|row| row.name).collect())
 }
 
 /// Returns the advice for a user who can't list holders.
@@ -93,9 +119,9 @@ fn map_view_error(session: &OracleSession, failure: Failure) -> Error {
 }
 
 /// Returns the state of a lock.
-pub(crate) async fn inspect(session: &mut OracleSession, name: &LockName, target: &Target) -> Result<Inspection> {
-    let rows = read_rows(session, Some(name)).await?;
-    let mut inspection = inspection_from_rows(name.as_str(), &rows);
+pub(crate) async fn inspect(session: &mut OracleSession, lock: &OracleRequest, target: &Target) -> Result<Inspection> {
+    let rows = rows_of(session, lock).await?;
+    let mut inspection = inspection_from_rows(lock.name.as_str(), &rows);
     inspection.name = Some(target.name.as_str().to_owned());
     if target.primitive == Primitive::Mutex {
         // Readers of the same physical name block the mutex, so they must not look like holders of another lock.
@@ -114,7 +140,7 @@ fn inspection_from_rows<'a>(physical: &str, rows: impl IntoIterator<Item = &'a R
 
 /// Returns all locks that are held or waited for.
 pub(crate) async fn list(session: &mut OracleSession) -> Result<Vec<Inspection>> {
-    let rows = read_rows(session, None).await?;
+    let rows: Vec<_> = read_rows(session, None).await?.into_iter().map(Row::merge_into_semaphore).collect();
     let mut rows_by_name: BTreeMap<&str, Vec<&Row>> = BTreeMap::new();
     for row in &rows {
         rows_by_name.entry(&row.name).or_default().push(row);
@@ -129,11 +155,11 @@ pub(crate) async fn list(session: &mut OracleSession) -> Result<Vec<Inspection>>
 /// includes the session's serial number and so never matches a later session.
 pub(crate) async fn end_holders(
     session: &mut OracleSession,
-    name: &LockName,
+    lock: &OracleRequest,
     only: Option<&[Holder]>,
 ) -> Result<Vec<Holder>> {
-    let mut ended = Vec::new();
-    for row in read_rows(session, Some(name)).await? {
+    let (mut ended, mut killed) = (Vec::new(), Vec::new());
+    for row in rows_of(session, lock).await? {
         let (Some(_), Some(id)) = (row.held_mode, row.session) else { continue };
         let mut holder = row.holder();
         match only {
@@ -141,7 +167,9 @@ pub(crate) async fn end_holders(
             Some(_) => {}
             None => holder.owner += ", with all other locks of its session",
         }
-        match session.run(statements::kill(&id)).await {
+        // A session can hold several permits.
+        let answer = if killed.contains(&id) { Ok(Vec::new()) } else { session.run(statements::kill(&id)).await };
+        match answer {
             Ok(_) | Err(Failure { code: Some(MARKED_FOR_KILL), .. }) => {}
             Err(failure) if failure.code == Some(OWN_SESSION) || session.id() == Some(id) => session.mark_lost(),
             Err(failure) if failure.code == Some(NO_SUCH_SESSION) => continue,
@@ -153,6 +181,7 @@ pub(crate) async fn end_holders(
                 return Err(if ended.is_empty() { error } else { error.may_have_taken_effect() });
             }
         }
+        killed.push(id);
         ended.push(holder);
     }
     Ok(ended)
@@ -165,16 +194,5 @@ pub(crate) async fn check(session: &mut OracleSession) -> Result<()> {
     match failure::parse_answer(number(&outputs, 0))? {
         Answer::OwnershipMismatch | Answer::Done => Ok(()),
         _ => Err(Error::unavailable("DBMS_LOCK returned an unexpected result").no_effect(true)),
-    }
-}
-
-/// Explains why a primitive is unsupported, and returns `None` if it is supported.
-pub(crate) fn unsupported_reason(primitive: Primitive) -> Option<&'static str> {
-    match primitive {
-        Primitive::Permit(_) => Some(
-            "a session can wait for only one lock at a time, so a waiter sleeps on one permit while \
-             another is free",
-        ),
-        _ => None,
     }
 }

@@ -1,8 +1,8 @@
 //! Distributed locks on Oracle Database, by `DBMS_LOCK`.
 //!
-//! This backend has mutexes, and reader-writer locks with upgradeable reads. A lock lasts as long as the database
-//! session that took it, and the backend opens its own sessions. The user needs `EXECUTE` on `SYS.DBMS_LOCK`. **It has
-//! not been tested on a real server**, and its default driver is a beta.
+//! This backend has mutexes, reader-writer locks with upgradeable reads, semaphores, elections and jobs. A lock lasts
+//! as long as the database session that took it, and the backend opens its own sessions. The user needs `EXECUTE` on
+//! `SYS.DBMS_LOCK`. **It has not been tested on a real server**, and its default driver is a beta.
 //!
 //! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `oracle`, and pass a URL such as
 //! `oracle://app@db.example/SHOP` to `Locks::connect`. This crate also works alone:
@@ -26,7 +26,8 @@
 //!
 //! - [`prefix`](Oracle::prefix) keeps applications apart. All users of a database share one set of locks.
 //! - [`token_sequence`](Oracle::token_sequence) gives several users one sequence of fencing tokens. By default each
-//!   schema has its own, and their tokens can't be compared.
+//!   schema has its own, and their tokens can't be compared. The [table](Oracle::record_table) for elections and jobs
+//!   is in the same schema, so users who share a job must set this option.
 //! - [`wallet`](Oracle::wallet) supplies certificates, but doesn't turn TLS on. Add `tls=true` to the URL.
 //!
 //! # What can give two holders
@@ -58,6 +59,8 @@
 // - `driver`: the driver interface and its two implementations
 // - `session`: the state of one session, and its calls to the server
 // - `locking`: acquire, wait and release operations for the session pool
+// - `permits`: semaphores
+// - `records`: the table for elections and jobs
 // - `control`: kills unreachable sessions from a separate connection
 // - `tokens`: fencing tokens
 // - `statements`: the PL/SQL, and functions that read its results
@@ -79,6 +82,8 @@ mod locking;
 mod logins;
 mod names;
 mod options;
+mod permits;
+mod records;
 mod request;
 mod session;
 mod statements;

@@ -19,6 +19,8 @@ use pilotman_session::{Attempted, Granted, Session, Stop};
 
 use crate::connect::Connector;
 use crate::failure::{self, Answer};
+use crate::names::LockName;
+use crate::permits::Permits;
 use crate::request::{Mode, OracleRequest};
 use crate::session::{CHECK_INTERVAL, Handle, OracleSession, SLICE_SECONDS};
 use crate::statements::{self, MAX_RELEASES_PER_BLOCK};
@@ -28,6 +30,13 @@ use crate::{control, tokens};
 /// that race this many times, it waits and takes the lock in one request. Otherwise, clients that wait with a plain
 /// `REQUEST` could starve it.
 const MAX_MISSED_TURNS: u32 = 3;
+
+/// The lock of a hold, and its `DBMS_LOCK` handle. For a semaphore, that lock is one of its permits.
+#[derive(Debug, Clone)]
+pub(crate) struct Cookie {
+    name: LockName,
+    handle: Arc<str>,
+}
 
 /// Opens Oracle sessions for the pool. Cheap to clone.
 #[derive(Clone)]
@@ -49,21 +58,21 @@ impl pilotman_session::Driver for OracleDriver {
 
 impl OracleSession {
     /// Records a grant, which has no fencing token yet.
-    fn record_grant(&mut self, request: &OracleRequest, handle: Handle) -> Granted<Arc<str>> {
-        let cookie = handle.text.clone();
-        self.held.insert(request.name.clone(), handle);
+    fn record_grant(&mut self, name: LockName, handle: Handle) -> Granted<Cookie> {
+        let cookie = Cookie { name: name.clone(), handle: handle.text.clone() };
+        self.held.insert(name, handle);
         Granted { cookie, token: None }
     }
 
     /// Adds the fencing token if the request needs one. If that fails, releases the lock.
-    async fn add_token(&mut self, request: &OracleRequest, granted: Granted<Arc<str>>) -> Result<Granted<Arc<str>>> {
+    async fn add_token(&mut self, request: &OracleRequest, granted: Granted<Cookie>) -> Result<Granted<Cookie>> {
         if !request.wants_token {
             return Ok(granted);
         }
         let token = tokens::next(self).await;
         if token.is_err() {
-            self.held.remove(&request.name);
-            self.undo_grant(&granted.cookie).await;
+            self.held.remove(&granted.cookie.name);
+            self.undo_grant(&granted.cookie.handle).await;
         }
         Ok(Granted { token: Some(token?), ..granted })
     }
@@ -71,33 +80,39 @@ impl OracleSession {
 
 impl Session for OracleSession {
     type Request = OracleRequest;
-    /// The `DBMS_LOCK` handle of a hold.
-    type Cookie = Arc<str>;
+    type Cookie = Cookie;
 
-    async fn try_lock(&mut self, request: &OracleRequest, _: &[Arc<str>]) -> Result<Attempted<Arc<str>>> {
+    async fn try_lock(&mut self, request: &OracleRequest, _: &[Cookie]) -> Result<Attempted<Cookie>> {
         self.check_if_due().await?;
-        match self.request(request, 0).await? {
-            (handle, Answer::Done) => {
-                let granted = self.record_grant(request, handle);
-                self.add_token(request, granted).await.map(Attempted::Granted)
-            }
-            (_, Answer::TimedOut) => Ok(Attempted::Contended),
-            // This session unexpectedly holds the lock already, so try another session.
-            (_, Answer::OwnershipMismatch) => Ok(Attempted::Elsewhere),
-            (_, Answer::IllegalHandle) => Err(self.illegal_handle_error()),
-        }
+        let acquired = match request.permits {
+            Some(limit) => Permits::new(self, &request.name, limit).attempt().await?,
+            None => match self.request(request, 0).await? {
+                (handle, Answer::Done) => Some((request.name.clone(), handle)),
+                (_, Answer::TimedOut) => None,
+                // This session unexpectedly holds the lock already, so try another session.
+                (_, Answer::OwnershipMismatch) => return Ok(Attempted::Elsewhere),
+                (_, Answer::IllegalHandle) => return Err(self.illegal_handle_error()),
+            },
+        };
+        let Some((name, handle)) = acquired else { return Ok(Attempted::Contended) };
+        let granted = self.record_grant(name, handle);
+        self.add_token(request, granted).await.map(Attempted::Granted)
     }
 
     /// The database grants a lock to a waiting session even if the client process is stopped. A session can't set its
     /// own idle timeout, so the stopped process would keep the lock and block all others. A waiter therefore first
     /// waits for its turn without keeping the lock, and then claims the lock with another request.
-    async fn lock(&mut self, request: &OracleRequest, stop: Stop) -> Result<Option<Granted<Arc<str>>>> {
+    async fn lock(&mut self, request: &OracleRequest, stop: Stop) -> Result<Option<Granted<Cookie>>> {
+        if let Some(limit) = request.permits {
+            let acquired = Permits::new(self, &request.name, limit).wait(stop).await?;
+            return Ok(acquired.map(|(name, handle)| self.record_grant(name, handle)));
+        }
         let mut turns = 0;
         while !stop.is_requested() {
             let seconds = if turns == 0 { 0 } else { SLICE_SECONDS };
             match self.request(request, seconds).await? {
                 (handle, Answer::Done) if stop.is_requested() => self.undo_grant(&handle.text).await,
-                (handle, Answer::Done) => return Ok(Some(self.record_grant(request, handle))),
+                (handle, Answer::Done) => return Ok(Some(self.record_grant(request.name.clone(), handle))),
                 (_, Answer::TimedOut) if turns < MAX_MISSED_TURNS => {
                     self.wait_for_turn(request, &stop).await?;
                     turns += 1;
@@ -113,21 +128,17 @@ impl Session for OracleSession {
         Ok(None)
     }
 
-    async fn complete_wait(
-        &mut self,
-        request: &OracleRequest,
-        granted: Granted<Arc<str>>,
-    ) -> Result<Granted<Arc<str>>> {
+    async fn complete_wait(&mut self, request: &OracleRequest, granted: Granted<Cookie>) -> Result<Granted<Cookie>> {
         self.add_token(request, granted).await
     }
 
-    async fn unlock(&mut self, holds: &[(OracleRequest, Arc<str>)]) -> Result<Vec<bool>> {
+    async fn unlock(&mut self, holds: &[(OracleRequest, Cookie)]) -> Result<Vec<bool>> {
         let mut was_held = Vec::with_capacity(holds.len());
         for batch in holds.chunks(MAX_RELEASES_PER_BLOCK) {
-            let call = statements::release(batch.iter().map(|(_, handle)| &**handle));
+            let call = statements::release(batch.iter().map(|(_, cookie)| &*cookie.handle));
             let outputs = self.run(call).await.map_err(|failure| self.error(failure))?;
-            for (index, (request, _)) in batch.iter().enumerate() {
-                self.held.remove(&request.name);
+            for (index, (_, cookie)) in batch.iter().enumerate() {
+                self.held.remove(&cookie.name);
                 was_held.push(self.parse_result(Ok(outputs.clone()), index)? == Answer::Done);
             }
         }
@@ -141,10 +152,10 @@ impl Session for OracleSession {
         4 * MAX_RELEASES_PER_BLOCK
     }
 
-    async fn upgrade(&mut self, _: &OracleRequest, handle: &Arc<str>, stop: Option<Stop>) -> Result<bool> {
+    async fn upgrade(&mut self, _: &OracleRequest, cookie: &Cookie, stop: Option<Stop>) -> Result<bool> {
         let seconds = if stop.is_some() { SLICE_SECONDS } else { 0 };
         loop {
-            let answer = self.run_slice(statements::convert(handle, Mode::Exclusive, seconds)).await;
+            let answer = self.run_slice(statements::convert(&cookie.handle, Mode::Exclusive, seconds)).await;
             match self.parse_result(answer, 0)? {
                 Answer::Done => return Ok(true),
                 Answer::TimedOut if stop.as_ref().is_some_and(|stop| !stop.is_requested()) => {}

@@ -18,6 +18,10 @@ const DOTNET_HASH_LENGTH: usize = 88;
 const READABLE_CHARS: usize = 40;
 /// The prefix of names that Oracle reserves.
 const RESERVED_PREFIX: &str = "ORA$";
+/// Marks the name of a semaphore, under every rule.
+const SEMAPHORE: &str = ".sem";
+/// Follows the name of a semaphore and a dot in the name of its gate. A permit has its number there.
+const GATE: &str = "gate";
 
 /// The physical name of a lock, as passed to `DBMS_LOCK`.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -35,6 +39,7 @@ impl LockName {
         let prefixed = format!("{}{name}", oracle.prefix);
         let is_mutex = primitive == Primitive::Mutex;
         let physical = match oracle.names {
+            _ if matches!(primitive, Primitive::Permit(_)) => strict(&prefixed, SEMAPHORE),
             NameRule::Exact => exact(&prefixed)?,
             NameRule::Strict if is_mutex => strict(&prefixed, ""),
             NameRule::Strict => strict(&prefixed, ".rw"),
@@ -49,9 +54,44 @@ impl LockName {
         Ok(Self(exact(name)?.into()))
     }
 
+    /// Returns every physical name that a mutex can have. `name` includes the prefix.
+    pub(crate) fn of_mutex_by_any_rule(name: &str) -> [String; 2] {
+        // A name that is valid as an exact or a physical name is unchanged under the rule of .NET.
+        [dotnet(name), strict(name, "")]
+    }
+
+    /// Fails unless this is the name of a semaphore, as a physical name may not be.
+    pub(crate) fn ensure_semaphore(&self) -> Result<()> {
+        match is_semaphore(&self.0) && self.permit(u32::MAX).0.len() <= MAX_LENGTH {
+            true => Ok(()),
+            false => Err(Error::invalid_name("this is not the physical name of a semaphore")
+                .with_advice("use the lock's name, or the physical name that `pilotman list` shows")),
+        }
+    }
+
+    /// Returns the lock for a permit of this semaphore.
+    pub(crate) fn permit(&self, number: u32) -> Self {
+        Self(format!("{}.{number}", self.0).into())
+    }
+
+    /// Returns the lock at which the waiters for this semaphore queue.
+    pub(crate) fn gate(&self) -> Self {
+        Self(format!("{}.{GATE}", self.0).into())
+    }
+
     pub(crate) fn as_str(&self) -> &str {
         &self.0
     }
+}
+
+fn is_semaphore(name: &str) -> bool {
+    name.rsplit_once('.').is_some_and(|(start, hash)| start.ends_with(SEMAPHORE) && hash.len() == 64)
+}
+
+/// Returns the semaphore that a lock is a part of, and whether that lock is its gate.
+pub(crate) fn semaphore_of(lock: &str) -> Option<(&str, bool)> {
+    let (semaphore, part) = lock.rsplit_once('.')?;
+    (is_semaphore(semaphore) && (part == GATE || part.parse::<u32>().is_ok())).then_some((semaphore, part == GATE))
 }
 
 /// Maps a name as the .NET library does. If the result exceeds 128 bytes, uses [`strict`] instead: the server rejects
@@ -71,8 +111,8 @@ fn dotnet(name: &str) -> String {
     }
 }
 
-/// Returns a readable prefix, the marker `kind` (`.rw` or empty) and a hash of the name. The result is ASCII, so no
-/// database character set can alter it.
+/// Returns a readable prefix, the marker `kind` (`.rw`, `.sem` or empty) and a hash of the name. The result is ASCII,
+/// so no database character set can alter it.
 fn strict(name: &str, kind: &str) -> String {
     let sanitize = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' };
     let readable: String = name.chars().take(READABLE_CHARS).map(sanitize).collect();
@@ -168,6 +208,17 @@ mod tests {
                     let mapped = mapped(&name, rule, primitive);
                     prop_assert!(!mapped.is_empty() && mapped.len() <= MAX_LENGTH, "{mapped}");
                 }
+            }
+        }
+
+        #[test]
+        fn parts_of_a_semaphore_are_valid_and_recognized(name in "\\PC{1,200}") {
+            let primitive = Primitive::Permit(std::num::NonZeroU32::MAX);
+            let semaphore = LockName::physical(&mapped(&name, NameRule::Exact, primitive)).unwrap();
+            prop_assert!(semaphore.ensure_semaphore().is_ok());
+            for (part, is_gate) in [(semaphore.permit(u32::MAX), false), (semaphore.gate(), true)] {
+                prop_assert!(part.as_str().len() <= MAX_LENGTH);
+                prop_assert_eq!(semaphore_of(part.as_str()), Some((semaphore.as_str(), is_gate)));
             }
         }
 

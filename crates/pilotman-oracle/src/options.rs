@@ -46,6 +46,7 @@ pub struct Oracle {
     pub(crate) prefix: String,
     pub(crate) dotnet_rw: bool,
     pub(crate) token_sequence: String,
+    record_table: Option<String>,
     pub(crate) sessions: SessionOptions,
 }
 
@@ -107,6 +108,7 @@ impl Oracle {
             prefix: String::new(),
             dotnet_rw: false,
             token_sequence: "\"PILOTMAN_FENCING_TOKEN\"".to_owned(),
+            record_table: None,
             sessions: SessionOptions::default(),
         })
     }
@@ -185,6 +187,25 @@ impl Oracle {
         Ok(self)
     }
 
+    /// Sets the table for the records of elections and jobs, as `NAME` or `SCHEMA.NAME`. Write it in upper case, unless
+    /// the table was created with a quoted name. The backend creates the table on the first write. Users who share an
+    /// election or a job must use the same table and the same [sequence](Self::token_sequence). Default:
+    /// `PILOTMAN_RECORD` in the schema of that sequence.
+    ///
+    /// # Errors
+    ///
+    /// Returns `Misconfigured` if the name is invalid.
+    pub fn record_table(mut self, name: impl AsRef<str>) -> Result<Self> {
+        self.record_table = Some(OBJECT_NAMES.quote(&OBJECT_NAMES.check("table", name.as_ref().to_owned())?));
+        Ok(self)
+    }
+
+    pub(crate) fn quoted_record_table(&self) -> String {
+        // Users who share a sequence share locks. With a table each, each of them would run the same job.
+        let schema = self.token_sequence.find('.').map_or("", |dot| &self.token_sequence[..=dot]);
+        self.record_table.clone().unwrap_or_else(|| format!("{schema}\"PILOTMAN_RECORD\""))
+    }
+
     /// Returns the application name, replacing characters that Oracle's network names don't allow.
     #[cfg(feature = "thin")]
     pub(crate) fn program(&self) -> String {
@@ -204,6 +225,7 @@ impl fmt::Debug for Oracle {
             .field("names", &self.names)
             .field("dotnet_rw", &self.dotnet_rw)
             .field("token_sequence", &self.token_sequence)
+            .field("record_table", &self.record_table)
             .field("client_library", &self.client_library)
             .field("sessions", &self.sessions)
             .finish_non_exhaustive()

@@ -16,25 +16,28 @@ pub(crate) enum Mode {
     Exclusive = 6,
 }
 
-impl Mode {
-    /// Returns the mode for this primitive, or `None` if it is unsupported.
-    pub(crate) fn from_primitive(primitive: Primitive) -> Option<Self> {
-        match primitive {
-            Primitive::Mutex | Primitive::Write => Some(Self::Exclusive),
-            Primitive::Read => Some(Self::Read),
-            Primitive::UpgradeableRead => Some(Self::Upgradeable),
-            Primitive::Permit(_) => None,
-        }
-    }
-}
-
 /// A lock request, prepared for an Oracle session.
 #[derive(Debug, Clone)]
 pub(crate) struct OracleRequest {
+    /// The lock's name. For a semaphore, the names of its permits begin with it.
     pub(crate) name: LockName,
     pub(crate) mode: Mode,
+    /// The number of permits, if the lock is a semaphore.
+    pub(crate) permits: Option<u32>,
     /// Whether the hold needs a fencing token.
     pub(crate) wants_token: bool,
+}
+
+impl OracleRequest {
+    pub(crate) fn new(name: LockName, primitive: Primitive, wants_token: bool) -> Self {
+        let (mode, permits) = match primitive {
+            Primitive::Mutex | Primitive::Write => (Mode::Exclusive, None),
+            Primitive::Read => (Mode::Read, None),
+            Primitive::UpgradeableRead => (Mode::Upgradeable, None),
+            Primitive::Permit(permits) => (Mode::Exclusive, Some(permits.get())),
+        };
+        Self { name, mode, permits, wants_token }
+    }
 }
 
 impl Request for OracleRequest {
@@ -48,9 +51,9 @@ impl Request for OracleRequest {
         self.wants_token
     }
 
-    fn can_join(&self, _: &Self) -> bool {
-        // A session can't hold the same lock twice, so each reader needs its own session.
-        false
+    fn can_join(&self, other: &Self) -> bool {
+        // A session can't hold the same lock twice, so each reader needs its own session. Permits are separate locks.
+        self.permits.is_some() && other.permits.is_some()
     }
 
     fn is_alone(&self) -> bool {

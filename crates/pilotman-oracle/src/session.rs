@@ -187,6 +187,16 @@ impl OracleSession {
         Ok(handle)
     }
 
+    /// Returns a handle for each name. Allocates all of them, in one round trip, unless all are cached.
+    pub(crate) async fn handles_of(&mut self, names: &[LockName]) -> Result<Vec<Handle>> {
+        if let Some(cached) = names.iter().map(|name| self.cached_handle(name)).collect() {
+            return Ok(cached);
+        }
+        let call = statements::allocate(&names.iter().map(LockName::as_str).collect::<Vec<_>>());
+        let outputs = self.run(call).await.map_err(|failure| self.error(failure))?;
+        names.iter().enumerate().map(|(index, name)| self.add_handle(name, text(&outputs, index))).collect()
+    }
+
     /// Runs a block that requests a lock. If the block fails, releases the lock, because a resource limit can abort
     /// the block after the grant.
     async fn run_request(&mut self, name: &LockName, call: Call) -> Result<Vec<Value>, Failure> {

@@ -1,8 +1,13 @@
 //! Builds the PL/SQL blocks and queries, and reads their results. A function that returns a [`Call`] only builds it;
 //! its comment describes what the call does on the server.
 
+pub(crate) mod records;
+
 use crate::driver::{Call, Value};
 use crate::request::Mode;
+
+/// ORA-00955: a sequence or table can't be created, because an object has its name.
+pub(crate) const ALREADY_EXISTS: Option<u32> = Some(955);
 
 /// The maximum number of locks that one block releases.
 pub(crate) const MAX_RELEASES_PER_BLOCK: usize = 16;
@@ -66,6 +71,52 @@ pub(crate) fn request_and_release(handle: &str, mode: Mode, seconds: u8) -> Call
                 timeout => :timeout, release_on_commit => FALSE); \
                 :released := SYS.DBMS_LOCK.RELEASE(lockhandle => :handle); END;";
     Call { text: text.into(), ..request(handle, mode, seconds) }.out_number("released")
+}
+
+/// Allocates a handle for each of these names.
+pub(crate) fn allocate(names: &[&str]) -> Call {
+    let (mut text, mut call) = ("DECLARE handle VARCHAR2(128); BEGIN ".to_owned(), Call::new(""));
+    for (nth, name) in (1..).zip(names) {
+        text += &format!(
+            "SYS.DBMS_LOCK.ALLOCATE_UNIQUE(lockname => :name{nth}, lockhandle => handle); :handle{nth} := handle; "
+        );
+        call = call.text(format!("name{nth}"), *name).out_text(format!("handle{nth}"));
+    }
+    Call { text: (text + "END;").into(), ..call }
+}
+
+/// Requests these locks exclusively and without waiting, until a request doesn't time out. Returns the last request's
+/// result, and the index of its handle.
+pub(crate) fn request_any<'a>(handles: impl Iterator<Item = &'a str>) -> Call {
+    let (mut text, mut call) = ("DECLARE answer NUMBER; tried NUMBER; BEGIN answer := 1; ".to_owned(), Call::new(""));
+    for (index, handle) in handles.enumerate() {
+        text += &format!(
+            "IF answer = 1 THEN tried := {index}; answer := SYS.DBMS_LOCK.REQUEST(lockhandle => :handle{index}, \
+             lockmode => 6, timeout => 0, release_on_commit => FALSE); END IF; "
+        );
+        call = call.text(format!("handle{index}"), handle);
+    }
+    text += ":answer := answer; :tried := tried; END;";
+    Call { text: text.into(), ..call }.out_number("answer").out_number("tried")
+}
+
+/// Waits up to `seconds` for a semaphore's gate, and keeps it for 20 ms if the permit is held. Returns the results of
+/// that request and of the two releases. The session must not hold the permit itself.
+pub(crate) fn pause_at_gate(gate: &str, permit: &str, seconds: u8) -> Call {
+    Call::new(
+        "DECLARE answer NUMBER; BEGIN answer := SYS.DBMS_LOCK.REQUEST(lockhandle => :gate, lockmode => 6, \
+         timeout => :timeout, release_on_commit => FALSE); \
+         IF answer = 0 THEN IF SYS.DBMS_LOCK.REQUEST(lockhandle => :permit, lockmode => 2, timeout => 0, \
+         release_on_commit => FALSE) = 1 THEN SYS.DBMS_LOCK.SLEEP(0.02); END IF; END IF; :answer := answer; \
+         :permit_released := SYS.DBMS_LOCK.RELEASE(lockhandle => :permit); \
+         :gate_released := SYS.DBMS_LOCK.RELEASE(lockhandle => :gate); END;",
+    )
+    .text("gate", gate)
+    .number("timeout", seconds.into())
+    .text("permit", permit)
+    .out_number("answer")
+    .out_number("permit_released")
+    .out_number("gate_released")
 }
 
 /// Changes the mode of a held lock.
@@ -147,7 +198,12 @@ pub(crate) fn reset_increment(sequence: &str) -> Call {
 /// Creates a sequence that starts at `first`. Its name must be quoted. The `ORDER` clause keeps the numbers in order
 /// across the instances of a cluster.
 pub(crate) fn create_sequence(sequence: &str, first: u64) -> Call {
-    Call::new(format!("BEGIN EXECUTE IMMEDIATE '{}'; END;", sequence_ddl(sequence, first)))
+    execute_immediate(&sequence_ddl(sequence, first))
+}
+
+/// Runs a DDL statement that contains no single quote.
+pub(crate) fn execute_immediate(ddl: &str) -> Call {
+    Call::new(format!("BEGIN EXECUTE IMMEDIATE '{ddl}'; END;"))
 }
 
 /// Returns the statement that creates a sequence. Error messages also show this statement.
@@ -271,6 +327,8 @@ pub(crate) fn unsigned(values: &[Value], index: usize) -> Option<u64> {
 mod tests {
     use std::fmt::Write;
 
+    use pilotman_session::record_table::Selection;
+
     use super::*;
     use crate::driver::Bind;
 
@@ -293,6 +351,7 @@ mod tests {
     #[test]
     fn statements_match_the_snapshot() {
         const SEQUENCE: &str = "\"PILOTMAN_FENCING_TOKEN\"";
+        const TABLE: &str = "\"PILOTMAN_RECORD\"";
         let (name, handle) = ("invoice:42", "10737418241073741824187");
         let calls = [
             ("open a session", set_up_session("pilotman")),
@@ -324,6 +383,14 @@ mod tests {
             ("wait for a turn", request_and_release(handle, Mode::Exclusive, 1)),
             ("open time of the database", open_time()),
             ("query of the thin driver", Call::new(open_cursor(&Call::new("SELECT 'a', :b FROM DUAL").text("b", "")))),
+            ("allocate two names", allocate(&[name, "b"])),
+            ("search two permits", request_any([handle, "b"].into_iter())),
+            ("pause at a gate", pause_at_gate(handle, "b", 1)),
+            ("create the record table", execute_immediate(&records::table_ddl(TABLE))),
+            ("read a record", records::select(TABLE, Selection::Id("job:00"), 100)),
+            ("page of records", records::select(TABLE, Selection::After("job:"), 100)),
+            ("write a record", records::upsert(TABLE, "job:00", name, [7, 1], "text")),
+            ("delete two records", records::delete(TABLE, &[("job:00", [7, 1]), ("job:01", [8, 0])])),
         ];
         let all: Vec<_> = calls.iter().map(|(title, call)| rendered(title, call)).collect();
         let all = all.join("\n");

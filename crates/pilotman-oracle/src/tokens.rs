@@ -4,16 +4,14 @@
 //! current time, by briefly changing its increment. A client that draws a token at that moment moves the sequence ahead
 //! of the clock; until the clock catches up, another restore could repeat tokens.
 
-use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_core::{Error, ErrorKind, Primitive, Result};
 
 use crate::failure::{self, Answer};
 use crate::names::LockName;
-use crate::request::{Mode, OracleRequest};
+use crate::request::OracleRequest;
 use crate::session::{OracleSession, SLICE_SECONDS};
-use crate::statements::{self, text, unsigned};
+use crate::statements::{self, ALREADY_EXISTS, text, unsigned};
 
-/// The error code when another session has already created the sequence.
-const ALREADY_EXISTS: Option<u32> = Some(955);
 /// How many times one token request may repair a dropped or reset sequence.
 const MAX_REPAIRS: usize = 3;
 /// The lock that a new client holds during its first token request, because that request might raise (advance) the
@@ -91,7 +89,7 @@ pub(crate) async fn next(session: &mut OracleSession) -> Result<u64> {
     // A raise briefly sets a large increment, so a concurrent `NEXTVAL` would push the sequence ahead of the clock.
     // `RAISE_LOCK` guards against that. Tokens stay in order even without that lock, so continue if the wait for it
     // times out, as when a paused process holds it.
-    let request = OracleRequest { name: LockName::physical(RAISE_LOCK)?, mode: Mode::Exclusive, wants_token: false };
+    let request = OracleRequest::new(LockName::physical(RAISE_LOCK)?, Primitive::Mutex, false);
     let (handle, answer) = session.request(&request, SLICE_SECONDS).await?;
     let token = next_with_repairs(session).await;
     if answer == Answer::Done {
@@ -187,7 +185,7 @@ async fn database_time(session: &mut OracleSession) -> Result<u64> {
 }
 
 /// Converts a Julian day, seconds since midnight and microseconds to microseconds since 1970.
-fn parse_time(text: &str) -> Option<u64> {
+pub(crate) fn parse_time(text: &str) -> Option<u64> {
     let parts: Vec<u64> = text.split_whitespace().map(|part| part.parse().ok()).collect::<Option<_>>()?;
     let [day, seconds, micros] = parts[..] else { return None };
     let seconds = day.checked_sub(UNIX_EPOCH_DAY)?.checked_mul(86_400)?.checked_add(seconds)?;

@@ -47,6 +47,8 @@ pilotman_core::url_options! {
     RW = "rw";
     /// The sequence of the fencing tokens: `NAME` or `SCHEMA.NAME`.
     TOKEN_SEQUENCE = "token-sequence", default "`PILOTMAN_FENCING_TOKEN`";
+    /// The table for elections and jobs: `NAME` or `SCHEMA.NAME`. By default, it is in the schema of the sequence.
+    RECORD_TABLE = "record-table", default "`PILOTMAN_RECORD`";
 }
 
 impl Oracle {
@@ -98,6 +100,9 @@ fn read(address: &mut Address) -> Result<Oracle> {
     }
     if let Some(sequence) = query.take(TOKEN_SEQUENCE) {
         oracle = oracle.token_sequence(sequence)?;
+    }
+    if let Some(table) = query.take(RECORD_TABLE) {
+        oracle = oracle.record_table(table)?;
     }
     match query.take_word(DRIVER).as_deref() {
         None => {}
@@ -177,6 +182,7 @@ mod tests {
         assert_parses("oracle:///?connect-string=(DESCRIPTION%3D(X))&user=u", oracle("(DESCRIPTION=(X))").user("u"));
         assert_parses("oracle://h/S?rw=dotnet&driver=odpi", oracle("h/S").dotnet_rw(true).client_library(true));
         assert_parses("oracle://h/S?token-sequence=APP.T", oracle("h/S").token_sequence("APP.T").unwrap());
+        assert_parses("oracle://h/S?record-table=T", oracle("h/S").record_table("T").unwrap());
     }
 
     #[test]
@@ -191,6 +197,7 @@ mod tests {
             ("oracle://h/S?rw=x", "dotnet"),
             ("oracle://h/S?driver=oci", "odpi"),
             ("oracle://h/S?token-sequence=a%22b", "sequence"),
+            ("oracle://h/S?record-table=a%27b", "invalid table name"),
             ("oracle://h/S?service=x", "connect-string"),
             ("oracle://h/S?ca-file=/x", "ewallet.pem"),
             ("oracle://h/S?server-name=x", "name that is in the certificate"),

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use pilotman_conformance::{LoseHold, UnderTest};
+use pilotman_core::Primitive;
 use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
 use pilotman_testkit_oracle::StandIn;
 
@@ -60,8 +61,12 @@ fn stand_in(place: &str) -> Arc<StandIn> {
 fn kill_holder(hold: &LoseHold<'_>) -> bool {
     let stand_in = stand_in(hold.place);
     let locks = stand_in.locks();
+    let is_wanted = |name: &str| match hold.primitive {
+        Primitive::Permit(_) => name.starts_with(hold.physical) && !name.ends_with(".gate"),
+        _ => name == hold.physical,
+    };
     let holders: Vec<_> =
-        locks.iter().filter(|entry| entry.name.as_deref() == Some(hold.physical) && entry.held.is_some()).collect();
+        locks.iter().filter(|entry| entry.name.as_deref().is_some_and(is_wanted) && entry.held.is_some()).collect();
     let [holder] = holders[..] else { return false };
     stand_in.kill(holder.sid)
 }

@@ -10,7 +10,7 @@ use pilotman_session::Source;
 use super::{Bind, Call, Connection, Driver, Failure, Value};
 use crate::options::Oracle;
 
-/// The maximum length of an output text, in bytes.
+/// The maximum length of a bound text, in bytes.
 const MAX_TEXT_BYTES: u32 = 4000;
 const STATEMENT_CACHE_SIZE: u32 = 40;
 
@@ -65,20 +65,22 @@ impl Session {
 }
 
 /// Converts binds to the driver's types.
-fn binds(call: &Call) -> Vec<Box<dyn ToSql>> {
-    let convert = |bind: &Bind| -> Box<dyn ToSql> {
+fn binds(call: &Call) -> Vec<Box<dyn ToSql + '_>> {
+    // The driver would bind a text as `NVARCHAR2`, which has room for only 2000 characters, and bypasses an index.
+    static TEXT: OracleType = OracleType::Varchar2(MAX_TEXT_BYTES);
+    fn convert(bind: &Bind) -> Box<dyn ToSql + '_> {
         match bind {
             Bind::In(Value::Number(number)) => Box::new(*number),
-            Bind::In(Value::Text(text)) => Box::new(text.clone()),
+            Bind::In(Value::Text(text)) => Box::new((text, &TEXT)),
             Bind::In(Value::Null) => Box::new(None::<String>),
             Bind::OutNumber => Box::new(OracleType::Int64),
-            Bind::OutText => Box::new(OracleType::Varchar2(MAX_TEXT_BYTES)),
+            Bind::OutText => Box::new(TEXT.clone()),
         }
-    };
+    }
     call.binds.iter().map(|(_, bind)| convert(bind)).collect()
 }
 
-fn with_names<'a>(call: &'a Call, binds: &'a [Box<dyn ToSql>]) -> Vec<(&'a str, &'a dyn ToSql)> {
+fn with_names<'a>(call: &'a Call, binds: &'a [Box<dyn ToSql + 'a>]) -> Vec<(&'a str, &'a dyn ToSql)> {
     call.binds.iter().zip(binds).map(|((name, _), bind)| (&**name, &**bind)).collect()
 }
 

@@ -2,10 +2,9 @@
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
-use std::num::NonZeroU32;
 use std::time::{Duration, Instant};
 
-use pilotman_core::{ErrorKind, Locks, NameRule, Primitive};
+use pilotman_core::{ErrorKind, Locks, NameRule};
 use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
 use pilotman_testkit_oracle::database::OraError;
 use pilotman_testkit_oracle::{Moment, Privilege};
@@ -39,6 +38,7 @@ async fn missing_package_permission_error_shows_grant_statement() {
         locks.mutex("m").try_acquire().await.unwrap_err(),
         locks.mutex("m").acquire_timeout(Duration::from_secs(5)).await.unwrap_err(),
         locks.rw_lock("m").read().await.unwrap_err(),
+        locks.semaphore("m", 2).acquire().await.unwrap_err(),
         locks.check().await.unwrap_err(),
     ] {
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
@@ -58,17 +58,6 @@ async fn standby_is_rejected() {
     let error = locks(&database).mutex("m").acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured);
     assert!(error.to_string().contains("standby") && error.to_string().contains("primary"), "{error}");
-}
-
-#[tokio::test]
-async fn unsupported_semaphore_is_explained() {
-    let database = Database::start();
-    let error = locks(&database).semaphore("s", 3).acquire().await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unsupported);
-    assert!(error.to_string().contains("sleeps on one permit"), "{error}");
-    let permit = Primitive::Permit(NonZeroU32::new(3).unwrap());
-    assert!(locks(&database).physical_name("s", permit).is_err());
-    assert_eq!(database.sessions().len(), 0, "no session should be opened");
 }
 
 #[test]

@@ -4,7 +4,7 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use pilotman_core::Locks;
-use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
+use pilotman_oracle::{Oracle, OracleBackend, SessionOptions, oracledb};
 pub(crate) use pilotman_testkit::wait::{until, with_timeout};
 use pilotman_testkit_oracle::database::OraError;
 use pilotman_testkit_oracle::dbms_lock::{Entry, Sid};
@@ -35,6 +35,12 @@ impl Database {
 
     pub(crate) fn options(&self) -> Oracle {
         options_for(format!("{}/STANDIN", self.address()))
+    }
+
+    /// Opens a connection of another program.
+    pub(crate) fn connect(&self) -> oracledb::Connection {
+        let config = oracledb::Config::default().set_credentials("APP", "a-password");
+        oracledb::connect(config.set_connect_string(self.options().connect_string()).unwrap()).unwrap()
     }
 
     /// Returns an entry for each holder and waiter of a lock.

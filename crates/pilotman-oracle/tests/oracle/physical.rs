@@ -1,7 +1,6 @@
 //! Tests that physical names match those of the .NET library, and that they can select other programs' locks.
 
 use pilotman_core::Primitive;
-use pilotman_oracle::oracledb;
 
 use crate::common::{Database, locks, locks_with};
 
@@ -24,8 +23,7 @@ fn names_match_the_dotnet_library() {
 async fn physical_name_selects_the_lock_of_another_program() {
     let database = Database::start();
     let locks = locks_with(database.options().prefix("shop.")).with_physical_names();
-    let config = oracledb::Config::default().set_credentials("APP", "a-password");
-    let mut other = oracledb::connect(config.set_connect_string(database.options().connect_string()).unwrap()).unwrap();
+    let mut other = database.connect();
     let block = "DECLARE handle VARCHAR2(128); answer NUMBER; BEGIN DBMS_LOCK.ALLOCATE_UNIQUE('Nightly', handle); \
                  answer := DBMS_LOCK.REQUEST(handle); END;";
     other.execute(block, &[]).unwrap();

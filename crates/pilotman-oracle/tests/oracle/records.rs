@@ -1,0 +1,121 @@
+//! Tests the table with the records of elections and jobs.
+
+use std::time::Duration;
+
+use pilotman_core::backend::{RecordKey, RecordKind};
+use pilotman_core::{ErrorKind, Locks, Name, NameRule, Result};
+use pilotman_oracle::OracleBackend;
+use pilotman_testkit_oracle::Privilege;
+use pilotman_testkit_oracle::database::Value;
+
+use crate::common::{Database, locks, locks_with, until, with_timeout};
+
+const TABLE: &str = "APP.PILOTMAN_RECORD";
+
+/// Runs a job at most once an hour. Returns whether it ran.
+async fn run(locks: &Locks, name: &str) -> Result<bool> {
+    let job = locks.mutex(name).job().at_least(Duration::from_secs(3600));
+    Ok(!job.run(async |_| ()).await?.is_skipped())
+}
+
+#[tokio::test]
+async fn only_a_write_creates_the_table() {
+    let database = Database::start();
+    let locks = locks(&database);
+    locks.mutex("m").fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
+    assert!(locks.jobs().await.unwrap().is_empty() && locks.prune(Duration::ZERO).await.unwrap().is_empty());
+    assert!(locks.election("e").leader().await.unwrap().is_none());
+    assert_eq!(database.rows(TABLE), None);
+    assert!(run(&locks, "j").await.unwrap());
+    assert_eq!(database.rows(TABLE).unwrap().len(), 1, "the record is committed");
+}
+
+#[tokio::test]
+async fn missing_permissions_have_advice_and_run_no_job() {
+    let database = Database::start();
+    database.deny(Privilege::CreateTable);
+    let locks = locks(&database);
+    let error = run(&locks, "j").await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Misconfigured);
+    assert!(error.to_string().contains("CREATE TABLE \"PILOTMAN_RECORD\" (id"), "{error}");
+
+    // The table of another user looks missing, but its name is taken.
+    database.configure(|catalog| (catalog.denied.clear(), catalog.other_objects.insert(TABLE.into())));
+    let error = run(&locks, "j").await.unwrap_err();
+    assert!(error.to_string().contains("GRANT SELECT, INSERT, UPDATE ON \"PILOTMAN_RECORD\" TO APP"), "{error}");
+
+    database.configure(|catalog| catalog.other_objects.clear());
+    database.deny(Privilege::Views);
+    assert!(run(&locks, "j").await.unwrap() && !run(&locks, "j").await.unwrap(), "a job needs no view");
+    let error = locks.prune(Duration::ZERO).await.unwrap_err();
+    assert!(error.to_string().contains("GRANT SELECT ON SYS.GV_$LOCK"), "{error}");
+
+    database.configure(|catalog| catalog.denied = [Privilege::DeleteRows].into());
+    let error = locks.prune(Duration::ZERO).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Misconfigured);
+    assert!(error.to_string().contains("GRANT SELECT, DELETE ON"), "{error}");
+}
+
+#[tokio::test]
+async fn table_follows_the_sequence() {
+    let database = Database::start();
+    let shared = || database.options().token_sequence("SHARED.TOKENS").unwrap();
+    assert!(run(&locks_with(shared()), "j").await.unwrap());
+    assert!(run(&locks_with(shared().record_table("OTHER.RUNS").unwrap()), "j").await.unwrap());
+    let exists = ["SHARED.PILOTMAN_RECORD", "OTHER.RUNS", TABLE].map(|table| database.rows(table).is_some());
+    assert_eq!(exists, [true, true, false]);
+    let error = OracleBackend::new(database.options().record_table("SHARED.RUNS").unwrap()).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Misconfigured);
+    assert!(error.to_string().contains("add the schema to token-sequence"), "{error}");
+}
+
+/// Another session inserts the row first, and commits only when the backend's insert waits for it.
+#[tokio::test(flavor = "multi_thread")]
+async fn later_version_wins_a_race_of_inserts() {
+    for (rival_token, is_replaced) in [(1, true), (i64::MAX, false)] {
+        let database = Database::start();
+        let locks = locks(&database);
+        run(&locks, "creates the table").await.unwrap();
+        let rival = database.connect();
+        let id = pilotman_session::record_id(&RecordKey { name: Name::new("e").unwrap(), kind: RecordKind::Election });
+        let insert = format!(
+            "INSERT INTO pilotman_record (id, name, token, revision, since, value) \
+             SELECT '{id}', 'e', {rival_token}, 0, SYSTIMESTAMP, 'rival' FROM DUAL"
+        );
+        rival.execute(&insert, &[]).unwrap();
+        let campaign = tokio::spawn(async move { locks.election("e").try_campaign_for("own", Duration::ZERO).await });
+        until("the insert waits", || database.has_waited_for_row()).await;
+        rival.commit().unwrap();
+        let outcome = with_timeout("the campaign ends", campaign).await.unwrap();
+        assert_eq!(matches!(outcome, Ok(Some(_))), is_replaced, "{outcome:?}");
+        let value = database.rows(TABLE).unwrap()[0][5].clone();
+        assert_eq!(value != Value::Text("rival".into()), is_replaced, "{value:?}");
+    }
+}
+
+#[tokio::test]
+async fn long_name_fits_its_column_and_is_never_pruned() {
+    let database = Database::start();
+    let (locks, name) = (locks(&database), "𝄞".repeat(1000));
+    assert!(run(&locks, &name).await.unwrap() && !run(&locks, &name).await.unwrap());
+    assert_eq!(locks.jobs().await.unwrap().len(), 1);
+    assert!(locks.prune(Duration::ZERO).await.unwrap().is_empty());
+}
+
+/// A page has 100 rows.
+#[tokio::test]
+async fn jobs_are_listed_and_pruned_across_pages() {
+    let database = Database::start();
+    let with_prefix = |prefix: &str| database.options().prefix(prefix);
+    let (own, other) = (locks_with(with_prefix("own.")), locks_with(with_prefix("other.")));
+    for nth in 0..105 {
+        run(&own, &format!("j{nth}")).await.unwrap();
+    }
+    run(&other, "j0").await.unwrap();
+    assert_eq!(own.jobs().await.unwrap().len(), 105);
+    let _held = locks_with(with_prefix("own.").names(NameRule::Strict)).mutex("j7").acquire().await.unwrap();
+    assert_eq!(own.prune(Duration::ZERO).await.unwrap().len(), 104);
+    for (locks, left) in [(&own, "j7"), (&other, "j0")] {
+        assert_eq!(locks.jobs().await.unwrap().into_iter().map(|job| job.name).collect::<Vec<_>>(), [left]);
+    }
+}
