@@ -75,10 +75,6 @@ pub(crate) fn convert(cause: &Cause, options: &MongoDb) -> Error {
         | ErrorKind::IncompatibleServer { message, .. } => {
             Error::misconfigured(format!("MongoDB's driver can't use these settings: {}", shown(message)))
         }
-        // The driver opens no other file without explaining itself.
-        ErrorKind::Io(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            Error::misconfigured("tlsCertificateKeyFile names a file that doesn't exist")
-        }
         other => {
             transient(Error::unavailable(format!("the request to MongoDB failed ({})", shown(&other.to_string()))))
         }

@@ -1,5 +1,6 @@
 //! Parses `mongodb://` URLs, and turns them into connection strings for the driver.
 
+use std::fs::File;
 use std::sync::Arc;
 
 use mongodb::error::ErrorKind;
@@ -149,6 +150,11 @@ fn driver_options(query: &mut Query) -> Result<String> {
         if option == MECHANISM && !MECHANISMS.contains(&&*value) {
             return Err(Error::misconfigured(format!("authMechanism must be one of {}", MECHANISMS.join(", ")))
                 .with_advice("for another mechanism, pass your own client to MongoDb::database"));
+        }
+        // The driver would report this only at the first lock, and like a broken connection.
+        if let Some(Err(error)) = [CA_FILE, KEY_FILE].contains(&option).then(|| File::open(&value)) {
+            let message = format!("the option '{}' names a file that can't be read", option.names[0]);
+            return Err(Error::misconfigured(message).with_source(error));
         }
         pairs.push(format!("{}={}", option.names[0], encode(&value)));
     }

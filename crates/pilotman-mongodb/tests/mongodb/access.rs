@@ -126,8 +126,7 @@ async fn tls_needs_a_trusted_certificate_and_installs_no_provider() {
     assert!(rustls::crypto::CryptoProvider::get_default().is_none());
     for (options, expected) in [
         ("tls=true".to_owned(), "name its authority with tlsCAFile"),
-        (format!("tlsCAFile={ca}.absent"), "root certificate"),
-        (format!("tlsCertificateKeyFile={ca}.absent"), "tlsCertificateKeyFile"),
+        (format!("tlsCertificateKeyFile={ca}"), "can't use these settings"),
     ] {
         let (error, text) = refusal(&with(&options)).await;
         assert!(error.kind() == Misconfigured && text.contains(expected), "{text}");

@@ -16,6 +16,7 @@ fn bad_url_is_a_clear_error_without_secrets() {
         ("mongodb://:s3cret@h", "no user name"),
         ("mongodb://app:s3cret@h?authMechanism=s3cret", "must be one of SCRAM-SHA-256"),
         ("mongodb://app:s3cret@h?tls=s3cret", "`tls` option must be a boolean"),
+        ("mongodb://h?tlsCertificateKeyFile=/absent/s3cret", "names a file that can't be read"),
         ("mongodb://app:s3cret@h?replicaset=rs", "did you mean 'replicaSet'?"),
         ("mongodb+srv://app:s3cret@db.invalid:27017", "a port cannot be specified"),
     ] {
