@@ -4,6 +4,7 @@ pub(crate) mod azure;
 pub(crate) mod kubernetes;
 pub(crate) mod local;
 pub(crate) mod mariadb;
+pub(crate) mod mongodb;
 pub(crate) mod postgres;
 pub(crate) mod redis;
 pub(crate) mod s3;

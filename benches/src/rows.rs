@@ -4,7 +4,7 @@ use futures_util::future::LocalBoxFuture;
 use pilotman_testkit::needs::Program;
 
 use crate::backends::redis::NO_TOKENS;
-use crate::backends::{azure, kubernetes, local, mariadb, postgres, redis, s3, zookeeper};
+use crate::backends::{azure, kubernetes, local, mariadb, mongodb, postgres, redis, s3, zookeeper};
 use crate::figure::Figure;
 use crate::service::{self, FAR};
 use crate::workload::Workload::{Contention, Pair, Tasks};
@@ -46,6 +46,7 @@ const ROWS: &[Row] = &[
     row("pair-azure", Some("azurite"), |o| Box::pin(azure::pair(o))),
     row("pair-kubernetes", KUBERNETES, |o| Box::pin(kubernetes::pair(o))),
     row("pair-s3", Some("minio"), |o| Box::pin(s3::pair(o))),
+    row("pair-mongodb", Some("mongodb"), |o| Box::pin(mongodb::pair(o))),
     row("pair-table-postgres", POSTGRES, |o| Box::pin(postgres::table(o))),
     row("pair-table-mariadb", MARIADB, |o| Box::pin(mariadb::table(o))),
     row("command", None, |o| Box::pin(local::command(o))),
