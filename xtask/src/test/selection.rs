@@ -48,6 +48,7 @@ const REST_TESTS: &[&str] = &[
     // These cover every backend that is built, so both runs include them.
     "pilotman ",
     "pilotman::facade addresses::",
+    "pilotman::facade everything::",
     "pilotman::facade exit::ordinary_programs",
     "pilotman::facade properties::",
     "pilotman::facade registry::",
