@@ -52,7 +52,7 @@ pub struct Catalog {
     pub failover_type: &'static str,
     /// The `SERVER` of all sessions. Default: `DEDICATED`.
     pub server: &'static str,
-    /// The `NLS_CHARACTERSET`. Default: `AL32UTF8`.
+    /// The `NLS_CHARACTERSET`. With `US7ASCII`, other characters in binds become `?`. Default: `AL32UTF8`.
     pub character_set: &'static str,
     /// The limits of the user's profile, by resource name. They are not enforced. The others are `UNLIMITED`.
     pub limits: BTreeMap<&'static str, u32>,

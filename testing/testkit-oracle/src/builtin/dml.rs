@@ -1,6 +1,6 @@
 //! Runs the statements that change tables.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Execution;
 use super::query::Scope;
@@ -15,6 +15,7 @@ const ROW_LOCK_INTERVAL: Duration = Duration::from_millis(2);
 impl Execution<'_> {
     /// Runs a statement, and sets `SQL%ROWCOUNT`.
     pub(super) fn dml(&mut self, dml: &Dml) -> Result<(), OraError> {
+        let deadline = if let Dml::Lock(_, _, limit) = dml { Some(Instant::now() + *limit) } else { None };
         self.row_count = loop {
             let (table, changes) = match dml {
                 Dml::Insert(table, columns, query) => (table, self.insertions(table, columns, query)?),
@@ -25,14 +26,20 @@ impl Execution<'_> {
                     self.database.state().catalog.require(Privilege::DeleteRows)?;
                     (table, self.changes(table, None, conditions)?)
                 }
+                // An update without assignments only locks its rows.
+                Dml::Lock(table, conditions, _) => (table, self.changes(table, Some(&[]), conditions)?),
+                Dml::Rollback => {
+                    self.database.roll_back(self.sid);
+                    break 0;
+                }
                 Dml::Commit => {
                     self.database.commit(self.sid);
                     break 0;
                 }
             };
             // An update or a delete starts again if its rows have changed. An insert doesn't run its query again.
-            if self.apply(&self.qualify(table)?, &changes)? {
-                break changes.len();
+            if self.apply(&self.qualify(table)?, &changes, deadline)? {
+                break if matches!(dml, Dml::Lock(..)) { self.row_count } else { changes.len() };
             }
         };
         self.scope = None;
@@ -40,13 +47,16 @@ impl Execution<'_> {
     }
 
     /// Waits for the rows' locks, and applies the changes. Returns `false` if they are outdated.
-    fn apply(&self, table: &str, changes: &[Change]) -> Result<bool, OraError> {
+    fn apply(&self, table: &str, changes: &[Change], deadline: Option<Instant>) -> Result<bool, OraError> {
         loop {
             self.database.locks.check(self.sid)?;
             let applied = self.database.state().tables.apply(self.sid, table, changes)?;
             match applied {
                 Applied::Done => return Ok(true),
                 Applied::Outdated => return Ok(false),
+                Applied::Blocked if deadline.is_some_and(|deadline| Instant::now() >= deadline) => {
+                    return Err(OraError::new(30_006, "resource busy; acquire with WAIT timeout expired"));
+                }
                 Applied::Blocked => {
                     self.database.state().has_waited_for_row = true;
                     std::thread::sleep(ROW_LOCK_INTERVAL);

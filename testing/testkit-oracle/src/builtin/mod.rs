@@ -88,7 +88,13 @@ impl Builtin {
         *self.state().statement_counts.entry(sql.into()).or_default() += 1;
         self.fail_if_injected(Moment::Before, sql)?;
         let savepoint = self.state().tables.savepoint(sid);
-        let outcome = self.run(sid, sql, binds).inspect_err(|error| {
+        let is_ascii = self.state().catalog.character_set == "US7ASCII";
+        let convert = |bind: &Value| match bind {
+            Value::Text(text) if is_ascii => Value::Text(text.replace(|char: char| !char.is_ascii(), "?")),
+            other => other.clone(),
+        };
+        let binds: Vec<_> = binds.iter().map(convert).collect();
+        let outcome = self.run(sid, sql, &binds).inspect_err(|error| {
             // A statement or a block that fails has no effect on the tables, except for what it has committed.
             self.state().tables.roll_back(sid, savepoint);
             // These codes mean: unknown column, unknown table, and a statement that doesn't compile.
@@ -165,7 +171,14 @@ impl Execution<'_> {
     fn execute(&mut self, sql: Sql) -> Result<Outcome, OraError> {
         match sql {
             Sql::Select(query) => return self.select(&query),
-            Sql::Block(statements) => return self.block(&statements),
+            Sql::Block(statements, handler) => {
+                let outcome = self.block(&statements);
+                // A block that doesn't compile doesn't run its handler.
+                if outcome.as_ref().is_err_and(|error| error.code != 6550) {
+                    self.statements(&handler)?;
+                }
+                return outcome;
+            }
             Sql::Dml(dml) => self.dml(&dml)?,
             Sql::CreateTable(name, layout) => {
                 self.database.commit(self.sid);

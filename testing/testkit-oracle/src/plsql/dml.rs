@@ -1,10 +1,12 @@
 //! Parses the statements that create and change tables.
 
+use std::time::Duration;
+
 use super::{Condition, Expression, Parser, Query, Sql};
 use crate::database::OraError;
 use crate::tables::{Layout, TableColumn, Type};
 
-/// A statement that changes a table, or ends a transaction.
+/// A statement that changes a table, locks rows, or ends a transaction.
 #[derive(Debug)]
 pub(crate) enum Dml {
     /// `INSERT INTO table (columns) SELECT …`.
@@ -12,7 +14,10 @@ pub(crate) enum Dml {
     /// `UPDATE`, with its assignments and conditions.
     Update(String, Vec<(String, Expression)>, Vec<Condition>),
     Delete(String, Vec<Condition>),
+    /// `SELECT … FOR UPDATE WAIT`, with its conditions and its time limit.
+    Lock(String, Vec<Condition>, Duration),
     Commit,
+    Rollback,
 }
 
 impl Parser {
@@ -43,9 +48,30 @@ impl Parser {
                 self.expect_keyword("WAIT")?;
             }
             Dml::Commit
+        } else if self.eat_word("ROLLBACK") {
+            Dml::Rollback
         } else {
             return Ok(None);
         }))
+    }
+
+    /// Parses what follows `FOR` in an empty loop over a query that locks the rows of one table.
+    pub(super) fn locking_loop(&mut self) -> Result<Dml, OraError> {
+        self.word()?;
+        self.expect_keyword("IN")?;
+        self.expect_symbol("(")?;
+        self.expect_keyword("SELECT")?;
+        let query = self.select()?;
+        let ([(table, _)], false, None) = (&query.views[..], query.is_aggregate, query.limit) else {
+            return Err(self.unexpected());
+        };
+        self.expect_keywords("FOR UPDATE WAIT")?;
+        let limit = Duration::from_secs(self.number()?.unsigned_abs());
+        self.expect_symbol(")")?;
+        self.expect_keywords("LOOP NULL")?;
+        self.expect_symbol(";")?;
+        self.expect_keywords("END LOOP")?;
+        Ok(Dml::Lock(table.clone(), query.conditions, limit))
     }
 
     /// Parses what follows `CREATE TABLE`. One column must be the primary key.

@@ -11,7 +11,8 @@ pub(crate) use sql::{Condition, Query};
 
 #[derive(Debug)]
 pub(crate) enum Sql {
-    Block(Vec<Statement>),
+    /// The statements, and those between `EXCEPTION WHEN OTHERS THEN` and `RAISE`.
+    Block(Vec<Statement>, Vec<Statement>),
     Select(Query),
     Dml(Dml),
     CreateTable(String, Layout),
@@ -196,6 +197,10 @@ impl Parser {
         if self.eat_word(word) { Ok(()) } else { Err(self.unexpected()) }
     }
 
+    fn expect_keywords(&mut self, words: &str) -> Result<(), OraError> {
+        words.split(' ').try_for_each(|word| self.expect_keyword(word))
+    }
+
     fn word(&mut self) -> Result<String, OraError> {
         match self.next() {
             Some(Token::Word(word)) => Ok(word),
@@ -246,14 +251,23 @@ impl Parser {
             self.expect_keyword("BEGIN")?;
         }
         let statements = self.statements()?;
+        let mut handler = Vec::new();
+        if self.eat_pair("EXCEPTION", "WHEN")? {
+            self.expect_keywords("OTHERS THEN")?;
+            handler = self.statements()?;
+            self.expect_keyword("RAISE")?;
+            self.expect_symbol(";")?;
+        }
+        self.expect_keyword("END")?;
         self.expect_symbol(";")?;
-        Ok(Sql::Block(statements))
+        Ok(Sql::Block(statements, handler))
     }
 
-    /// Parses statements, and the `END` that follows them.
+    /// Parses statements up to `END`, `EXCEPTION` or `RAISE`.
     fn statements(&mut self) -> Result<Vec<Statement>, OraError> {
         let mut statements = Vec::new();
-        while !self.eat_word("END") {
+        let ends = ["END", "EXCEPTION", "RAISE"].map(|word| Token::Word(word.into()));
+        while !self.tokens.get(self.position).is_some_and(|token| ends.contains(token)) {
             statements.push(self.statement()?);
             self.expect_symbol(";")?;
         }
@@ -264,11 +278,14 @@ impl Parser {
         if let Some(dml) = self.dml()? {
             return Ok(Statement::Dml(dml));
         }
+        if self.eat_word("FOR") {
+            return self.locking_loop().map(Statement::Dml);
+        }
         if self.eat_word("IF") {
             let conditions = self.conditions()?;
             self.expect_keyword("THEN")?;
             let statements = self.statements()?;
-            return self.expect_keyword("IF").map(|()| Statement::If(conditions, statements));
+            return self.expect_keywords("END IF").map(|()| Statement::If(conditions, statements));
         }
         if self.eat_word("OPEN") {
             let Expression::Assignable(Assignable::Bind(0)) = self.expression()? else {

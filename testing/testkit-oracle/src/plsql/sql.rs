@@ -74,7 +74,7 @@ impl Parser {
     fn view(&mut self) -> Result<(String, String), OraError> {
         let name = self.name()?;
         let alias = match self.tokens.get(self.position) {
-            Some(Token::Word(word)) if !["JOIN", "ON", "WHERE", "ORDER", "FETCH"].contains(&word.as_str()) => {
+            Some(Token::Word(word)) if !["JOIN", "ON", "WHERE", "ORDER", "FETCH", "FOR"].contains(&word.as_str()) => {
                 self.word()?
             }
             _ => name.clone(),

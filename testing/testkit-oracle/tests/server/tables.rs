@@ -76,3 +76,33 @@ fn update_that_waited_checks_its_condition_again() {
     second.join().unwrap().unwrap();
     assert_eq!(committed(&stand_in)[0][1], Value::Text("c".into()));
 }
+
+#[test]
+fn select_for_update_locks_its_rows_and_waits_for_a_limited_time() {
+    let (stand_in, first) = start();
+    let lock =
+        |key| format!("BEGIN FOR r IN (SELECT k FROM t WHERE k = {key} FOR UPDATE WAIT 1) LOOP NULL; END LOOP; END;");
+    run(&first, &format!("BEGIN {}; COMMIT; END;", insert("1, 'a', NULL"))).unwrap();
+    run(&first, &lock(1)).unwrap();
+    let second = connect(&stand_in);
+    assert_eq!([run(&second, &lock(2)), run(&second, &lock(1))], [Ok(()), Err(30_006)]);
+    run(&first, "ROLLBACK").unwrap();
+    run(&second, &lock(1)).unwrap();
+}
+
+#[test]
+fn handler_runs_only_after_a_failure_and_raises_it_again() {
+    let (stand_in, connection) = start();
+    let block = format!("BEGIN {}; EXCEPTION WHEN OTHERS THEN ROLLBACK; RAISE; END;", insert("1, 'a', NULL"));
+    assert_eq!([run(&connection, &block), run(&connection, &block)], [Ok(()), Err(1)]);
+    connection.commit().unwrap();
+    assert!(committed(&stand_in).is_empty());
+}
+
+#[test]
+fn ascii_database_replaces_other_characters() {
+    let (stand_in, connection) = start();
+    stand_in.configure(|catalog| catalog.character_set = "US7ASCII");
+    connection.execute(&format!("BEGIN {}; COMMIT; END;", insert("1, :v, NULL")), &[&"aé"]).unwrap();
+    assert_eq!(committed(&stand_in)[0][1], Value::Text("a?".into()));
+}
