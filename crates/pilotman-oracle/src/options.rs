@@ -189,8 +189,8 @@ impl Oracle {
 
     /// Sets the table for the records of elections and jobs, as `NAME` or `SCHEMA.NAME`. Write it in upper case, unless
     /// the table was created with a quoted name. The backend creates the table on the first write. Users who share an
-    /// election or a job must use the same table and the same [sequence](Self::token_sequence). Default:
-    /// `PILOTMAN_RECORD` in the schema of that sequence.
+    /// election or a job must use the same table and the same [sequence](Self::token_sequence). A table without a
+    /// schema is in the schema of that sequence. Default: `PILOTMAN_RECORD`.
     ///
     /// # Errors
     ///
@@ -201,9 +201,10 @@ impl Oracle {
     }
 
     pub(crate) fn quoted_record_table(&self) -> String {
+        let table = self.record_table.as_deref().unwrap_or("\"PILOTMAN_RECORD\"");
         // Users who share a sequence share locks. With a table each, each of them would run the same job.
         let schema = self.token_sequence.find('.').map_or("", |dot| &self.token_sequence[..=dot]);
-        self.record_table.clone().unwrap_or_else(|| format!("{schema}\"PILOTMAN_RECORD\""))
+        if table.contains('.') { table.to_owned() } else { format!("{schema}{table}") }
     }
 
     /// Returns the application name, replacing characters that Oracle's network names don't allow.

@@ -1,5 +1,6 @@
 //! Keeps the records of elections and jobs in a table.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use pilotman_core::backend::{NewRecord, RecordVersion};
 use pilotman_core::{Error, Result};
 use pilotman_session::record_table::{OldRecord, RecordTable, Row, Selection, Upserted};
@@ -13,8 +14,26 @@ use crate::{failure, inspect};
 
 /// ORA-00001: another session has inserted the same id.
 const DUPLICATE_KEY: Option<u32> = Some(1);
+/// ORA-00054 and ORA-30006: another transaction has kept a row locked.
+const ROW_LOCKED: [Option<u32>; 2] = [Some(54), Some(30_006)];
 /// How many characters of a name are stored.
 const NAME_CHARS: usize = 256;
+/// Marks a value that is stored in base64.
+const ENCODED: &str = "base64:";
+
+/// Returns a value in ASCII, because the database replaces the characters that its character set lacks. With
+/// percent-encoding, the longest value wouldn't fit its column.
+fn encode(value: &str) -> String {
+    match value.is_ascii() && !value.starts_with(ENCODED) {
+        true => value.to_owned(),
+        false => format!("{ENCODED}{}", BASE64_STANDARD.encode(value)),
+    }
+}
+
+fn decode(stored: String) -> Option<String> {
+    let Some(encoded) = stored.strip_prefix(ENCODED) else { return Some(stored) };
+    String::from_utf8(BASE64_STANDARD.decode(encoded).ok()?).ok()
+}
 
 fn parse_row(row: &[Value]) -> Row {
     let time = |index: usize| parse_time(&text(row, index)?);
@@ -23,7 +42,7 @@ fn parse_row(row: &[Value]) -> Row {
         name: text(row, 1).unwrap_or_default(),
         numbers: [unsigned(row, 2), unsigned(row, 3), time(4), time(5)],
         // The database stores an empty text as null.
-        value: Some(text(row, 6).unwrap_or_default()),
+        value: decode(text(row, 6).unwrap_or_default()),
     }
 }
 
@@ -47,11 +66,13 @@ impl OracleSession {
     /// Converts a failure of a statement that needs `permissions` on the table.
     fn table_error(&self, failure: Failure, permissions: &str) -> Error {
         let is_denied = failure::is_missing(&failure) || failure::is_forbidden(&failure);
+        let is_locked = ROW_LOCKED.contains(&failure.code);
         let (error, table, user) = (self.error(failure), self.oracle().quoted_record_table(), self.user());
         match is_denied {
             true => {
                 error.with_advice(format!("ask the table's owner to run: GRANT {permissions} ON {table} TO {user}"))
             }
+            false if is_locked => error.with_advice(format!("end the transaction that has locked a row of {table}")),
             false => error,
         }
     }
@@ -80,7 +101,7 @@ impl RecordTable for OracleSession {
             self.check_if_due().await?;
         }
         let (table, name) = (self.oracle().quoted_record_table(), name.chars().take(NAME_CHARS).collect::<String>());
-        let call = records::upsert(&table, id, &name, numbers(record.version)?, &record.value);
+        let call = records::upsert(&table, id, &name, numbers(record.version)?, &encode(&record.value));
         let failure = match self.change_records(call).await {
             Ok(outputs) => return Ok(Upserted::Done(has_changed(&outputs, 0)?)),
             Err(failure) => failure,

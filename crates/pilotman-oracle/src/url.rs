@@ -47,7 +47,7 @@ pilotman_core::url_options! {
     RW = "rw";
     /// The sequence of the fencing tokens: `NAME` or `SCHEMA.NAME`.
     TOKEN_SEQUENCE = "token-sequence", default "`PILOTMAN_FENCING_TOKEN`";
-    /// The table for elections and jobs: `NAME` or `SCHEMA.NAME`. By default, it is in the schema of the sequence.
+    /// The table for elections and jobs: `NAME` or `SCHEMA.NAME`. A `NAME` alone is in the sequence's schema.
     RECORD_TABLE = "record-table", default "`PILOTMAN_RECORD`";
 }
 

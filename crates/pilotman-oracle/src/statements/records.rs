@@ -5,10 +5,10 @@ use pilotman_session::record_table::Selection;
 use crate::driver::Call;
 
 const NOW: &str = "SYS_EXTRACT_UTC(SYSTIMESTAMP)";
-/// A plain `COMMIT` in PL/SQL doesn't wait for the redo log.
-const COMMIT: &str = "COMMIT WRITE WAIT";
+/// Ends a block and its transaction. A plain `COMMIT` in PL/SQL doesn't wait for the redo log.
+const END: &str = "COMMIT WRITE WAIT; EXCEPTION WHEN OTHERS THEN ROLLBACK; RAISE; END;";
 
-/// Returns the statement that creates the table. The columns have room for the character set `UTF8`, which takes six
+/// Returns the statement that creates the table. `name` has room for the character set `UTF8`, which takes six
 /// bytes for some characters. `value` allows null, because that is how an empty text is stored.
 pub(crate) fn table_ddl(table: &str) -> String {
     format!(
@@ -31,24 +31,32 @@ pub(crate) fn select(table: &str, selection: Selection<'_>, page_rows: usize) ->
     .text("id", id)
 }
 
+/// Returns a statement that locks the row with the id in `bind`, if there is one, or fails after a second. `UPDATE` and
+/// `DELETE` would wait without a limit, and a call that outlasts the heartbeat loses the session's holds.
+fn lock_row(table: &str, bind: &str) -> String {
+    // Unlike `SELECT INTO`, a loop accepts a missing row.
+    format!("FOR old_row IN (SELECT id FROM {table} WHERE id = :{bind} FOR UPDATE WAIT 1) LOOP NULL; END LOOP")
+}
+
 /// Writes a record unless its row has a later version, and returns the number of rows written.
 ///
 /// The insert looks for a later version, and not just for the id. So if another session inserts an earlier version
 /// after the update, the insert fails with ORA-00001 instead of reporting a later one, and the block can be run again.
 pub(crate) fn upsert(table: &str, id: &str, name: &str, [token, revision]: [i64; 2], value: &str) -> Call {
+    let lock = lock_row(table, "id");
     Call::new(format!(
-        "BEGIN UPDATE {table} SET since = CASE WHEN token = :token THEN since ELSE {NOW} END, token = :token, \
+        "BEGIN {lock}; UPDATE {table} SET since = CASE WHEN token = :token THEN since ELSE {NOW} END, token = :token, \
          revision = :revision, value = :value \
          WHERE id = :id AND (token < :token OR token = :token AND revision <= :revision); \
          IF SQL%ROWCOUNT = 0 THEN INSERT INTO {table} (id, name, token, revision, since, value) \
          SELECT :id, :name, :token, :revision, {NOW}, :value FROM DUAL WHERE NOT EXISTS (SELECT 1 FROM {table} \
          WHERE id = :id AND (token > :token OR token = :token AND revision > :revision)); END IF; \
-         :written := SQL%ROWCOUNT; {COMMIT}; END;"
+         :written := SQL%ROWCOUNT; {END}"
     ))
+    .text("id", id)
     .number("token", token)
     .number("revision", revision)
     .text("value", value)
-    .text("id", id)
     .text("name", name)
     .out_number("written")
 }
@@ -57,14 +65,15 @@ pub(crate) fn upsert(table: &str, id: &str, name: &str, [token, revision]: [i64;
 pub(crate) fn delete(table: &str, versions: &[(&str, [i64; 2])]) -> Call {
     let (mut text, mut call) = ("BEGIN ".to_owned(), Call::new(""));
     for (nth, (id, [token, revision])) in (1..).zip(versions) {
+        let lock = lock_row(table, &format!("id{nth}"));
         text += &format!(
-            "DELETE FROM {table} WHERE id = :id{nth} AND token = :token{nth} AND revision = :revision{nth}; \
+            "{lock}; DELETE FROM {table} WHERE id = :id{nth} AND token = :token{nth} AND revision = :revision{nth}; \
              :deleted{nth} := SQL%ROWCOUNT; "
         );
         call = call.text(format!("id{nth}"), *id).number(format!("token{nth}"), *token);
         call = call.number(format!("revision{nth}"), *revision).out_number(format!("deleted{nth}"));
     }
-    Call { text: format!("{text}{COMMIT}; END;").into(), ..call }
+    Call { text: format!("{text}{END}").into(), ..call }
 }
 
 #[cfg(test)]
@@ -74,10 +83,12 @@ mod tests {
 
     use super::*;
 
-    /// Parses the SQL statements in a text, and returns their number. The parser knows no PL/SQL.
+    /// Parses the SQL statements in a text, and returns their number. The parser knows neither PL/SQL nor `WAIT`.
     fn parse_sql(text: &str) -> usize {
         let starts = ["UPDATE ", "INSERT ", "DELETE ", "SELECT ", "CREATE "];
-        let statements = text.split(';').filter_map(|part| Some(&part[starts.iter().find_map(|s| part.find(s))?..]));
+        let text = text.replace(" WAIT 1) LOOP NULL", "");
+        let start = |part: &str| starts.iter().filter_map(|start| part.find(start)).min();
+        let statements = text.split(';').filter_map(|part| Some(&part[start(part)?..]));
         let parse = |sql| Parser::parse_sql(&OracleDialect {}, sql).unwrap_or_else(|error| panic!("{sql}: {error}"));
         statements.flat_map(parse).count()
     }
@@ -88,7 +99,7 @@ mod tests {
         assert_eq!(parse_sql(&table_ddl(table)), 1);
         assert_eq!(parse_sql(&select(table, Selection::Id("a"), 100).text), 1);
         assert_eq!(parse_sql(&select(table, Selection::After("a"), 100).text), 1);
-        assert_eq!(parse_sql(&upsert(table, "a", "b", [1, 2], "c").text), 2);
-        assert_eq!(parse_sql(&delete(table, &[("a", [1, 2]), ("b", [3, 4])]).text), 2);
+        assert_eq!(parse_sql(&upsert(table, "a", "b", [1, 2], "c").text), 3);
+        assert_eq!(parse_sql(&delete(table, &[("a", [1, 2]), ("b", [3, 4])]).text), 4);
     }
 }

@@ -62,8 +62,9 @@ async fn table_follows_the_sequence() {
     let shared = || database.options().token_sequence("SHARED.TOKENS").unwrap();
     assert!(run(&locks_with(shared()), "j").await.unwrap());
     assert!(run(&locks_with(shared().record_table("OTHER.RUNS").unwrap()), "j").await.unwrap());
-    let exists = ["SHARED.PILOTMAN_RECORD", "OTHER.RUNS", TABLE].map(|table| database.rows(table).is_some());
-    assert_eq!(exists, [true, true, false]);
+    assert!(run(&locks_with(shared().record_table("JOBS").unwrap()), "j").await.unwrap());
+    let tables = ["SHARED.PILOTMAN_RECORD", "OTHER.RUNS", "SHARED.JOBS", "APP.JOBS", TABLE];
+    assert_eq!(tables.map(|table| database.rows(table).is_some()), [true, true, true, false, false]);
     let error = OracleBackend::new(database.options().record_table("SHARED.RUNS").unwrap()).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured);
     assert!(error.to_string().contains("add the schema to token-sequence"), "{error}");
@@ -90,6 +91,47 @@ async fn later_version_wins_a_race_of_inserts() {
         assert_eq!(matches!(outcome, Ok(Some(_))), is_replaced, "{outcome:?}");
         let value = database.rows(TABLE).unwrap()[0][5].clone();
         assert_eq!(value != Value::Text("rival".into()), is_replaced, "{value:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn locked_row_fails_a_write_and_a_prune_without_effect() {
+    let database = Database::start();
+    let locks = locks(&database);
+    let job = locks.mutex("j").job();
+    let run_tick = async |tick: &str| job.clone().tick(tick).run(async |_| ()).await.map(|run| !run.is_skipped());
+    assert!(run_tick("1").await.unwrap());
+    let (rows, operator) = (database.rows(TABLE), database.connect());
+    operator.execute("DELETE FROM pilotman_record", &[]).unwrap();
+    for error in [locks.prune(Duration::ZERO).await.unwrap_err(), run_tick("2").await.unwrap_err()] {
+        assert!(error.kind() == ErrorKind::Unavailable && error.has_no_effect(), "{error:?}");
+        assert!(error.to_string().contains("end the transaction that has locked a row"), "{error}");
+    }
+    operator.rollback().unwrap();
+    assert_eq!(database.rows(TABLE), rows);
+    assert!(run_tick("2").await.unwrap());
+}
+
+#[tokio::test]
+async fn ticks_and_values_survive_a_character_set_without_them() {
+    let database = Database::start();
+    database.configure(|catalog| catalog.character_set = "US7ASCII");
+    let locks = locks(&database);
+    for (tick, is_skipped) in [("日報-1", false), ("日報-1", true), ("月報-1", false)] {
+        let outcome = locks.mutex("j").job().tick(tick).run(async |_| ()).await.unwrap();
+        assert_eq!(outcome.is_skipped(), is_skipped, "{tick}");
+    }
+    let (election, longest) = (locks.election("e"), "é".repeat(1024));
+    for (value, stored) in [
+        ("host 1%", "host 1%"),
+        ("é", "base64:w6k="),
+        ("base64:w6k=", "base64:YmFzZTY0Onc2az0="),
+        (longest.as_str(), format!("base64:{}w6k=", "w6nDqcOp".repeat(341)).as_str()),
+    ] {
+        let leadership = election.campaign(value).await.unwrap();
+        assert_eq!(election.leader().await.unwrap().unwrap().value(), value);
+        assert_eq!(database.rows(TABLE).unwrap()[0][5], Value::Text(stored.into()));
+        leadership.resign().await.unwrap();
     }
 }
 
