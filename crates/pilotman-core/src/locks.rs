@@ -367,7 +367,7 @@ impl Locks {
     }
 
     /// Returns one page of [`Self::list`], so that a long listing needs little memory. Pass `None` for the first page,
-    /// and then each page's [`next`](Page::next). Only Kubernetes, S3 and a table have more than one.
+    /// and then each page's [`next`](Page::next). Only backends on a store, such as S3, have more than one.
     ///
     /// A lock that is created or removed between two calls may be missing.
     ///

@@ -142,7 +142,7 @@ impl LockQueue {
 
     /// Returns the attempt that waits in the backend's queue.
     pub(super) fn wait(&self) -> Option<Wait> {
-        self.with_state(|lock| lock.wait.clone())
+        self.with_state(|lock| lock.wait.as_deref().cloned())
     }
 
     /// Returns whether the enqueued attempt has had an answer after `since`, and is asking again, as after a lost race.
@@ -195,7 +195,8 @@ impl LockQueue {
         lock(&self.engine.enqueued).insert(id, Arc::downgrade(self));
         let now = self.engine.clock.now();
         self.contention.record(|state| {
-            state.locks[self.place].wait = Some(Wait { id, call: call.clone(), state: WaitState::Unreported });
+            let wait = Wait { id, call: call.clone(), state: WaitState::Unreported };
+            state.locks[self.place].wait = Some(Box::new(wait));
             // A backend need not report its requests. Then any stray since the wait began may have overlapped them.
             state.sent(id, true, now);
             state.refused(id);

@@ -113,6 +113,10 @@ impl Registry {
         }
         if !(keep_spec && has_room) {
             state.entries.remove(key);
+            // A burst would otherwise keep all its names until the next prune.
+            if Arc::strong_count(&queue.contention) == 2 && queue.contention.state().is_empty() {
+                state.names.remove(&queue.spec.target.name);
+            }
             return;
         }
         *entry = Entry::Idle(queue.spec.clone(), queue.contention.clone());

@@ -61,6 +61,7 @@ impl Proof {
 
 /// The latest request of an attempt.
 struct Request {
+    id: AttemptId,
     is_for_wait: bool,
     is_answered: bool,
     /// When the request was sent, and then when it was answered.
@@ -130,7 +131,8 @@ pub(crate) struct LockState {
     pub(crate) seen_before_failure: Proof,
     /// The time and error of the last failed attempt.
     pub(crate) failure: Option<(Time, Error)>,
-    pub(crate) wait: Option<Wait>,
+    /// Boxed, because most locks never wait.
+    pub(crate) wait: Option<Box<Wait>>,
     /// Whether a *probe* is in flight: an extra attempt that shows whether the lock is taken.
     pub(crate) is_probing: bool,
     /// The holds whose next token is on its way, by the ticket of the waiter that gets them.
@@ -164,7 +166,8 @@ impl LockState {
 /// See the [module](self).
 #[derive(Default)]
 pub(crate) struct NameState {
-    requests: HashMap<AttemptId, Request>,
+    /// Nearly every name has at most one, for which a map would take four times the memory.
+    requests: Vec<Request>,
     strays: HashMap<AttemptId, Stray>,
     /// The strays, weakest first. A name can have thousands while its readers release.
     by_proof: BTreeSet<(Proof, AttemptId)>,
@@ -188,26 +191,28 @@ impl NameState {
     pub(crate) fn sent(&mut self, id: AttemptId, is_for_wait: bool, now: Time) {
         self.sequence += 1;
         let (sequence, proof) = (self.sequence, self.proof_at(now, is_for_wait));
-        self.requests.insert(id, Request { is_for_wait, is_answered: false, sequence, proof, is_rival_shown: false });
+        self.requests.retain(|request| request.id != id);
+        self.requests.reserve_exact(usize::from(self.requests.is_empty()));
+        self.requests.push(Request { id, is_for_wait, is_answered: false, sequence, proof, is_rival_shown: false });
     }
 
     /// Records a reply that holds nothing.
     pub(crate) fn refused(&mut self, id: AttemptId) {
         self.sequence += 1;
-        if let Some(request) = self.requests.get_mut(&id) {
+        if let Some(request) = self.requests.iter_mut().find(|request| request.id == id) {
             (request.is_answered, request.sequence) = (true, self.sequence);
         }
     }
 
     /// Records that the server's reply names another holder.
     pub(crate) fn rival_shown(&mut self, id: AttemptId) {
-        self.requests.get_mut(&id).into_iter().for_each(|request| request.is_rival_shown = true);
+        self.requests.iter_mut().filter(|request| request.id == id).for_each(|request| request.is_rival_shown = true);
     }
 
     /// Records a failed request that holds nothing now, but may have held the lock for a moment.
     pub(crate) fn failed(&mut self, id: AttemptId) {
         if self.is_asking(id) {
-            self.requests.values_mut().for_each(|request| request.proof = Proof::Nothing);
+            self.requests.iter_mut().for_each(|request| request.proof = Proof::Nothing);
         }
         self.refused(id);
     }
@@ -222,7 +227,7 @@ impl NameState {
         self.settled(id);
         self.strays.insert(id, stray);
         self.by_proof.insert((stray.proof, id));
-        for request in self.requests.values_mut().filter(|request| !(stray.spares_waits && request.is_for_wait)) {
+        for request in self.requests.iter_mut().filter(|request| !(stray.spares_waits && request.is_for_wait)) {
             request.proof = request.proof.min(stray.proof);
         }
     }
@@ -235,7 +240,7 @@ impl NameState {
 
     /// Records that a request has become a hold or has left nothing, or that a stray is undone.
     pub(crate) fn settled(&mut self, id: AttemptId) {
-        self.requests.remove(&id);
+        self.requests.retain(|request| request.id != id);
         self.strays.remove(&id).map(|stray| self.by_proof.remove(&(stray.proof, id)));
     }
 
@@ -257,8 +262,8 @@ impl NameState {
 
     /// Returns `None` while a request that overlapped this one awaits its reply.
     fn proof_of(&self, id: AttemptId) -> Option<Proof> {
-        let request = self.requests.get(&id)?;
-        let is_open = || self.requests.values().any(|other| !other.is_answered && other.sequence < request.sequence);
+        let request = self.requests.iter().find(|request| request.id == id)?;
+        let is_open = || self.requests.iter().any(|other| !other.is_answered && other.sequence < request.sequence);
         match request.proof {
             _ if request.is_rival_shown => Some(Proof::Certain),
             proof => (proof == Proof::Nothing || !is_open()).then_some(proof),
@@ -279,7 +284,7 @@ impl NameState {
     }
 
     pub(crate) fn is_asking(&self, id: AttemptId) -> bool {
-        self.requests.get(&id).is_some_and(|request| !request.is_answered)
+        self.requests.iter().any(|request| request.id == id && !request.is_answered)
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -404,7 +409,7 @@ mod tests {
     fn refusal_beside_a_doubtful_wait_makes_it_suspected() {
         let (mut state, lock) = mutex();
         let call = Call::new(&Pace::new(ManualClock::new()), CallKind::Unlimited, Duration::MAX);
-        state.locks[lock].wait = Some(Wait { id: OTHER, call, state: WaitState::Doubtful });
+        state.locks[lock].wait = Some(Box::new(Wait { id: OTHER, call, state: WaitState::Doubtful }));
         assert_eq!(refusal(&mut state, lock, false, 10), AskAgain);
         assert!(state.locks[lock].wait_state() == Some(WaitState::Suspected) && !state.locks[lock].seen.covers(at(0)));
     }
