@@ -3,8 +3,8 @@
 //! These blobs have neither metadata nor a lease. So the backend for leases, of any version, takes them for another
 //! program's data, and neither lists nor prunes them.
 //!
-//! A client that the program supplies may repeat a write. The condition lets at most one try succeed, and the protocol
-//! reads the record after each conflict, so it finds its own write.
+//! A client that the program supplies may repeat a write. The condition lets at most one try succeed, so that never
+//! gives two holders. But a repeated release can report a loss, if a waiter has written between the two tries.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -186,8 +186,7 @@ impl pilotman_store::Store for EtagStore {
             Err(cause) => {
                 let error = self.error("can't write the lock", &cause);
                 // The error describes only the last try.
-                let may_be_repeated = self.store.has_supplied_client() && error.is_retryable();
-                Err(if may_be_repeated { error.may_have_taken_effect() } else { error })
+                Err(if self.store.has_supplied_client() { error.may_have_taken_effect() } else { error })
             }
         }
     }
