@@ -9,7 +9,8 @@ use redis::Value;
 
 use crate::common::scan::scan;
 use crate::common::timeout::with_admin_timeout;
-use crate::keys::{Keys, untagged};
+use crate::dotnet;
+use crate::keys::untagged;
 use crate::node::Node;
 
 /// Returns the locks that seem to be held on the node, each once. A key doesn't show the permits of a semaphore, or
@@ -62,7 +63,8 @@ fn shared_lock_at(node: &Node, key: &str) -> Option<Target> {
         ("semaphore", tagged) => (Primitive::Permit(NonZeroU32::MIN), tagged),
         _ => return None,
     };
-    let mut names = untagged(tagged).filter_map(|key| Name::new(format.name_of(key)?).ok());
-    let name = names.find(|name| Keys::new(format, false, name.as_str(), primitive).lock == key)?;
-    Some(Target { name, primitive })
+    let names = untagged(tagged).filter_map(|key| Name::new(format.name_of(key)?).ok());
+    // A client with .NET's layout has other keys for the same name.
+    let has_key = |target: &Target| dotnet::keys(&node.spec, target).is_ok_and(|keys| keys.lock == key);
+    names.map(|name| Target { name, primitive }).find(has_key)
 }
