@@ -38,6 +38,11 @@ fn tour_uses_every_kind_of_lock() {
 }
 
 #[test]
+fn everything_works_without_a_server() {
+    assert_eq!(run(env!("CARGO_BIN_EXE_everything"), &[]).len(), 7);
+}
+
+#[test]
 fn invoice_is_sent_and_archived() {
     assert_eq!(run(env!("CARGO_BIN_EXE_invoice"), &[]), ["sending invoice 42", "archiving invoice 42"]);
 }

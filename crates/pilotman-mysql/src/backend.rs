@@ -126,6 +126,7 @@ impl Backend for MySqlBackend {
         capabilities.force_release = true;
         capabilities.force_release_ends_session = true;
         capabilities.records = true;
+        capabilities.way_out = Some("use `run`, or add scope=lease to the URL, on all clients");
         capabilities.prune = true;
         capabilities.physical_names = true;
         capabilities.may_ignore_case = true;
@@ -139,7 +140,7 @@ impl Backend for MySqlBackend {
     fn unsupported(&self, primitive: Primitive) -> Option<Error> {
         inspect::unsupported_reason(primitive).map(|why| {
             Error::unsupported(format!("MySQL and MariaDB don't support {primitive} locks: {why}"))
-                .with_advice("use a mutex, scope=lease, or a backend that supports them (postgres, redis)")
+                .with_advice("use a mutex, or add scope=lease to the URL, on all clients")
         })
     }
 

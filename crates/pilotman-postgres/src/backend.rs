@@ -137,6 +137,7 @@ impl Backend for PostgresBackend {
         capabilities.force_release = true;
         capabilities.force_release_ends_session = true;
         capabilities.records = true;
+        capabilities.way_out = Some("use `run`, or add scope=lease to the URL, on all clients");
         capabilities.prune = true;
         capabilities.physical_names = true;
         capabilities

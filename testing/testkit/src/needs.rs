@@ -261,7 +261,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
     },
     BackendNeeds {
         backend: "azure",
-        crates: &["pilotman-connect", "pilotman-azure", "pilotman", "pilotman-cli"],
+        crates: &["pilotman-connect", "pilotman-store", "pilotman-azure", "pilotman", "pilotman-cli"],
         programs: &[],
         full_tier_programs: if cfg!(target_os = "linux") { &[NSS_WRAPPER] } else { &[] },
         servers: if cfg!(target_os = "linux") { &["azurite"] } else { &[] },

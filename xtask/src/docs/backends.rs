@@ -1,7 +1,10 @@
-//! Generates the backend capability tables from `pilotman backends --json`.
+//! Generates the backend capability tables from `pilotman backends --json`, and from the list of URLs on which
+//! the example `everything` is tested.
 
 use anyhow::{Context, Result};
 use serde::Deserialize;
+
+const EVERYTHING: &str = include_str!("../../../crates/pilotman/tests/facade/everything.txt");
 
 #[derive(Deserialize)]
 struct Backend {
@@ -23,10 +26,7 @@ struct Capabilities {
     waiting: String,
     lease_ms: Option<Lease>,
     frees_dead_holder_within_ms: f64,
-    inspect: bool,
-    list: bool,
-    force_release: bool,
-    records: bool,
+    detach: bool,
     unverified: Option<String>,
 }
 
@@ -40,9 +40,11 @@ struct Lease {
 /// The table to generate.
 #[derive(Clone, Copy)]
 pub(super) enum Table {
-    /// Each backend's URL, its kinds of lock, and how its clients wait.
+    /// The URL that has every feature, what the option in it adds, and holds across steps. Only backends with a server.
+    Features,
+    /// Each backend's kinds of lock without an option, and how its clients wait.
     Locks,
-    /// Each backend's lease, when it frees a dead holder's lock, its commands, and whether it can store records.
+    /// Each backend's lease, and when it frees a dead holder's lock.
     Holds,
     /// Each backend's fencing tokens, and how long they are guaranteed to keep increasing.
     Tokens,
@@ -53,10 +55,9 @@ pub(super) enum Table {
 impl Table {
     fn column_titles(self) -> &'static [&'static str] {
         match self {
-            Self::Locks => &["backend", "URL", "locks", "waiting", "order between processes"],
-            Self::Holds => {
-                &["backend", "lease", "when a dead holder's lock is freed", "commands", "elections and jobs"]
-            }
+            Self::Features => &["backend", "URL with every feature", "its last option adds", "holds across steps"],
+            Self::Locks => &["backend", "locks without an option", "waiting", "order between processes"],
+            Self::Holds => &["backend", "lease", "when a dead holder's lock is freed"],
             Self::Tokens => &["backend", "fencing token", "how long tokens keep increasing"],
             Self::Unverified => &["backend", "what was not verified"],
         }
@@ -65,8 +66,18 @@ impl Table {
     /// Returns the cells after the backend's name, or `None` if the backend has no row in this table.
     fn row(self, backend: &Backend, caps: &Capabilities) -> Option<Vec<String>> {
         Some(match self {
+            Self::Features => {
+                let mut words = EVERYTHING.lines().find(|line| line.starts_with(&backend.example_url))?.split(' ');
+                vec![
+                    format!("`{}`", words.next()?),
+                    join_enabled([(!caps.rw_lock, "reader-writer locks"), (!caps.semaphore, "semaphores")]),
+                    match words.next() {
+                        Some(option) => format!("with `{option}`"),
+                        None => if caps.detach { "yes" } else { "no" }.to_owned(),
+                    },
+                ]
+            }
             Self::Locks => vec![
-                format!("`{}`", backend.example_url),
                 join_enabled([
                     (caps.mutex, "mutex"),
                     (caps.rw_lock, "reader-writer"),
@@ -79,12 +90,6 @@ impl Table {
             Self::Holds => vec![
                 caps.lease_ms.as_ref().and_then(Lease::describe).unwrap_or_else(|| "none".to_owned()),
                 caps.dead_holder_text(),
-                join_enabled([
-                    (caps.inspect, "`status`"),
-                    (caps.list, "`list`"),
-                    (caps.force_release, "`release --force`"),
-                ]),
-                if caps.records { "yes" } else { "no records" }.to_owned(),
             ],
             Self::Tokens => vec![caps.fencing.clone(), caps.fencing_scope.clone()],
             Self::Unverified => vec![caps.unverified.clone()?],
@@ -153,8 +158,7 @@ mod tests {
     const JSON: &str = r#"[{"kind": "file", "example_url": "file:///locks", "built": true, "schemes": ["file"],
         "capabilities": {"mutex": true, "rw_lock": true, "upgradeable": false, "semaphore": false, "fifo": false,
         "fencing": "always", "fencing_scope": "the file", "waiting": "queue", "lease_ms": null,
-        "frees_dead_holder_within_ms": 250.0, "inspect": true, "list": false, "force_release": true, "records": true,
-        "unverified": null}}]"#;
+        "frees_dead_holder_within_ms": 250.0, "detach": false, "unverified": null}}]"#;
 
     fn last_row(json: &str, which: Table) -> String {
         table(json, which).unwrap().lines().last().unwrap_or_default().to_owned()
@@ -162,10 +166,18 @@ mod tests {
 
     #[test]
     fn each_table_has_a_row_for_each_backend() {
-        assert_eq!(last_row(JSON, Table::Locks), "| file | `file:///locks` | mutex, reader-writer | queue | none |");
-        assert_eq!(last_row(JSON, Table::Holds), "| file | none | within 250 ms | `status`, `release --force` | yes |");
+        assert_eq!(last_row(JSON, Table::Locks), "| file | mutex, reader-writer | queue | none |");
+        assert_eq!(last_row(JSON, Table::Holds), "| file | none | within 250 ms |");
         assert_eq!(last_row(JSON, Table::Tokens), "| file | always | the file |");
         assert_eq!(last_row(JSON, Table::Unverified), "|---|---|", "a fully verified backend must have no row");
+    }
+
+    #[test]
+    fn features_show_the_tested_url_and_its_options() {
+        let json = JSON.replace("file:///locks", "mysql://app@127.0.0.1/shop");
+        let row = "| file | `mysql://app@127.0.0.1/shop?scope=lease` | semaphores | with `scope=lease` |";
+        assert_eq!(last_row(&json, Table::Features), row);
+        assert_eq!(last_row(JSON, Table::Features), "|---|---|---|---|", "a local backend must have no row");
     }
 
     #[test]
@@ -173,7 +185,7 @@ mod tests {
         let json = JSON
             .replace(r#""lease_ms": null"#, r#""lease_ms": {"min": 100.0, "max": 604800000.0, "default": 30000.0}"#)
             .replace(r#""unverified": null"#, r#""unverified": "NFS""#);
-        let row = "| file | 30 s (100 ms to 7 days) | when its lease ends | `status`, `release --force` | yes |";
+        let row = "| file | 30 s (100 ms to 7 days) | when its lease ends |";
         assert_eq!(last_row(&json, Table::Holds), row);
         assert_eq!(last_row(&json, Table::Unverified), "| file | NFS |");
     }

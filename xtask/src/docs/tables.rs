@@ -41,6 +41,7 @@ fn generate(name: &str) -> Result<String> {
     match name.split(' ').collect::<Vec<_>>()[..] {
         ["bench", name] => bench::block(name),
         ["backends"] => backends(Table::Locks),
+        ["backends", "features"] => backends(Table::Features),
         ["backends", "holds"] => backends(Table::Holds),
         ["backends", "tokens"] => backends(Table::Tokens),
         ["backends", "unverified"] => backends(Table::Unverified),
@@ -52,7 +53,7 @@ fn generate(name: &str) -> Result<String> {
         ["exit-status"] => exit_status(&pilotman(&["--help"])?),
         ["help", ref command @ ..] => Ok(code_block(&pilotman(&[command, &["--help"]].concat())?)),
         _ => bail!(
-            "unknown block {name:?} (known: backends [holds | tokens | unverified], \
+            "unknown block {name:?} (known: backends [features | holds | tokens | unverified], \
              bench TABLE, example NAME, metrics, exit-status, help [COMMAND], \
              urls [BACKEND])"
         ),

@@ -37,7 +37,11 @@ impl Server {
 
     /// Returns a client that will connect to these ports: the server's own, or those of proxies.
     pub(crate) fn open(&self, ports: &[u16], options: &str) -> Locks {
-        Locks::open(&with_options(&(self.url)(ports), options)).unwrap()
+        Locks::open(&with_options(&self.url(ports), options)).unwrap()
+    }
+
+    pub(crate) fn url(&self, ports: &[u16]) -> String {
+        (self.url)(ports)
     }
 
     /// Uses a server of the test kit. `{unique}` in the options keeps this test's many names from the other tests.
@@ -90,7 +94,7 @@ impl Server {
     }
 }
 
-fn with_options(url: &str, options: &str) -> String {
+pub(crate) fn with_options(url: &str, options: &str) -> String {
     match options {
         "" => url.to_owned(),
         _ => format!("{url}{}{options}", if url.contains('?') { '&' } else { '?' }),

@@ -1,4 +1,4 @@
-//! Tests the Oracle backend's SQL for storing a fence in the protected row. The Oracle stand-in has no tables, so the
+//! Tests the Oracle backend's SQL for storing a fence in the protected row. The Oracle stand-in can't run it, so the
 //! tests run this standard SQL on PostgreSQL.
 
 use pilotman::{Error, ErrorKind, Fence, Result};
