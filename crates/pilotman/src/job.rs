@@ -29,7 +29,7 @@
 //!
 //! A run that fails or whose machine dies is not repeated, because half of its work may have been done. If your work is
 //! safe to repeat, add [`retry_failed`](Job::retry_failed). Give each job its own name: two jobs with one name count as
-//! one. Ticks work on every backend but `os`, `mssql` and `oracle`.
+//! one. Ticks work on every backend but `os`.
 //!
 //! # On a schedule
 //!
