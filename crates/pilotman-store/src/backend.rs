@@ -122,7 +122,8 @@ impl<S: Store> Backend for StoreBackend<S> {
         can.lease = Some(LeaseBounds::new(SHORTEST_LEASE, LONGEST_LEASE, Some(S::DEFAULT_LEASE)));
         let longest_pause = S::POLL.map_or(Duration::ZERO, |(_, longest)| longest);
         can.frees_dead_holder_within = S::DEFAULT_LEASE / 8 + S::CLOCK_RESOLUTION * 2 + longest_pause;
-        (can.physical_names, can.needs_runtime, can.unverified) = (S::PHYSICAL_NAMES, S::NEEDS_RUNTIME, S::UNVERIFIED);
+        (can.physical_names, can.unverified) = (S::PHYSICAL_NAMES, S::UNVERIFIED);
+        can.needs_runtime = self.requests.store.needs_runtime();
         can
     }
 

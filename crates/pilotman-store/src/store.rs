@@ -61,6 +61,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// One sentence on anything that has not been verified against a real server.
     const UNVERIFIED: Option<&'static str> = None;
 
+    /// Replaces [`NEEDS_RUNTIME`](Self::NEEDS_RUNTIME) for a store in which it depends on the options.
+    #[doc(hidden)]
+    fn needs_runtime(&self) -> bool {
+        Self::NEEDS_RUNTIME
+    }
+
     /// Returns the key of a lock. Different names and families must get different keys. Does no I/O.
     ///
     /// # Errors
