@@ -3,7 +3,7 @@
 //! Every request is a `run_command`. It ignores a client's concerns and read preference, and the driver repeats it only
 //! if an overloaded server has refused to start it.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use mongodb::bson::{Document, doc};
@@ -12,7 +12,7 @@ use mongodb::options::ClientOptions;
 use mongodb::{Client, Database};
 use pilotman_core::backend::{Environment, before_timeout, within};
 use pilotman_core::{Error, Result};
-use tokio::sync::OnceCell;
+use tokio::sync::Semaphore;
 
 use crate::MongoDb;
 use crate::failure::{self, NO_PRIMARY_ADVICE};
@@ -27,22 +27,26 @@ const LONGEST_SELECTION: Duration = Duration::from_secs(3);
 const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Firewalls drop idle connections silently.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(60);
-const MAX_REQUESTS: u32 = 32;
+const MAX_REQUESTS: usize = 32;
 /// A request that has timed out keeps its connection, so the pool needs more than [`MAX_REQUESTS`].
 const POOL_SIZE: u32 = 200;
 /// The program's pool has ten connections by default.
-const MAX_REQUESTS_OF_PROGRAM: u32 = 8;
+const MAX_REQUESTS_OF_PROGRAM: usize = 8;
 const MAX_APP_NAME_BYTES: usize = 128;
 
 pub(crate) struct Connection {
     pub(crate) options: MongoDb,
     environment: OnceLock<Environment>,
-    database: OnceCell<Database>,
+    /// On the client of a URL. The program's client is never here, so it is never closed.
+    database: Mutex<Option<Database>>,
+    /// Limits the use of the program's pool. Unlike the protocol's limit, it also counts requests that have timed out.
+    permits: Option<Arc<Semaphore>>,
 }
 
 impl Connection {
     pub(crate) fn new(options: MongoDb) -> Self {
-        Self { options, environment: OnceLock::new(), database: OnceCell::new() }
+        let permits = options.has_client_of_program().then(|| Arc::new(Semaphore::new(MAX_REQUESTS_OF_PROGRAM)));
+        Self { options, environment: OnceLock::new(), database: Mutex::new(None), permits }
     }
 
     pub(crate) fn start(&self, environment: &Environment) {
@@ -54,14 +58,17 @@ impl Connection {
     }
 
     pub(crate) fn max_requests(&self) -> usize {
-        let limit = match self.options.source {
-            Source::Url { pool_size, .. } => pool_size.unwrap_or(POOL_SIZE).min(MAX_REQUESTS),
-            Source::Program(_) => MAX_REQUESTS_OF_PROGRAM,
-        };
-        limit as usize
+        if self.options.has_client_of_program() { MAX_REQUESTS_OF_PROGRAM } else { MAX_REQUESTS }
+    }
+
+    fn database(&self) -> MutexGuard<'_, Option<Database>> {
+        self.database.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn open(&self) -> Reply<Database> {
+        if let Some(database) = &*self.database() {
+            return Ok(database.clone());
+        }
         let text = match &self.options.source {
             Source::Url { connection_string, .. } => connection_string.clone(),
             Source::Program(database) => return Ok(database.clone()),
@@ -74,17 +81,31 @@ impl Connection {
         options.connect_timeout.get_or_insert(CONNECT_TIMEOUT);
         options.max_idle_time = Some(MAX_IDLE_TIME);
         // By default, two logins that get no answer would block all others.
-        options.max_connecting = Some(*options.max_pool_size.get_or_insert(POOL_SIZE));
+        (options.max_pool_size, options.max_connecting) = (Some(POOL_SIZE), Some(POOL_SIZE));
         options.app_name.get_or_insert_with(|| environment.labelled("pilotman", MAX_APP_NAME_BYTES));
-        Ok(Client::with_options(options)?.database(&self.options.database))
+        let database = Client::with_options(options)?.database(&self.options.database);
+        Ok(self.database().get_or_insert(database).clone())
     }
 
     /// Sends a command once, and returns the driver's result.
     pub(crate) async fn send(&self, mut command: Document) -> Reply<Document> {
-        let database = self.database.get_or_try_init(|| self.open()).await?.clone();
+        let database = self.open().await?;
         let limit = self.environment().operation_timeout().max(SERVER_TIMEOUT);
         command.insert("maxTimeMS", i32::try_from(limit.as_millis()).unwrap_or(i32::MAX));
-        in_task(async move { database.run_command(command).await }).await
+        let permit = match &self.permits {
+            Some(permits) => Some(permits.clone().acquire_owned().await.expect("the semaphore is never closed")),
+            None => None,
+        };
+        let reply = in_task(async move {
+            let _permit = permit;
+            database.run_command(command).await
+        })
+        .await;
+        if reply.as_ref().is_err_and(failure::has_no_servers) {
+            // This client would never look at a server again.
+            *self.database() = None;
+        }
+        reply
     }
 
     pub(crate) async fn run(&self, command: Document) -> Result<Document> {
@@ -93,22 +114,24 @@ impl Connection {
 
     /// Finds the server and logs in, which can take longer than a request may. Returns how it describes itself.
     pub(crate) async fn hello(&self) -> Result<Document> {
+        let mut last = None;
         let hello = async {
             loop {
                 match self.send(doc! { "hello": 1 }).await {
-                    Err(cause) if failure::is_still_searching(&cause) => {}
+                    Err(cause) if failure::is_still_searching(&cause) => last = Some(cause),
                     reply => break reply.map_err(|cause| failure::convert(&cause, &self.options)),
                 }
             }
         };
-        within(&self.environment().clock, SETUP_TIMEOUT, hello).await.unwrap_or_else(|| {
+        let reply = within(&self.environment().clock, SETUP_TIMEOUT, hello).await;
+        reply.or_else(|| Some(Err(failure::convert(&last?, &self.options)))).unwrap_or_else(|| {
             let message = format!("no primary of MongoDB answered within {SETUP_TIMEOUT:?}");
             Err(Error::unavailable(message).with_advice(NO_PRIMARY_ADVICE))
         })
     }
 
     pub(crate) fn close(&self) {
-        if let (Source::Url { .. }, Some(database)) = (&self.options.source, self.database.get()) {
+        if let Some(database) = &*self.database() {
             // The driver says goodbye to the server without a time limit, so nobody waits for it.
             let client = database.client().clone();
             tokio::spawn(async { client.shutdown().immediate(true).await });

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mongodb::bson::Document;
-use mongodb::error::{Error as Cause, ErrorKind};
+use mongodb::error::{CommandError, Error as Cause, ErrorKind};
 use pilotman_core::Error;
 use pilotman_core::backend::printable;
 
@@ -16,8 +16,9 @@ pub(crate) const NO_PRIMARY_ADVICE: &str = "check that a majority of the replica
 const MAX_MESSAGE_CHARS: usize = 1000;
 
 const DUPLICATE_KEY: i32 = 11000;
-/// `Unauthorized`, and Atlas's code for the same.
-const DENIED: [i32; 2] = [13, 8000];
+const UNAUTHORIZED: i32 = 13;
+/// Atlas has this one code for missing rights, exceeded quotas and more.
+const ATLAS_ERROR: i32 = 8000;
 const NOT_PRIMARY: [i32; 3] = [10107, 13435, 13436];
 /// The server doesn't understand the command, or the collection can't hold locks.
 const UNSUITABLE: [i32; 14] = [2, 9, 14, 20, 59, 72, 73, 115, 121, 123, 166, 168, 303, 13297];
@@ -27,9 +28,19 @@ pub(crate) fn is_duplicate(cause: &Cause) -> bool {
     matches!(&*cause.kind, ErrorKind::Command(error) if error.code == DUPLICATE_KEY)
 }
 
-/// Whether the driver has found no primary yet, although no server has failed.
+fn is_denial(error: &CommandError) -> bool {
+    error.code == UNAUTHORIZED || error.code == ATLAS_ERROR && error.message.contains("not allowed")
+}
+
+/// Whether the driver has dropped every server, because none belongs to the replica set.
+pub(crate) fn has_no_servers(cause: &Cause) -> bool {
+    matches!(&*cause.kind, ErrorKind::ServerSelection { message, .. } if !message.contains("Address: "))
+}
+
+/// Whether the driver has found no primary yet, but a member answers, as in an election, or no server has failed.
 pub(crate) fn is_still_searching(cause: &Cause) -> bool {
-    matches!(&*cause.kind, ErrorKind::ServerSelection { message, .. } if server_errors(message).is_empty())
+    let ErrorKind::ServerSelection { message, .. } = &*cause.kind else { return false };
+    !has_no_servers(cause) && (message.contains("Type: Rs") || server_errors(message).is_empty())
 }
 
 /// Returns `HOST: ERROR` for each server that has failed. The driver has them only as text.
@@ -44,7 +55,7 @@ fn server_errors(message: &str) -> Vec<String> {
 pub(crate) fn convert(cause: &Cause, options: &MongoDb) -> Error {
     let shown = |text: &str| printable(text.trim_end_matches('.'), MAX_MESSAGE_CHARS);
     match &*cause.kind {
-        ErrorKind::Command(error) if DENIED.contains(&error.code) => {
+        ErrorKind::Command(error) if is_denial(error) => {
             Error::misconfigured(format!("MongoDB denies this user access to {}", options.namespace()))
                 .with_advice("log in as a user with the actions find, insert and update on it, and remove to prune")
         }
@@ -62,6 +73,12 @@ pub(crate) fn convert(cause: &Cause, options: &MongoDb) -> Error {
             Error::misconfigured(format!("MongoDB refused the login ({})", shown(message))).with_advice(
                 "check the user and the password; if the user is defined in another database, set authSource, \
                  as in authSource=admin",
+            )
+        }
+        // With `directConnection`, the driver keeps the server and reports the mismatch.
+        ErrorKind::ServerSelection { message, .. } if has_no_servers(cause) || message.contains("replicaSet name") => {
+            Error::misconfigured("none of these MongoDB servers is a member of the expected replica set").with_advice(
+                "set replicaSet to the name in rs.conf(), or leave it out; start a standalone server with --replSet",
             )
         }
         ErrorKind::ServerSelection { message, .. } => no_primary(&shown(&server_errors(message).join("; "))),

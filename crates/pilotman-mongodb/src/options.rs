@@ -25,7 +25,6 @@ pub(crate) enum Source {
         connection_string: String,
         /// Sorted, and with their ports.
         hosts: Vec<String>,
-        pool_size: Option<u32>,
     },
     Program(Database),
 }
@@ -65,6 +64,10 @@ impl MongoDb {
                 .with_advice("use a name without $ that doesn't start with system."));
         }
         Ok(StoreBackend::new(Documents::new(self)))
+    }
+
+    pub(crate) fn has_client_of_program(&self) -> bool {
+        matches!(self.source, Source::Program(_))
     }
 
     /// Returns `DATABASE.COLLECTION`.

@@ -71,6 +71,10 @@ impl Store for Documents {
     const HAS_ONE_CLOCK: bool = true;
     const DELETES: bool = true;
 
+    fn needs_runtime(&self) -> bool {
+        self.0.options.has_client_of_program()
+    }
+
     fn key(&self, name: &Name, family: Family) -> Result<String> {
         Ok(format!("{}:{}", family.as_str(), name.as_str()))
     }

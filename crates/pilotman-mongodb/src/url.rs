@@ -19,7 +19,8 @@ pub const URL_FORMAT: UrlFormat = UrlFormat {
     forms: &[
         (
             "mongodb://[USER:PASSWORD@]HOST[:PORT],…[/DATABASE]",
-            "The primary of the replica set of these servers. The default database is `pilotman`.",
+            "The primary of the replica set of these servers. The locks are in `DATABASE`, by default `pilotman`. \
+             `/admin` names only the database of the login, and leaves the locks in `pilotman`.",
         ),
         ("mongodb+srv://[USER:PASSWORD@]NAME[/DATABASE]", "The servers that DNS lists for this name, with TLS."),
     ],
@@ -42,7 +43,7 @@ pilotman_core::url_options! {
     const DRIVER_OPTIONS;
     /// The database in which the user is defined.
     AUTH_SOURCE = "authSource", default "the URL's database, or `admin`";
-    /// `SCRAM-SHA-256`, `SCRAM-SHA-1`, `MONGODB-X509` or `PLAIN`.
+    /// `SCRAM-SHA-256`, `SCRAM-SHA-1`, `MONGODB-X509`, `PLAIN` or `DEFAULT`.
     MECHANISM = "authMechanism", default "SCRAM";
     /// The name that the replica set must have.
     REPLICA_SET = "replicaSet";
@@ -59,11 +60,9 @@ pilotman_core::url_options! {
     /// `true` accepts any certificate.
     INSECURE = "tlsAllowInvalidCertificates" | "tlsInsecure", default "`false`";
     /// The client's name in the server's log.
-    APP_NAME = "appName", default "`pilotman` and the labels";
+    APP_NAME = "appName" | "appname", default "`pilotman` and the labels";
     /// The time limit for connecting, in milliseconds.
     CONNECT_TIMEOUT = "connectTimeoutMS", default "5000";
-    /// The most connections to one server.
-    POOL_SIZE = "maxPoolSize", default "200";
     /// The service in the name of the SRV record.
     SERVICE = "srvServiceName", default "`mongodb`";
 }
@@ -73,11 +72,13 @@ pilotman_core::url_options! {
     /// No effect. They are accepted so that your program's connection string works.
     IGNORED = "w" | "journal" | "wtimeoutMS" | "readConcernLevel" | "readPreference" | "readPreferenceTags"
         | "maxStalenessSeconds" | "retryReads" | "retryWrites" | "serverSelectionTimeoutMS" | "socketTimeoutMS"
-        | "minPoolSize" | "maxIdleTimeMS" | "compressors";
+        | "minPoolSize" | "maxIdleTimeMS" | "compressors" | "maxPoolSize" | "maxConnecting" | "waitQueueTimeoutMS"
+        | "heartbeatFrequencyMS" | "localThresholdMS" | "timeoutMS" | "uuidRepresentation" | "retrywrites"
+        | "wTimeoutMS";
 }
 
 /// The others need a callback, or features of the driver that this crate leaves off.
-const MECHANISMS: [&str; 4] = ["SCRAM-SHA-256", "SCRAM-SHA-1", "MONGODB-X509", "PLAIN"];
+const MECHANISMS: [&str; 5] = ["SCRAM-SHA-256", "SCRAM-SHA-1", "MONGODB-X509", "PLAIN", "DEFAULT"];
 
 impl MongoDb {
     /// Returns the options that a URL sets. [`URL_FORMAT`] lists its forms and options.
@@ -103,12 +104,13 @@ fn read(address: &mut Address) -> Result<MongoDb> {
         driver_options(&mut address.query)?,
     );
     // The driver's messages could quote a host, a password or a mechanism, but those have been checked.
-    let parsed = ConnectionString::parse(&connection_string).map_err(|error| match *error.kind {
+    ConnectionString::parse(&connection_string).map_err(|error| match *error.kind {
         ErrorKind::InvalidArgument { message, .. } => Error::misconfigured(format!("this URL is not valid: {message}")),
         _ => Error::misconfigured("this URL is not valid"),
     })?;
-    let source = Source::Url { connection_string, hosts, pool_size: parsed.max_pool_size };
-    let options = MongoDb::new(database.unwrap_or_else(|| "pilotman".to_owned()), source);
+    // `/admin` and `/?authSource=admin` are two spellings of one login, so they must lead to the same locks.
+    let database = database.filter(|name| name != "admin").unwrap_or_else(|| "pilotman".to_owned());
+    let options = MongoDb::new(database, Source::Url { connection_string, hosts });
     address.query.take_all(IGNORED);
     Ok(address.query.take(COLLECTION).into_iter().fold(options, MongoDb::collection))
 }
@@ -146,7 +148,10 @@ fn login(address: &mut Address) -> Result<String> {
 fn driver_options(query: &mut Query) -> Result<String> {
     let mut pairs = Vec::new();
     for &option in DRIVER_OPTIONS {
-        let Some(value) = query.take(option) else { continue };
+        // The driver doesn't know the name of the default mechanism.
+        let Some(value) = query.take(option).filter(|value| option != MECHANISM || value != "DEFAULT") else {
+            continue;
+        };
         if option == MECHANISM && !MECHANISMS.contains(&&*value) {
             return Err(Error::misconfigured(format!("authMechanism must be one of {}", MECHANISMS.join(", ")))
                 .with_advice("for another mechanism, pass your own client to MongoDb::database"));

@@ -2,19 +2,30 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mongodb::bson::doc;
 use pilotman_core::ErrorKind::{Misconfigured, Unavailable};
 use pilotman_core::Primitive;
 use pilotman_testkit::certificates::Certificates;
-use pilotman_testkit::servers::is_skipped;
 use pilotman_testkit::servers::mongodb::{DATABASE, MEMBER, Mongod};
+use pilotman_testkit::servers::{is_skipped, shared_or_skip};
 use pilotman_testkit::wait::until_async;
+use tokio::net::TcpSocket;
 
 use crate::common::*;
+use crate::network::proxy_that_denies;
 
 const PASSWORD: &str = "hunter2%2F%40%25";
+const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns an address that refuses connections for as long as the socket lives.
+fn dead_server() -> (TcpSocket, String) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    (socket, address)
+}
 
 #[tokio::test]
 async fn wrong_password_and_missing_rights_are_explained_and_change_nothing() {
@@ -62,6 +73,10 @@ async fn wrong_password_and_missing_rights_are_explained_and_change_nothing() {
     assert_eq!(all_documents(&stored).await, before);
     assert_eq!(as_user("reader").list().await.unwrap().len(), 1);
 
+    let in_admin = open(&format!("mongodb://root:{PASSWORD}@127.0.0.1:{}/admin?authMechanism=DEFAULT", server.port()));
+    in_admin.mutex("a").acquire().await.unwrap().finish().await.unwrap();
+    assert_eq!(all_documents(&root.database("pilotman").collection("pilotman_locks")).await.len(), 1);
+
     for name in ["root", "pruner"] {
         assert_eq!(diagnosis(&as_user(name)).await, ["note replication", "fine permissions", "fine conditions"]);
     }
@@ -96,12 +111,66 @@ async fn standalone_server_is_refused_with_the_way_out() {
     let server = Mongod::start(&[]).unwrap();
     let (error, text) = refusal(&open(&server.url())).await;
     assert!(error.kind() == Misconfigured && text.contains("--replSet"), "{text}");
+
+    let admin = client(&server.url()).await.database("admin");
+    let connections = async || {
+        let status = admin.run_command(doc! { "serverStatus": 1 }).await.unwrap();
+        status.get_document("connections").unwrap().get("totalCreated").cloned().unwrap()
+    };
+    let locks = open(&server.url().replace("directConnection=true", "replicaSet=rs"));
+    for _ in 0..2 {
+        let before = connections().await;
+        let (error, text) = refusal(&locks).await;
+        assert!(error.kind() == Misconfigured && text.contains("replicaSet") && text.contains("--replSet"), "{text}");
+        assert_ne!(connections().await, before, "each attempt looks at the server again");
+    }
 }
 
 #[tokio::test]
-async fn server_that_is_down_is_named() {
-    let (error, text) = refusal(&open("mongodb://127.0.0.1:1")).await;
-    assert!(error.kind() == Unavailable && text.contains("(127.0.0.1:1: Connection refused"), "{text}");
+async fn wrong_name_of_the_replica_set_is_explained() {
+    let Some(server) = shared_or_skip("mongodb") else { return };
+    for direct in [false, true] {
+        let url = format!("mongodb://127.0.0.1:{}/?replicaSet=other&directConnection={direct}", server.ports()[0]);
+        let (error, text) = refusal(&open(&url)).await;
+        assert!(error.kind() == Misconfigured && text.contains("set replicaSet to"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn general_error_of_atlas_is_a_denial_only_if_it_says_so() {
+    if is_skipped("mongodb") {
+        return;
+    }
+    let server = Mongod::start_primary(&[]).unwrap();
+    let data = doc! { "failCommands": ["aggregate"], "errorCode": 8000 };
+    let fault = doc! { "configureFailPoint": "failCommand", "mode": "alwaysOn", "data": data };
+    client(&server.url()).await.database("admin").run_command(fault).await.unwrap();
+    let (error, text) = refusal(&open(&server.url())).await;
+    assert!(error.kind() == Unavailable && text.contains("(8000): Failing command"), "{text}");
+
+    let proxy = proxy_that_denies(server.port()).await;
+    let (error, text) = refusal(&open(&format!("mongodb://127.0.0.1:{proxy}/?directConnection=true"))).await;
+    assert!(error.kind() == Misconfigured && text.contains("denies this user"), "{text}");
+}
+
+#[tokio::test]
+async fn dead_member_does_not_end_the_search_for_a_primary() {
+    if is_skipped("mongodb") {
+        return;
+    }
+    let (member, (_socket, dead)) = (Mongod::start(&MEMBER).unwrap(), dead_server());
+    let started = Instant::now();
+    let (error, text) = refusal(&open(&format!("mongodb://{dead},127.0.0.1:{}", member.port()))).await;
+    assert!(error.kind() == Unavailable && text.contains(&format!("{dead}: Connection refused")), "{text}");
+    assert!(started.elapsed() >= SETUP_TIMEOUT, "{text}");
+}
+
+#[tokio::test]
+async fn server_that_is_down_is_named_without_a_long_search() {
+    let ((_socket, dead), started) = (dead_server(), Instant::now());
+    let (error, text) = refusal(&open(&format!("mongodb://{dead}"))).await;
+    assert!(error.kind() == Unavailable && text.contains(&format!("({dead}: Connection refused")), "{text}");
+    assert!(started.elapsed() < SETUP_TIMEOUT, "{text}");
 }
 
 #[tokio::test]

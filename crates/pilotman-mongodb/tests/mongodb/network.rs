@@ -50,6 +50,32 @@ impl Network {
     }
 }
 
+/// Starts a proxy that puts "is not allowed" into the message of an injected fault, and returns its port.
+pub(crate) async fn proxy_that_denies(member: u16) -> u16 {
+    async fn relay(mut client: TcpStream, member: u16) -> io::Result<()> {
+        let mut server = TcpStream::connect((Ipv4Addr::LOCALHOST, member)).await?;
+        let ((requests, mut to_client), (mut replies, to_server)) = (client.split(), server.split());
+        let reword = async {
+            while let Ok(mut reply) = read_message(&mut replies).await {
+                if let Some(at) = reply.windows(15).position(|window| window == b"Failing command") {
+                    reply[at..at + 15].copy_from_slice(b"is not allowed ");
+                }
+                to_client.write_all(&reply).await?;
+            }
+            Ok(())
+        };
+        tokio::try_join!(forward(requests, to_server, |_| false), reword).map(drop)
+    }
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        while let Ok((client, _)) = listener.accept().await {
+            tokio::spawn(relay(client, member));
+        }
+    });
+    port
+}
+
 async fn forward(mut from: ReadHalf<'_>, mut to: WriteHalf<'_>, is_lost: impl Fn(&[u8]) -> bool) -> io::Result<()> {
     loop {
         let message = read_message(&mut from).await?;

@@ -1,16 +1,18 @@
 //! Tests the commands that the backend sends, on a user's own client with careless settings.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use mongodb::Client;
 use mongodb::bson::{Document, doc};
 use mongodb::event::EventHandler;
 use mongodb::event::command::CommandEvent;
 use mongodb::options::ClientOptions;
-use pilotman_core::{Locks, Primitive};
+use pilotman_core::{LockOptions, Locks, Primitive};
 use pilotman_mongodb::MongoDb;
 use pilotman_testkit::servers::is_skipped;
 use pilotman_testkit::servers::mongodb::{DATABASE, Mongod};
+use pilotman_testkit::wait::until_async;
 
 use crate::common::*;
 
@@ -60,6 +62,7 @@ fn names(commands: &[Document]) -> String {
 #[tokio::test]
 async fn settings_of_the_client_do_not_weaken_the_commands() {
     let Some(program) = Program::start().await else { return };
+    assert!(program.locks.capabilities().needs_runtime);
     let commands = program.lock().await;
     assert_eq!(names(&commands), "aggregate findAndModify findAndModify");
     assert_eq!(commands[0].get_document("readConcern").unwrap(), &doc! { "level": "linearizable" });
@@ -88,4 +91,22 @@ async fn failed_write_is_followed_by_a_read_and_never_repeated_by_the_driver() {
         assert!(program.locks.inspect("a", Primitive::Mutex).await.unwrap().holders.is_empty());
         program.commands.lock().unwrap().clear();
     }
+}
+
+#[tokio::test]
+async fn requests_that_time_out_leave_room_in_the_pool() {
+    let Some(program) = Program::start().await else { return };
+    let data = doc! { "failCommands": ["aggregate"], "blockConnection": true, "blockTimeMS": 60_000 };
+    let fault = doc! { "configureFailPoint": "failCommand", "mode": "alwaysOn", "data": data };
+    program.client.database("admin").run_command(fault).await.unwrap();
+    let backend = MongoDb::database(program.client.database(DATABASE)).into_backend().unwrap();
+    let options = LockOptions::default().operation_timeout(Duration::from_millis(50));
+    let locks = Locks::builder(backend).options(options).build();
+    for _ in 0..20 {
+        locks.inspect("a", Primitive::Mutex).await.unwrap_err();
+    }
+    let sent = || program.commands.lock().unwrap().len();
+    until_async("eight requests hang", async || sent() >= 8).await;
+    program.client.database("admin").run_command(doc! { "ping": 1 }).await.unwrap();
+    assert_eq!(sent(), 8);
 }

@@ -39,6 +39,15 @@ fn connection_string_of_a_program_is_accepted_and_not_shown() {
 fn identity_depends_only_on_the_servers_and_the_collection() {
     let identity = |url: &str| MongoDb::from_url(url).unwrap().into_backend().unwrap().identity(url).unwrap();
     assert_eq!(identity("mongodb://a,B"), identity("mongodb://app:pw@b:27017,a/pilotman?w=1"));
+    assert_eq!(identity("mongodb://app:pw@a/admin"), identity("mongodb://app:pw@a/?authSource=admin"));
     assert_ne!(identity("mongodb://a,b"), identity("mongodb://a,b/shop"));
     assert_ne!(identity("mongodb://a,b"), identity("mongodb://a,b?collection=other"));
+}
+
+#[test]
+fn options_of_other_drivers_and_tools_are_accepted() {
+    let url = "mongodb://app:pw@h/?authMechanism=DEFAULT&appname=shop&retrywrites=false&wTimeoutMS=1&timeoutMS=1\
+        &uuidRepresentation=standard&waitQueueTimeoutMS=1&heartbeatFrequencyMS=1&maxConnecting=1&localThresholdMS=1\
+        &maxPoolSize=0";
+    assert!(!MongoDb::from_url(url).unwrap().into_backend().unwrap().capabilities().needs_runtime);
 }
