@@ -268,7 +268,7 @@ async fn quorum_without_its_passwords_is_misconfigured() {
 async fn semaphores_are_refused_with_the_reason() {
     let quorum = TestNodes::start_initialized(3).await;
     let error = quorum.locks().semaphore("s", 2).try_acquire().await.unwrap_err();
-    assert_error(&error, ErrorKind::Unsupported, &["2 permits", "3 of 3 nodes", "Redlock::semaphores"]);
+    assert_error(&error, ErrorKind::Unsupported, &["2 permits", "3 of 3 nodes", "semaphores=true"]);
     let allowed = || quorum_locks(quorum.redlock().semaphores(true));
     let (one, two, three) = (allowed(), allowed(), allowed());
     let first = one.semaphore("s", 2).acquire().await.unwrap();
