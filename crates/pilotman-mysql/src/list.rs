@@ -10,7 +10,7 @@ use crate::session::MySqlSession;
 use crate::statements::{is_on, number, text};
 use crate::{failure, inspect};
 
-const GRANT_ADVICE: &str = "to list locks, grant SELECT on performance_schema.*";
+const GRANT_ADVICE: &str = "to list locks, grant SELECT on performance_schema.*, or name the locks";
 const INSTRUMENT_ADVICE: &str = "start the server with --performance-schema=ON and \
      --performance-schema-instrument='wait/lock/metadata/sql/mdl=ON' (MariaDB: 10.5.2 or newer), or name the locks";
 /// The length of the hash that `names=dotnet` appends.

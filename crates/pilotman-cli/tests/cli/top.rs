@@ -291,9 +291,13 @@ fn backend_that_cannot_list_locks_requires_names() {
     let server = shared("mariadb").unwrap();
     let name = format!("cli-{}-top", std::process::id());
     let _holder = hold(server.url(), &name);
-    let refused = command_for(server.url(), &["top", "--once"]).output().unwrap();
-    assert_eq!(code(&refused), 64);
-    assert!(err(&refused).contains("pilotman top NAME..."), "{refused:?}");
+    // A cluster never can. This MariaDB could with a setting and a grant.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let cluster = format!("redis-cluster://{}", silent.local_addr().unwrap());
+    for (url, status, advice) in [(&*cluster, 64, "pilotman top NAME..."), (server.url(), 78, "or name the locks")] {
+        let refused = command_for(url, &["top", "--once"]).output().unwrap();
+        assert!(code(&refused) == status && err(&refused).contains(advice), "{refused:?}");
+    }
     let mut screen = Screen::start(server.url(), &[&name, "free"]);
     let text = screen.expect_text("1 held");
     assert!(text.contains(&name) && text.contains("nobody"), "{text}");
