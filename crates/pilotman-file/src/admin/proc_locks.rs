@@ -8,6 +8,8 @@ use crate::disk::file::FileId;
 
 /// The maximum number of times to read the list in search of a consistent result.
 const MAX_READS: usize = 8;
+/// The kernel fills at least this many bytes with one read, unless the list ends first.
+const SMALLEST_PAGE: usize = 4096;
 
 /// The `flock` locks of each file, as far as the kernel shows them to this process.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -35,7 +37,7 @@ impl Locks {
     pub(crate) fn read(wanted: impl Fn(FileId) -> bool) -> Self {
         let mut last = Self::default();
         for attempt in 0..MAX_READS {
-            let list = match read_list() {
+            let list = match File::open("/proc/locks").and_then(read_list) {
                 Ok(list) => Self::parse(&list, &wanted),
                 Err(error) => {
                     tracing::debug!(%error, "can't read the kernel's list of locks; holders are not named");
@@ -90,13 +92,19 @@ impl Locks {
 }
 
 /// Reads the list with as few calls as the kernel allows.
-fn read_list() -> std::io::Result<String> {
-    let mut file = File::open("/proc/locks")?;
-    let (mut list, mut piece) = (Vec::new(), vec![0; 64 * 1024]);
+fn read_list(mut file: impl Read) -> std::io::Result<String> {
+    let (mut list, mut piece, mut previous) = (Vec::new(), vec![0; 64 * 1024], SMALLEST_PAGE);
     loop {
         match file.read(&mut piece) {
-            Ok(0) => return Ok(String::from_utf8_lossy(&list).into_owned()),
-            Ok(length) => list.extend_from_slice(&piece[..length]),
+            // If this piece would have fitted into the previous one, the list had ended there. New locks have since
+            // pushed its last entries back, and those would count twice.
+            Ok(length) if length == 0 || previous + length < SMALLEST_PAGE => {
+                return Ok(String::from_utf8_lossy(&list).into_owned());
+            }
+            Ok(length) => {
+                list.extend_from_slice(&piece[..length]);
+                previous = length;
+            }
             Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
             Err(error) => return Err(error),
         }
@@ -158,6 +166,18 @@ mod tests {
             let locks = Locks::parse(&format!("1: FLOCK  ADVISORY  {mode} 7 00:00:9 0 EOF\n").repeat(2), |_| true);
             assert_eq!(locks.of(FileId { device: 0, inode: 9 }).len(), count);
         }
+    }
+
+    #[test]
+    fn last_reader_counts_once_if_a_new_lock_pushes_it_into_another_piece() {
+        let (reader, other) =
+            ("1: FLOCK  ADVISORY  READ 7 00:00:9 0 EOF\n", "2: FLOCK  ADVISORY  READ 8 00:00:5 0 EOF\n");
+        let read = |first: &str, second: &str| read_list(first.as_bytes().chain(second.as_bytes())).unwrap();
+        assert_eq!(read(reader, reader), reader);
+        // A piece also ends if the page is full, or if the next entry has too many waiters to fit.
+        let page = other.repeat(SMALLEST_PAGE / other.len());
+        assert_eq!(read(&page, reader), format!("{page}{reader}"));
+        assert_eq!(read(reader, &page), format!("{reader}{page}"));
     }
 
     #[test]
