@@ -292,6 +292,14 @@ pub const BACKENDS: &[BackendNeeds] = &[
         servers: if cfg!(target_os = "linux") { &["mongodb"] } else { &[] },
         full_tier_servers: if cfg!(target_os = "linux") { &["mongodb-oldest"] } else { &[] },
     },
+    BackendNeeds {
+        backend: "etcd",
+        crates: &["pilotman-connect", "pilotman-etcd", "pilotman", "pilotman-cli"],
+        programs: &[],
+        full_tier_programs: &[],
+        servers: if cfg!(target_os = "linux") { &["etcd"] } else { &[] },
+        full_tier_servers: if cfg!(target_os = "linux") { &["etcd-cluster"] } else { &[] },
+    },
 ];
 
 /// Returns the test prerequisites of one backend.

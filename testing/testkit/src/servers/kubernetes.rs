@@ -10,11 +10,12 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 use super::curl::{self, CURL};
+use super::etcd::{self, ETCD};
 use super::{Scratch, ServerKind, Shared, Started, port};
 use crate::certificates::Certificates;
-use crate::needs::{Package, Program};
+use crate::needs::Program;
 use crate::process::Process;
-use crate::{net, servers};
+use crate::servers;
 
 /// The bearer token of a user who may do everything.
 pub const ADMIN_TOKEN: &str = "admintoken";
@@ -24,7 +25,6 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 const PACKAGE: &str = "kubernetes-server=1.34";
 const API_SERVER: Program = Program::of_conda(PACKAGE, "kubernetes-server-1.34/bin/kube-apiserver");
 const SCHEDULER: Program = Program::of_conda(PACKAGE, "kubernetes-server-1.34/bin/kube-scheduler");
-const ETCD: Program = Program { command: "etcd", package: Package::Debian("etcd-server"), also_in: &[] };
 
 pub(super) const DEFAULT: ServerKind = ServerKind {
     name: "kubernetes",
@@ -67,7 +67,8 @@ impl Kubernetes {
         let (etcd, program, curl) = (find(&ETCD)?, find(&API_SERVER)?, find(&CURL)?);
         Certificates::make(directory)?;
         fs::write(directory.join("tokens.csv"), format!("{ADMIN_TOKEN},admin,1,system:masters\n"))?;
-        let (etcd, etcd_port) = port::start_on_free(|port| spawn_etcd(&etcd, &curl, directory, port))?;
+        let (mut members, ports) = etcd::start_plain(&etcd, directory, 1)?;
+        let (etcd, etcd_port) = (members.remove(0), ports[0]);
         let ((api_server, cluster), port) = port::start_on_free(|port| {
             let cluster = Cluster { directory: directory.to_owned(), curl: curl.clone(), port };
             Ok((spawn_api_server(&program, &cluster, etcd_port)?, cluster))
@@ -194,19 +195,6 @@ impl Cluster {
         command.arg(format!("--leader-elect-renew-deadline={}s", seconds - 1));
         Process::spawn("kube-scheduler", command, &self.directory.join(format!("scheduler-{}.log", crate::unique())))
     }
-}
-
-fn spawn_etcd(program: &Path, curl: &Path, directory: &Path, port: u16) -> io::Result<Process> {
-    let [clients, peers] = [port, net::free_ports(1)?[0]].map(|port| format!("http://127.0.0.1:{port}"));
-    let mut command = Command::new(program);
-    command.env_clear().args(["--name", "a", "--data-dir"]).arg(directory.join(format!("etcd-{port}")));
-    command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
-    command.args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers]);
-    command.args(["--initial-cluster", &format!("a={peers}")]);
-    let mut process = Process::spawn("etcd", command, &directory.join("etcd.log"))?;
-    let health = || curl::request(curl, "GET", &format!("{clients}/health"), &[]);
-    process.wait_ready(STARTUP_TIMEOUT, || curl::is_ready(port, health))?;
-    Ok(process)
 }
 
 fn spawn_api_server(program: &Path, cluster: &Cluster, etcd_port: u16) -> io::Result<Process> {

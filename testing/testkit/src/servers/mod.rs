@@ -7,6 +7,8 @@ pub mod azurite;
 #[cfg(unix)]
 mod curl;
 #[cfg(unix)]
+pub mod etcd;
+#[cfg(unix)]
 pub mod kubernetes;
 #[cfg(unix)]
 pub mod minio;
@@ -90,6 +92,10 @@ pub const SERVERS: &[ServerKind] = &[
     mongodb::DEFAULT,
     #[cfg(unix)]
     mongodb::OLDEST,
+    #[cfg(unix)]
+    etcd::DEFAULT,
+    #[cfg(unix)]
+    etcd::CLUSTER,
 ];
 
 /// A kind of server: its programs, and how to start a temporary one.

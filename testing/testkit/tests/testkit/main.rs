@@ -3,6 +3,8 @@
 #[cfg(target_os = "linux")]
 mod azurite;
 #[cfg(target_os = "linux")]
+mod etcd;
+#[cfg(target_os = "linux")]
 mod mysql;
 #[cfg(target_os = "linux")]
 mod postgres;
