@@ -1,0 +1,81 @@
+//! What an operator does with locks: inspect, list and force-release.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::future::try_join_all;
+use pilotman_core::backend::{Holder, Inspection};
+use pilotman_core::{Result, Target};
+
+use crate::client::Cluster;
+use crate::layout::{Entry, Kind, Lock, holders};
+use crate::messages::{Condition, Keys, Operation, TimeToLive, Txn};
+
+/// Returns the entries of the mutex, the reader-writer lock and the semaphore that have the name of `target`.
+async fn entries(cluster: &Cluster, target: &Target) -> Result<Vec<Entry>> {
+    let locks =
+        [Kind::Mutex, Kind::Write, Kind::Permit].map(|kind| Lock::new(&cluster.options.prefix, &target.name, kind));
+    let queue = async |lock: &Lock| Ok(lock.queue(cluster.client().read(lock.rivals()).await?.keys));
+    let queues: Result<Vec<_>> = try_join_all(locks.iter().map(queue)).await;
+    Ok(queues?.into_iter().flatten().collect())
+}
+
+fn inspection(cluster: &Cluster, lock: Lock, holders: Vec<Holder>, waiters: usize) -> Inspection {
+    let mut inspection = Inspection::default();
+    (inspection.name, inspection.physical) = (lock.name(&cluster.options.prefix), lock.physical);
+    (inspection.holders, inspection.waiters) = (holders, Some(waiters));
+    inspection
+}
+
+pub(crate) async fn inspect(cluster: &Cluster, target: &Target) -> Result<Inspection> {
+    let (holders, waiters) = holders(entries(cluster, target).await?);
+    let holders = try_join_all(holders.iter().map(|entry| with_remaining_lease(cluster, entry))).await?;
+    let lock = Lock::new(&cluster.options.prefix, &target.name, Kind::of(target.primitive));
+    Ok(inspection(cluster, lock, holders, waiters))
+}
+
+async fn with_remaining_lease(cluster: &Cluster, entry: &Entry) -> Result<Holder> {
+    let left = cluster.client().call_with_lease(TimeToLive { id: entry.stored.lease }).await?;
+    let mut holder = entry.holder();
+    holder.remaining = left.and_then(|left| left.seconds.try_into().ok()).map(Duration::from_secs);
+    Ok(holder)
+}
+
+pub(crate) async fn list(cluster: &Cluster) -> Result<Vec<Inspection>> {
+    let select = |stored| Entry::parse(stored).filter(Entry::has_value_of_lock);
+    let mut locks: BTreeMap<_, (Lock, Vec<Entry>)> = BTreeMap::new();
+    for entry in cluster.client().scan(&cluster.options.prefix, select).await? {
+        let id = (entry.lock.physical.clone(), entry.lock.name(&cluster.options.prefix));
+        locks.entry(id).or_insert_with(|| (entry.lock.clone(), Vec::new())).1.push(entry);
+    }
+    let describe = |(lock, entries)| {
+        let (holders, waiters) = holders(entries);
+        inspection(cluster, lock, holders.iter().map(Entry::holder).collect(), waiters)
+    };
+    Ok(locks.into_values().map(describe).collect())
+}
+
+/// Deletes the keys of all holders, or of `only` these. Their leases stay, because another client may have attached
+/// more than this lock to its lease.
+pub(crate) async fn force_release(cluster: &Cluster, target: &Target, only: Option<&[Holder]>) -> Result<Vec<Holder>> {
+    let kind = Kind::of(target.primitive);
+    // A writer's queue has the readers too.
+    let lock = Lock::new(&cluster.options.prefix, &target.name, if kind == Kind::Read { Kind::Write } else { kind });
+    let (mut chosen, _) = holders(lock.queue(cluster.client().read(lock.rivals()).await?.keys));
+    chosen.retain(|entry| only.is_none_or(|only| entry.holder().is_among(only)));
+    let ended = try_join_all(chosen.iter().map(|entry| end_hold(cluster, entry, only.is_some()))).await?;
+    Ok(ended.into_iter().flatten().collect())
+}
+
+async fn end_hold(cluster: &Cluster, entry: &Entry, spares_successor: bool) -> Result<Option<Holder>> {
+    let key = &*entry.stored.key;
+    // A hand-off inside a process keeps the key, and writes it again.
+    let condition = match spares_successor {
+        true => Condition::written_at(key, entry.stored.mod_revision),
+        false => Condition::none_newer(Keys::one(key), entry.stored.create_revision),
+    };
+    let (then, otherwise) = (vec![Operation::delete(key)], vec![Operation::read(Keys::one(key))]);
+    let result = cluster.client().call(Txn { conditions: vec![condition], then, otherwise }).await?;
+    // If the key is gone, an earlier copy of this request may have deleted it.
+    Ok(result.into_keys().is_empty().then(|| entry.holder()))
+}

@@ -1,0 +1,174 @@
+//! Implements the engine's `Backend` trait.
+
+use std::fmt;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use pilotman_core::backend::{
+    self, Attempt, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Identity, Inspection, Leftover,
+    Outcome, RecordStore, Released, Renewal,
+};
+use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
+
+use crate::client::Cluster;
+use crate::contender::{Prepared, undo};
+use crate::hold::Hold;
+use crate::layout::{Kind, Lock};
+use crate::messages::Keys;
+use crate::{Etcd, acquire, admin, doctor, records};
+
+/// With its default election timeout, etcd grants no shorter lease.
+const SHORTEST_LEASE: Duration = Duration::from_secs(2);
+const LONGEST_LEASE: Duration = Duration::from_secs(24 * 3600);
+const DEFAULT_LEASE: Duration = Duration::from_secs(15);
+/// Long enough for an election, and for moving to another member.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A backend that keeps locks in an etcd cluster. See the [crate documentation](crate).
+pub struct EtcdBackend {
+    pub(crate) cluster: Arc<Cluster>,
+}
+
+impl EtcdBackend {
+    /// Creates a backend for this cluster. It connects on first use.
+    pub fn new(etcd: Etcd) -> Self {
+        Self { cluster: Arc::new(Cluster::new(etcd)) }
+    }
+
+    fn lock(&self, target: &Target) -> Lock {
+        Lock::new(&self.cluster.options.prefix, &target.name, Kind::of(target.primitive))
+    }
+
+    /// Connects if necessary, which has its own time limit, and then runs `work`.
+    fn connected<'a, T>(&'a self, work: impl Future<Output = Result<T>> + Send + 'a) -> BoxFuture<'a, Result<T>> {
+        Box::pin(async {
+            self.cluster.connection().await?;
+            work.await
+        })
+    }
+}
+
+impl fmt::Debug for EtcdBackend {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("EtcdBackend").field(&self.cluster.options).finish()
+    }
+}
+
+impl Backend for EtcdBackend {
+    fn kind(&self) -> &'static str {
+        "etcd"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let mut can = Capabilities::default();
+        (can.mutex, can.rw_lock, can.semaphore, can.writer_preference, can.fifo) = (true, true, true, true, true);
+        (can.loss, can.cross_process, can.records, can.physical_names) = (true, true, true, true);
+        (can.inspect, can.list, can.force_release, can.prune) = (true, true, true, true);
+        can.fencing = Fencing::Always;
+        can.fencing_scope = "Tokens are etcd's revisions, so they keep increasing across any failure that the cluster \
+                             survives. They can go back after a restore from a snapshot or a move to another cluster.";
+        (can.waiting, can.bounds_attempts, can.pipelines_attempts) = (Waiting::Queue, true, true);
+        can.lease = Some(LeaseBounds::new(SHORTEST_LEASE, LONGEST_LEASE, Some(DEFAULT_LEASE)));
+        // Leases are rounded up to whole seconds, and the leader looks for expired ones twice a second.
+        can.frees_dead_holder_within = Duration::from_secs(2);
+        (can.default_timeout, can.batch_size) = (Some(DEFAULT_TIMEOUT), Some(256));
+        can
+    }
+
+    fn start(&self, environment: Environment) {
+        self.cluster.environment.get_or_init(|| environment);
+    }
+
+    fn prepare(&self, target: &Target, _: &LockOptions) -> Result<backend::Prepared> {
+        Ok(Arc::new(Prepared { lock: self.lock(target), leases: Mutex::default() }))
+    }
+
+    fn physical_name(&self, target: &Target) -> Result<String> {
+        Ok(self.lock(target).physical)
+    }
+
+    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
+        (!self.cluster.is_connected()).then(|| self.connected(async { Ok(()) }))
+    }
+
+    fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
+        Box::pin(acquire::try_once(&self.cluster, attempt))
+    }
+
+    fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
+        self.connected(acquire::wait(&self.cluster, attempt))
+    }
+
+    fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
+        Box::pin(join_all(attempts.iter().map(|attempt| undo(&self.cluster, attempt))))
+    }
+
+    fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {
+        Box::pin(join_all(holds.iter().map(|hold| async {
+            let renewed = Hold::of(hold).contender.renew().await?;
+            Ok(renewed.map_or_else(Renewal::Gone, |sent| Renewal::Renewed { valid_from: Some(sent) }))
+        })))
+    }
+
+    fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
+        Box::pin(join_all(holds.iter().map(|hold| Hold::of(hold)).map(|hold| async {
+            hold.stop_observing();
+            let was_held = hold.contender.release().await?;
+            Ok(if was_held { Released::Free { others_wait: false } } else { Released::Gone(LossReason::Gone) })
+        })))
+    }
+
+    fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
+        let contender = &Hold::of(hold).contender;
+        Box::pin(async { contender.write(None).await?.map(|_| contender.token()).ok_or(Error::lost(LossReason::Gone)) })
+    }
+
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async { self.cluster.disconnect() })
+    }
+
+    fn check(&self) -> BoxFuture<'_, Result<()>> {
+        let key = Keys::one(self.cluster.options.probe_key());
+        self.connected(async { self.cluster.client().read(key).await.map(drop) })
+    }
+
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        self.connected(admin::inspect(&self.cluster, target))
+    }
+
+    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
+        self.connected(admin::list(&self.cluster))
+    }
+
+    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        self.connected(admin::force_release(&self.cluster, target, None))
+    }
+
+    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        self.connected(admin::force_release(&self.cluster, target, Some(holders)))
+    }
+
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        self.connected(records::prune(&self.cluster, older_than, is_dry_run))
+    }
+
+    fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
+        Box::pin(doctor::diagnose(&self.cluster))
+    }
+
+    /// Any member leads to the same locks, and the prefix is part of their physical names.
+    fn identity(&self, _: &str) -> Result<Identity> {
+        let mut identity = Identity::default();
+        identity.servers = self.cluster.options.hosts.iter().map(|host| format!("etcd://{host}")).collect();
+        Ok(identity)
+    }
+
+    fn records(&self) -> Option<&dyn RecordStore> {
+        Some(self)
+    }
+
+    fn observe(&self, hold: &Arc<Holding>) {
+        Hold::of(hold).observe();
+    }
+}

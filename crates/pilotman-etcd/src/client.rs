@@ -1,0 +1,212 @@
+//! Sends requests to the cluster, and moves to another member when one fails.
+//!
+//! Any request may be sent several times, and a copy may arrive late. So each must be safe to repeat.
+
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use futures_util::future::{FutureExt, Shared};
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use pilotman_connect::{Host, connect_any};
+use pilotman_core::Result;
+use pilotman_core::backend::{BoxFuture, Budget, Environment};
+use pilotman_core::unstable::retry::repeat;
+use tonic::{Code, Status};
+
+use crate::connection::Connection;
+use crate::messages::{CreateWatch, Found, KeyValue, Keys, Range, Request, WatchRequest};
+use crate::stream::Listener;
+use crate::{Etcd, failure, locked};
+
+const PAGE_SIZE: i64 = 1000;
+
+type Connecting = Shared<BoxFuture<'static, Result<Arc<Connection>>>>;
+
+pub(crate) struct Cluster {
+    pub(crate) options: Etcd,
+    pub(crate) environment: OnceLock<Environment>,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// The members, in the order in which to try them.
+    hosts: Vec<Host>,
+    current: Option<Connecting>,
+}
+
+impl Cluster {
+    pub(crate) fn new(options: Etcd) -> Self {
+        let state = Mutex::new(State { hosts: options.hosts.clone(), current: None });
+        Self { options, environment: OnceLock::new(), state }
+    }
+
+    pub(crate) fn environment(&self) -> &Environment {
+        self.environment.get().expect("the engine starts a backend before it uses it")
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        matches!(locked(&self.state).current.as_ref().and_then(Shared::peek), Some(Ok(open)) if !open.is_retired())
+    }
+
+    /// Returns the current connection, or opens one. All callers share one attempt.
+    pub(crate) fn connection(&self) -> Connecting {
+        let State { hosts, current } = &mut *locked(&self.state);
+        if let Some(connecting) = current {
+            match connecting.peek() {
+                Some(Ok(old)) if old.is_retired() => hosts.sort_by_key(|host| *host == old.host),
+                Some(Err(_)) => {}
+                Some(Ok(_)) | None => return connecting.clone(),
+            }
+        }
+        let connecting = current.insert(self.connect_to(hosts.clone()).shared());
+        // The attempt goes on if its callers leave.
+        tokio::spawn(connecting.clone().map(drop));
+        connecting.clone()
+    }
+
+    /// Opens a new connection to the first of `hosts` that works.
+    pub(crate) fn connect_to(&self, hosts: Vec<Host>) -> BoxFuture<'static, Result<Arc<Connection>>> {
+        let (options, environment) = (self.options.clone(), self.environment().clone());
+        let (clock, limit) = (environment.clock.clone(), options.connect_timeout);
+        let open = move |host, address| {
+            let (options, environment) = (options.clone(), environment.clone());
+            async move { Connection::open(&options, &environment, host, address).await }
+        };
+        Box::pin(async move { connect_any(&clock, &hosts, limit, open).await.map(Arc::new) })
+    }
+
+    pub(crate) fn disconnect(&self) {
+        locked(&self.state).current = None;
+    }
+
+    /// Returns a client for requests that belong to no lock.
+    pub(crate) fn client(&self) -> Client<'_> {
+        Client { cluster: self, timeout: self.environment().operation_timeout() }
+    }
+}
+
+/// Sends requests that have one operation timeout.
+#[derive(Clone, Copy)]
+pub(crate) struct Client<'a> {
+    pub(crate) cluster: &'a Cluster,
+    pub(crate) timeout: Duration,
+}
+
+impl Client<'_> {
+    /// Calls `send` until it succeeds, it fails for good, or the timeout ends.
+    pub(crate) async fn request<T: Send, F>(self, send: impl Fn(Arc<Connection>) -> F + Send + Sync) -> Result<T>
+    where
+        F: Future<Output = Result<T, Status>> + Send,
+    {
+        let tries = Box::pin(repeat(self.cluster.environment(), || self.until_answered(&send)));
+        Budget::current().request(tries).await
+    }
+
+    /// Calls `send` again whenever its connection stalls. The member may just be slow, so the first answer counts.
+    async fn until_answered<T: Send, F>(self, send: &(impl Fn(Arc<Connection>) -> F + Sync)) -> Result<T>
+    where
+        F: Future<Output = Result<T, Status>> + Send,
+    {
+        let (mut earlier, mut is_repeat) = (FuturesUnordered::new(), false);
+        loop {
+            let next = async {
+                let connection = self.cluster.connection().await?;
+                let mut answer = Box::pin(send(connection.clone()));
+                tokio::select! {
+                    biased;
+                    answer = &mut answer => answer.map(Ok).map_err(|status| {
+                        let error = failure::error(&connection.host, status);
+                        if failure::needs_new_connection(&error) {
+                            connection.retire();
+                        }
+                        error
+                    }),
+                    () = connection.stalled(self.timeout / 3) => Ok(Err(answer)),
+                }
+            };
+            tokio::select! {
+                biased;
+                Some(Ok(answer)) = earlier.next() => return Ok(answer),
+                next = next => match next {
+                    Ok(Ok(answer)) => return Ok(answer),
+                    Ok(Err(unanswered)) => earlier.push(unanswered),
+                    Err(error) if is_repeat => return Err(error.may_have_taken_effect()),
+                    Err(error) => return Err(error),
+                },
+            }
+            is_repeat = true;
+        }
+    }
+
+    pub(crate) async fn call<Q: Request>(self, request: Q) -> Result<Q::Response> {
+        let request = &request;
+        self.request(|connection| async move { connection.call(request.clone()).await }).await
+    }
+
+    /// Like [`Self::call`], for a request that needs a lease. Returns `None` if that has ended.
+    pub(crate) async fn call_with_lease<Q: Request>(self, request: Q) -> Result<Option<Q::Response>> {
+        let request = &request;
+        let send = |connection: Arc<Connection>| async move {
+            match connection.call(request.clone()).await {
+                Err(status) if status.code() == Code::NotFound => Ok(None),
+                answer => answer.map(Some),
+            }
+        };
+        self.request(send).await
+    }
+
+    pub(crate) async fn read(self, keys: Keys) -> Result<Found> {
+        self.call(Range::of(keys)).await.map_err(|error| error.no_effect(true))
+    }
+
+    /// Reads all keys under `prefix` as of one revision, and returns what `select` makes of them.
+    pub(crate) async fn scan<T: Send>(
+        self,
+        prefix: &str,
+        select: impl Fn(KeyValue) -> Option<T> + Send,
+    ) -> Result<Vec<T>> {
+        let (mut range, mut selected) = (Range { limit: PAGE_SIZE, ..Range::of(Keys::under(prefix)) }, Vec::new());
+        loop {
+            let page = self.call(range.clone()).await.map_err(|error| error.no_effect(true))?;
+            if range.revision == 0 {
+                range.revision = page.header.unwrap_or_default().revision;
+            }
+            let next = page.keys.last().filter(|_| page.more).map(|last| [&last.key[..], &[0]].concat());
+            selected.extend(page.keys.into_iter().filter_map(&select));
+            let Some(next) = next else { return Ok(selected) };
+            range.key = next;
+        }
+    }
+
+    /// Watches `keys` from now on, so read them afterwards. A watch from an earlier revision could start with a
+    /// compaction error, and etcd would serve it only every 100 ms until it has caught up.
+    pub(crate) async fn watch(self, keys: &Keys, filters: &[i32]) -> Result<Watch> {
+        let create = |id| {
+            let create =
+                CreateWatch { key: keys.key.clone(), range_end: keys.end.clone(), filters: filters.into(), id };
+            WatchRequest { create: Some(create), cancel: None }
+        };
+        let send = |connection: Arc<Connection>| async move {
+            Ok(Watch { listener: connection.watch(create).await?, connection })
+        };
+        self.request(send).await.map_err(|error| error.no_effect(true))
+    }
+}
+
+pub(crate) struct Watch {
+    listener: Listener<WatchRequest>,
+    connection: Arc<Connection>,
+}
+
+impl Watch {
+    /// Returns the next keys that have changed, or `None` if the watch has ended and may have missed changes. This is
+    /// cancel safe.
+    pub(crate) async fn changes(&mut self) -> Option<Vec<Vec<u8>>> {
+        let response = tokio::select! {
+            biased;
+            response = self.listener.next() => response.ok().filter(|response| !response.canceled)?,
+            () = self.connection.retired() => return None,
+        };
+        Some(response.events.into_iter().filter_map(|event| Some(event.key?.key)).collect())
+    }
+}

@@ -1,0 +1,258 @@
+//! One HTTP/2 connection to one member, with its login and its two streams.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use http::uri::{PathAndQuery, Uri};
+use hyper::client::conn::http2::{self, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use pilotman_connect::{CertificateCheck, Host, keep_alive, optional_setting, tls_cause, tls_error};
+use pilotman_core::backend::{Environment, within};
+use pilotman_core::clock::{Clock, Sleep, Time};
+use pilotman_core::unstable::explain_refusal;
+use pilotman_core::unstable::retry::repeat;
+use pilotman_core::{Error, Result};
+use rustls::pki_types::ServerName;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio_rustls::TlsConnector;
+use tonic::body::Body;
+use tonic::client::{Grpc, GrpcService};
+use tonic::metadata::AsciiMetadataValue;
+use tonic::{Code, Status};
+use tonic_prost::ProstCodec;
+
+use crate::messages::{Header, KeepAlive, Keys, Login, Range, Request, Response, WatchRequest};
+use crate::stream::{Listener, SharedStream, Streamed};
+use crate::{Etcd, failure, locked};
+
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
+const KEEPALIVE_LIMIT: Duration = Duration::from_secs(30);
+/// How long to wait for a member's first bytes. etcd sends them at once, but a proxy may let the client begin.
+const GREETING_LIMIT: Duration = Duration::from_millis(500);
+
+pub(crate) struct Connection {
+    pub(crate) host: Host,
+    origin: Uri,
+    sender: SendRequest<Body>,
+    token: OnceLock<AsciiMetadataValue>,
+    keep_alives: OnceLock<Arc<SharedStream<KeepAlive>>>,
+    watches: OnceLock<Arc<SharedStream<WatchRequest>>>,
+    clock: Arc<dyn Clock>,
+    last_answer: Mutex<Time>,
+    /// The Raft term of the first answer.
+    term: AtomicU64,
+    /// A retired connection gets no new requests, but can still answer the old ones.
+    retired: watch::Sender<bool>,
+    /// Dropping the connection ends these.
+    tasks: Mutex<JoinSet<()>>,
+}
+
+impl Connection {
+    /// Connects, logs in, and checks that the member is in touch with a majority.
+    pub(crate) async fn open(
+        options: &Etcd,
+        environment: &Environment,
+        host: Host,
+        address: Option<SocketAddr>,
+    ) -> Result<Self> {
+        let unreachable = |error: std::io::Error| match tls_cause(&error) {
+            Some(cause) => tls_error(&host, cause),
+            None => not_connected(options, &host).with_source(error),
+        };
+        let (Host::Tcp(name, _), Some(address)) = (&host, address) else {
+            return Err(Error::misconfigured("etcd needs a host and a port"));
+        };
+        let stream = TcpStream::connect(address).await.map_err(|error| {
+            not_connected(options, &host).with_advice("check that the member runs and is reachable").with_source(error)
+        })?;
+        optional_setting(stream.set_nodelay(true));
+        optional_setting(keep_alive(&stream, KEEPALIVE_IDLE, KEEPALIVE_LIMIT));
+        let connection = match &options.tls {
+            None => Self::over(stream, options, environment, host.clone()).await?,
+            Some(certificates) => {
+                let name = ServerName::try_from(options.server_name.as_ref().unwrap_or(name).clone())
+                    .map_err(|_| Error::misconfigured("the server's name is not valid for TLS"))?;
+                let mut config = certificates.config(CertificateCheck::AuthorityAndName, rustls::ALL_VERSIONS)?;
+                config.alpn_protocols = vec![b"h2".to_vec()];
+                let mut stream =
+                    TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(unreachable)?;
+                // TLS 1.3 refuses a client's certificate after the handshake, and HTTP/2 would hide the reason.
+                within(&environment.clock, GREETING_LIMIT, stream.fill_buf()).await.transpose().map_err(unreachable)?;
+                Self::over(stream, options, environment, host.clone()).await?
+            }
+        };
+        // The member may be waiting for an election to end.
+        repeat(environment, || connection.log_in_and_probe(options)).await.map_err(|error| error.no_effect(true))?;
+        Ok(connection)
+    }
+
+    async fn over(
+        stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
+        options: &Etcd,
+        environment: &Environment,
+        host: Host,
+    ) -> Result<Self> {
+        let scheme = if options.tls.is_some() { "https" } else { "http" };
+        let origin = format!("{scheme}://{host}").parse();
+        let origin = origin.map_err(|_| Error::misconfigured("a host of the etcd cluster is not a valid host name"))?;
+        let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
+        let (sender, driver) = handshake.map_err(|error| not_connected(options, &host).with_source(error))?;
+        let (retired, mut tasks) = (watch::Sender::new(false), JoinSet::new());
+        let ended = retired.clone();
+        tasks.spawn(async move {
+            if let Err(error) = driver.await {
+                tracing::debug!(%error, "a connection to etcd broke");
+            }
+            ended.send_replace(true);
+        });
+        let (token, keep_alives, watches, term) = Default::default();
+        let (clock, last_answer, tasks) = (environment.clock.clone(), Mutex::default(), Mutex::new(tasks));
+        Ok(Self { host, origin, sender, token, keep_alives, watches, clock, last_answer, term, retired, tasks })
+    }
+
+    async fn log_in_and_probe(&self, options: &Etcd) -> Result<()> {
+        let failed = |status: Status| match failure::is_broken(&status) {
+            true => not_connected(options, &self.host).with_source(status),
+            false => failure::error(&self.host, status),
+        };
+        if let Some((user, password)) = options.login.as_ref().filter(|_| self.token.get().is_none()) {
+            let password = password.read()?;
+            match self.send(Login { user: user.clone(), password: password.clone() }).await {
+                Ok(reply) => {
+                    let token = AsciiMetadataValue::try_from(reply.token);
+                    let mut token = token.map_err(|_| failed(Status::invalid_argument("its token is not ASCII")))?;
+                    token.set_sensitive(true);
+                    self.token.get_or_init(|| token);
+                }
+                // Clients get their logins before the cluster starts to require them.
+                Err(status) if status.message().ends_with("authentication is not enabled") => {}
+                Err(status) => return Err(explain_refusal(failed(status), &password)),
+            }
+        }
+        match self.send(Range::of(Keys::one(options.probe_key()))).await {
+            Ok(found) => self.term.store(found.header().raft_term, Ordering::Relaxed),
+            // The role may allow only some locks.
+            Err(status) if status.code() == Code::PermissionDenied => {}
+            Err(status) => return Err(failed(status)),
+        }
+        Ok(())
+    }
+
+    fn grpc(
+        &self,
+    ) -> Grpc<impl GrpcService<Body, ResponseBody = hyper::body::Incoming, Error = hyper::Error, Future: Send> + use<>>
+    {
+        let mut sender = self.sender.clone();
+        let service = tower::service_fn(move |request| sender.send_request(request));
+        Grpc::with_origin(service, self.origin.clone()).max_decoding_message_size(usize::MAX)
+    }
+
+    fn with_metadata<T>(&self, message: T) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        // A member without a leader then refuses requests and ends streams, instead of leaving them unanswered.
+        request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
+        if let Some(token) = self.token.get() {
+            request.metadata_mut().insert("token", token.clone());
+        }
+        request
+    }
+
+    async fn send<Q: Request>(&self, request: Q) -> Result<Q::Response, Status> {
+        let (path, codec) = (PathAndQuery::from_static(Q::PATH), ProstCodec::<Q, Q::Response>::default());
+        Ok(self.grpc().unary(self.with_metadata(request), path, codec).await?.into_inner())
+    }
+
+    /// Sends one request, and returns its response.
+    pub(crate) async fn call<Q: Request>(&self, request: Q) -> Result<Q::Response, Status> {
+        self.send(request).await.inspect(|response| self.note_answer(response.header()))
+    }
+
+    fn listen<Q: Streamed>(
+        &self,
+        stream: &OnceLock<Arc<SharedStream<Q>>>,
+        request: impl FnOnce(i64) -> Q,
+    ) -> Listener<Q> {
+        let open = || {
+            let (stream, requests) = SharedStream::new();
+            let (mut grpc, requests, shared) = (self.grpc(), self.with_metadata(requests), stream.clone());
+            let (path, codec) = (PathAndQuery::from_static(Q::PATH), ProstCodec::<Q, Q::Response>::default());
+            let retired = self.retired.clone();
+            locked(&self.tasks).spawn(async move {
+                shared.deliver(grpc.streaming(requests, path, codec).await.map(tonic::Response::into_inner)).await;
+                retired.send_replace(true);
+            });
+            stream
+        };
+        stream.get_or_init(open).send(request)
+    }
+
+    /// Renews a lease. Returns the Raft term of the answer, or `None` if the lease has ended.
+    pub(crate) async fn keep_alive(&self, id: i64) -> Result<Option<u64>, Status> {
+        let answer = self.listen(&self.keep_alives, |_| KeepAlive { id }).next().await?;
+        if answer.id != id {
+            return Err(Status::aborted("it answered renewals in another order than they were sent"));
+        }
+        self.note_answer(answer.header());
+        Ok((answer.seconds > 0).then_some(answer.header().raft_term))
+    }
+
+    /// Creates a watch with the request that `create` makes for its id.
+    pub(crate) async fn watch(
+        &self,
+        create: impl FnOnce(i64) -> WatchRequest,
+    ) -> Result<Listener<WatchRequest>, Status> {
+        let mut listener = self.listen(&self.watches, create);
+        let created = listener.next().await?;
+        if created.canceled { Err(Status::aborted(created.cancel_reason)) } else { Ok(listener) }
+    }
+
+    fn note_answer(&self, header: Header) {
+        *locked(&self.last_answer) = self.clock.now();
+        // Writes that the member had passed to the old leader are lost, and would get no answer for seconds.
+        if (1..header.raft_term).contains(&self.term.fetch_max(header.raft_term, Ordering::Relaxed)) {
+            self.retire();
+        }
+    }
+
+    pub(crate) fn retire(&self) {
+        self.retired.send_replace(true);
+    }
+
+    pub(crate) fn is_retired(&self) -> bool {
+        *self.retired.borrow()
+    }
+
+    pub(crate) async fn retired(&self) {
+        // `self` has the sender, so the channel stays open.
+        let _ = self.retired.subscribe().wait_for(|is_retired| *is_retired).await;
+    }
+
+    /// Completes when the connection is retired, and retires it once it has answered nothing for `limit`.
+    pub(crate) async fn stalled(&self, limit: Duration) {
+        let mut since = self.clock.now();
+        while !self.is_retired() {
+            tokio::select! {
+                () = self.retired() => {}
+                () = Sleep::until(self.clock.clone(), since.after(limit)) => {}
+            }
+            let last_answer = *locked(&self.last_answer);
+            if last_answer <= since {
+                self.retire();
+            }
+            since = last_answer;
+        }
+    }
+}
+
+fn not_connected(options: &Etcd, host: &Host) -> Error {
+    let advice = match options.tls {
+        Some(_) => "check that this is the member's client port; if it has no TLS, write etcd://",
+        None => "check that this is the member's client port; if it has TLS, write etcds://",
+    };
+    Error::unavailable(format!("can't connect to etcd at {host}")).with_advice(advice).no_effect(true)
+}

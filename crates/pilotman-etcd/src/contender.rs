@@ -1,0 +1,162 @@
+//! One attempt's lease and key, from the grant to the revoke.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, Mutex};
+
+use pilotman_core::backend::{Attempt, AttemptId};
+use pilotman_core::clock::Time;
+use pilotman_core::{LossReason, Result};
+
+use crate::client::{Client, Cluster};
+use crate::connection::Connection;
+use crate::layout::{Entry, Lock};
+use crate::locked;
+use crate::messages::{Condition, GrantLease, KeyValue, Keys, Operation, Response, RevokeLease, Txn};
+
+/// What the backend prepares for a lock.
+pub(crate) struct Prepared {
+    pub(crate) lock: Lock,
+    /// The lease of each attempt that is neither granted nor undone.
+    pub(crate) leases: Mutex<BTreeMap<AttemptId, i64>>,
+}
+
+fn client<'a>(cluster: &'a Cluster, attempt: &Attempt) -> Client<'a> {
+    Client { cluster, timeout: attempt.spec.operation_timeout() }
+}
+
+/// Revokes the lease of an attempt that has no hold, if it has one. After that, none of its writes can succeed.
+pub(crate) async fn undo(cluster: &Cluster, attempt: &Attempt) -> Result<()> {
+    let leases = &attempt.spec.prepared::<Prepared>().leases;
+    let Some(id) = locked(leases).get(&attempt.id).copied() else { return Ok(()) };
+    client(cluster, attempt).call_with_lease(RevokeLease { id }).await?;
+    locked(leases).remove(&attempt.id);
+    Ok(())
+}
+
+/// A holder or a waiter.
+pub(crate) struct Contender {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) attempt: Attempt,
+    lease: i64,
+    pub(crate) key: String,
+    /// The revisions at which the key was created and last written. Both are zero until it exists.
+    created: AtomicI64,
+    written: AtomicI64,
+}
+
+impl Contender {
+    /// Gets a new lease. Also returns the time from which that is valid.
+    pub(crate) async fn new(cluster: &Arc<Cluster>, attempt: &Attempt) -> Result<(Self, Time)> {
+        undo(cluster, attempt).await?;
+        let (environment, Prepared { lock, leases }) = (cluster.environment(), attempt.spec.prepared());
+        let seconds = attempt.spec.lease.unwrap_or_default().as_secs_f64().ceil() as i64;
+        // A grant that arrives after its revoke creates the lease again, and a late write could then attach a key to
+        // it. So no id is sent twice, and no key is written before the reply.
+        let grant = |connection: Arc<Connection>| async move {
+            let (id, sent) = ((environment.random.next() >> 1).max(1).cast_signed(), environment.clock.now());
+            locked(leases).insert(attempt.id, id);
+            connection.call(GrantLease { seconds, id }).await.map(|_| (id, sent))
+        };
+        // A lease without a key blocks nobody, and expires.
+        let (lease, sent) = client(cluster, attempt).request(grant).await.map_err(|error| {
+            locked(leases).remove(&attempt.id);
+            error.no_effect(true)
+        })?;
+        locked(leases).insert(attempt.id, lease);
+        let (cluster, attempt, (created, written)) = (cluster.clone(), attempt.clone(), Default::default());
+        Ok((Self { cluster, attempt, lease, key: lock.key(lease), created, written }, sent))
+    }
+
+    pub(crate) fn client(&self) -> Client<'_> {
+        client(&self.cluster, &self.attempt)
+    }
+
+    pub(crate) fn lock(&self) -> &Lock {
+        &self.attempt.spec.prepared::<Prepared>().lock
+    }
+
+    /// Returns the fencing token: the revision of the last write.
+    pub(crate) fn token(&self) -> u64 {
+        self.written.load(Ordering::Relaxed).unsigned_abs()
+    }
+
+    /// Creates the key, or writes it again for a new token. Returns what `then_read` has at that revision, or `None` if
+    /// the key or its lease is gone.
+    pub(crate) async fn write(&self, then_read: Option<Keys>) -> Result<Option<Vec<KeyValue>>> {
+        loop {
+            let put = Operation::put(&self.key, Entry::value(&self.attempt, self.cluster.environment()), self.lease);
+            let write = Txn {
+                // A late copy of this request then changes nothing.
+                conditions: vec![Condition::written_at(&*self.key, self.written.load(Ordering::Relaxed))],
+                then: [put].into_iter().chain(then_read.clone().map(Operation::read)).collect(),
+                otherwise: vec![Operation::read(Keys::one(&*self.key))],
+            };
+            let Some(result) = self.client().call_with_lease(write).await? else { return Ok(None) };
+            if result.succeeded {
+                self.note_write(result.header().revision, result.header().revision);
+                return Ok(Some(result.into_keys()));
+            }
+            // An earlier copy succeeded, and its reply was lost.
+            let Some(ours) = self.find_own(result.into_keys()) else { return Ok(None) };
+            self.note_write(ours.create_revision, ours.mod_revision);
+        }
+    }
+
+    /// Writes the key, and returns the rivals that are ahead of it at that revision.
+    pub(crate) async fn ask(&self) -> Result<Option<Vec<Vec<u8>>>> {
+        Ok(self.write(Some(self.lock().rivals())).await?.map(|keys| self.ahead(keys)))
+    }
+
+    fn note_write(&self, created: i64, written: i64) {
+        if self.written.swap(written, Ordering::Relaxed) == 0 {
+            self.created.store(created, Ordering::Relaxed);
+        }
+    }
+
+    /// Finds this contender's key. One that was deleted and created again has lost its place, and doesn't count.
+    fn find_own(&self, keys: Vec<KeyValue>) -> Option<KeyValue> {
+        let created = self.created.load(Ordering::Relaxed);
+        keys.into_iter().find(|found| found.lease == self.lease && [0, found.create_revision].contains(&created))
+    }
+
+    /// Returns the rivals among `keys` that are ahead of this contender, oldest first.
+    pub(crate) fn ahead(&self, keys: Vec<KeyValue>) -> Vec<Vec<u8>> {
+        let created = self.created.load(Ordering::Relaxed);
+        let queue = self.lock().queue(keys).into_iter().map(|entry| entry.stored);
+        queue.take_while(|stored| stored.create_revision < created).map(|stored| stored.key).collect()
+    }
+
+    /// Returns the Raft term in which a linearizable read found the key, or `None` if it is gone.
+    pub(crate) async fn confirm(&self) -> Result<Option<u64>> {
+        let found = self.client().read(Keys::one(&*self.key)).await?;
+        let term = found.header().raft_term;
+        Ok(self.find_own(found.keys).map(|_| term))
+    }
+
+    /// Renews the lease, and returns the time from which it is valid.
+    ///
+    /// An answer to a keep-alive proves little. A deposed leader of etcd 3.4 still gives one, and any member does after
+    /// the key was deleted. So a later read must find the key, in the same term.
+    pub(crate) async fn renew(&self) -> Result<Result<Time, LossReason>> {
+        loop {
+            let sent = self.cluster.environment().clock.now();
+            let keep_alive = |connection: Arc<Connection>| async move { connection.keep_alive(self.lease).await };
+            let renewed_in = self.client().request(keep_alive).await?;
+            match (renewed_in, self.confirm().await?) {
+                (Some(_), None) => return Ok(Err(LossReason::Gone)),
+                (None, None) => return Ok(Err(LossReason::Expired)),
+                (renewed_in, found_in) if renewed_in == found_in => return Ok(Ok(sent)),
+                // The leader has changed, or a member that lags doesn't know the lease yet.
+                _ => {}
+            }
+        }
+    }
+
+    /// Revokes the lease, which deletes the key. Returns whether the key still existed, which the revoke doesn't tell.
+    pub(crate) async fn release(&self) -> Result<bool> {
+        let was_held = self.confirm().await?.is_some();
+        self.client().call_with_lease(RevokeLease { id: self.lease }).await?;
+        Ok(was_held)
+    }
+}

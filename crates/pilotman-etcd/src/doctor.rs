@@ -1,0 +1,164 @@
+//! Checks the cluster's members and the user's rights, without changing anything.
+
+use std::collections::BTreeSet;
+
+use futures_util::future::join_all;
+use pilotman_connect::Host;
+use pilotman_core::backend::Finding;
+use pilotman_core::{Error, ErrorKind, Result};
+use tonic::Code;
+
+use crate::client::Cluster;
+use crate::failure::{self, CORRUPT_ADVICE, FULL_ADVICE};
+use crate::messages::{AskStatus, Condition, Keys, ListMembers, MemberStatus, Operation, Range, Response, Txn};
+
+/// The quota of a member that doesn't tell its own.
+const DEFAULT_QUOTA: i64 = 2 << 30;
+/// A cluster that has never been compacted up to this revision probably has no automatic compaction.
+const MANY_REVISIONS: i64 = 100_000;
+
+pub(crate) async fn diagnose(cluster: &Cluster) -> Result<Vec<Finding>> {
+    let hosts = &cluster.options.hosts;
+    let (connected, statuses) =
+        tokio::join!(cluster.connection(), join_all(hosts.iter().map(|host| status(cluster, host))));
+    connected?;
+    let voters =
+        cluster.client().call(ListMembers {}).await?.members.iter().filter(|member| !member.is_learner).count();
+    let mut findings = vec![Finding::fine("use", "it can be reached, and has a leader"), size(voters, hosts.len())];
+    if statuses.iter().flatten().map(|status| status.header().cluster_id).collect::<BTreeSet<_>>().len() > 1 {
+        let what = "the hosts belong to different clusters, so two clients can hold the same lock";
+        findings.push(Finding::problem("cluster", what).advice("list only the members of one cluster"));
+    }
+    for (host, status) in hosts.iter().zip(statuses) {
+        let found = match status {
+            Ok(status) => of_member(&status, voters),
+            // Some versions show their status only to root.
+            Err(error) if error.kind() == ErrorKind::Misconfigured => {
+                vec![with_reason(Finding::note, "member", &error)]
+            }
+            Err(error) => vec![with_reason(Finding::warning, "member", &error)],
+        };
+        findings.extend(found.into_iter().map(|finding| finding.at(host.to_string())));
+    }
+    findings.push(rights(cluster).await);
+    findings.extend(compaction(cluster).await?);
+    Ok(findings)
+}
+
+fn with_reason(new: fn(&'static str, String) -> Finding, about: &'static str, error: &Error) -> Finding {
+    new(about, format!("can't be checked: {error}"))
+}
+
+/// Fails for a member that is down or in a minority.
+async fn status(cluster: &Cluster, host: &Host) -> Result<MemberStatus> {
+    let (environment, connection) = (cluster.environment(), cluster.connect_to(vec![host.clone()]).await?);
+    let status = async { connection.call(AskStatus {}).await.map_err(|status| failure::error(host, status)) };
+    environment.within(environment.operation_timeout(), status).await
+}
+
+fn size(voters: usize, hosts: usize) -> Finding {
+    match voters {
+        ..3 => {
+            Finding::note("members", format!("the cluster has {voters} of the 3 members needed to outlast a failure"))
+        }
+        _ if hosts < voters => Finding::note("members", format!("the URL lists {hosts} of the {voters} members"))
+            .advice("list all of them, unless the host name or a load balancer leads to all"),
+        _ => Finding::fine("members", format!("the cluster has {voters} members")),
+    }
+}
+
+fn of_member(status: &MemberStatus, voters: usize) -> Vec<Finding> {
+    let version = &status.version;
+    let mut findings = vec![Finding::fine("member", format!("etcd {version} is in touch with a majority"))];
+    if voters > 1 && revokes_live_leases(version) {
+        let what = format!("a leader of etcd {version} that was frozen or had a stalled disk can revoke live leases");
+        findings.push(Finding::warning("version", what).advice("upgrade to 3.4.31, 3.5.13 or a newer version"));
+    }
+    let has_alarm = |alarm| status.errors.iter().any(|error| error.contains(alarm));
+    if has_alarm("CORRUPT") {
+        findings.push(
+            Finding::problem("alarm", "the members' data differ, so etcd refuses requests").advice(CORRUPT_ADVICE),
+        );
+    }
+    let (quota, whose) = if status.quota > 0 { (status.quota, "its") } else { (DEFAULT_QUOTA, "the default") };
+    if has_alarm("NOSPACE") {
+        findings
+            .push(Finding::problem("alarm", "the database is full, so no lock can be acquired").advice(FULL_ADVICE));
+    } else if status.size > quota / 5 * 4 {
+        let what = format!("the database has {} MiB, and {whose} quota is {} MiB", status.size >> 20, quota >> 20);
+        findings
+            .push(Finding::warning("quota", what).advice("compact and defragment it, or raise --quota-backend-bytes"));
+    }
+    findings
+}
+
+fn revokes_live_leases(version: &str) -> bool {
+    let mut numbers = version.split(['.', '-']).map(|number| number.parse::<u32>().ok());
+    matches!(
+        std::array::from_fn(|_| numbers.next().flatten()),
+        [Some(3), Some(4), Some(..31)] | [Some(3), Some(5), Some(..13)]
+    )
+}
+
+/// etcd checks the rights for all operations of a transaction, even if its condition is false.
+async fn rights(cluster: &Cluster) -> Finding {
+    let prefix = &cluster.options.prefix;
+    let key = cluster.options.probe_key();
+    let then = vec![Operation::read(Keys::under(prefix)), Operation::put(&key, String::new(), 0)];
+    match cluster
+        .client()
+        .call(Txn { conditions: vec![Condition::written_at(key, -1)], then, otherwise: Vec::new() })
+        .await
+    {
+        Ok(_) => Finding::fine("rights", "the keys under the prefix can be read and written"),
+        Err(error) if error.kind() == ErrorKind::Misconfigured => {
+            Finding::problem("rights", "the keys under the prefix can't all be read and written")
+                .advice(error.advice().unwrap_or_default())
+        }
+        Err(error) => with_reason(Finding::note, "rights", &error),
+    }
+}
+
+/// Each acquire and release adds to etcd's history, which by default is kept until the quota is full.
+async fn compaction(cluster: &Cluster) -> Result<Option<Finding>> {
+    let first = &Range { revision: 1, ..Range::of(Keys::one(cluster.options.probe_key())) };
+    let uncompacted = cluster.client().request(|connection| async move {
+        match connection.call(first.clone()).await {
+            Err(status) if matches!(status.code(), Code::OutOfRange | Code::PermissionDenied) => Ok(0),
+            answer => answer.map(|found| found.header().revision),
+        }
+    });
+    let revisions = uncompacted.await?;
+    Ok((revisions >= MANY_REVISIONS).then(|| {
+        Finding::warning("compaction", format!("all {revisions} revisions are kept, so the database will fill up"))
+            .advice("start the members with --auto-compaction-retention=1h")
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn codes(status: &MemberStatus, voters: usize) -> Vec<&'static str> {
+        of_member(status, voters).iter().skip(1).map(|finding| finding.about).collect()
+    }
+
+    #[test]
+    fn only_old_versions_with_several_members_get_a_warning() {
+        let status = |version: &str| MemberStatus { version: version.into(), ..MemberStatus::default() };
+        for version in ["3.4.30", "3.5.12", "3.5.0-rc.1"] {
+            assert_eq!((codes(&status(version), 3), codes(&status(version), 1)), (vec!["version"], vec![]));
+        }
+        for version in ["3.4.31", "3.5.13", "3.6.0", ""] {
+            assert_eq!(codes(&status(version), 3), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn nearly_full_database_gets_a_warning() {
+        let status =
+            |size: i64, quota: i64| MemberStatus { size: size << 20, quota: quota << 20, ..Default::default() };
+        assert_eq!([status(1700, 0), status(90, 100)].map(|status| codes(&status, 1)), [["quota"]; 2]);
+        assert!([status(1600, 0), status(1700, 8000)].iter().all(|status| codes(status, 1).is_empty()));
+    }
+}
