@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use pilotman_core::backend::{Holder, Inspection};
-use pilotman_core::{Result, Target};
+use pilotman_core::{Error, Result, Target};
 
 use crate::client::Cluster;
 use crate::layout::{Entry, Kind, Lock, holders};
@@ -42,9 +42,8 @@ async fn with_remaining_lease(cluster: &Cluster, entry: &Entry) -> Result<Holder
 }
 
 pub(crate) async fn list(cluster: &Cluster) -> Result<Vec<Inspection>> {
-    let select = |stored| Entry::parse(stored).filter(Entry::has_value_of_lock);
     let mut locks: BTreeMap<_, (Lock, Vec<Entry>)> = BTreeMap::new();
-    for entry in cluster.client().scan(&cluster.options.prefix, select).await? {
+    for entry in cluster.client().scan(&cluster.options.prefix, Entry::parse).await? {
         let id = (entry.lock.physical.clone(), entry.lock.name(&cluster.options.prefix));
         locks.entry(id).or_insert_with(|| (entry.lock.clone(), Vec::new())).1.push(entry);
     }
@@ -52,7 +51,7 @@ pub(crate) async fn list(cluster: &Cluster) -> Result<Vec<Inspection>> {
         let (holders, waiters) = holders(entries);
         inspection(cluster, lock, holders.iter().map(Entry::holder).collect(), waiters)
     };
-    Ok(locks.into_values().map(describe).collect())
+    Ok(locks.into_values().filter(|(_, entries)| entries.iter().any(Entry::has_value_of_lock)).map(describe).collect())
 }
 
 /// Deletes the keys of all holders, or of `only` these. Their leases stay, because another client may have attached
@@ -63,6 +62,11 @@ pub(crate) async fn force_release(cluster: &Cluster, target: &Target, only: Opti
     let lock = Lock::new(&cluster.options.prefix, &target.name, if kind == Kind::Read { Kind::Write } else { kind });
     let (mut chosen, _) = holders(lock.queue(cluster.client().read(lock.rivals()).await?.keys));
     chosen.retain(|entry| only.is_none_or(|only| entry.holder().is_among(only)));
+    if let Some(entry) = chosen.iter().find(|entry| !entry.has_value_of_lock()) {
+        let key = lock.key(entry.stored.lease);
+        return Err(Error::misconfigured(format!("the key {key} blocks the lock, but has another program's data"))
+            .with_advice("use another name for the lock, or delete the key with etcdctl"));
+    }
     let ended = try_join_all(chosen.iter().map(|entry| end_hold(cluster, entry, only.is_some()))).await?;
     Ok(ended.into_iter().flatten().collect())
 }

@@ -2,23 +2,26 @@
 //!
 //! Any request may be sent several times, and a copy may arrive late. So each must be safe to repeat.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::{FutureExt, Shared};
+use futures_util::future::{FutureExt, Shared, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use pilotman_connect::{Host, connect_any};
-use pilotman_core::Result;
-use pilotman_core::backend::{BoxFuture, Budget, Environment};
+use pilotman_connect::{Host, connect_any, connect_timed_out};
+use pilotman_core::backend::{BoxFuture, Budget, Environment, within};
 use pilotman_core::unstable::retry::repeat;
+use pilotman_core::{Error, Result};
 use tonic::{Code, Status};
 
 use crate::connection::Connection;
-use crate::messages::{CreateWatch, Found, KeyValue, Keys, Range, Request, WatchRequest};
+use crate::messages::{CreateWatch, Found, KeyValue, Keys, Range, Request, RevokeLease, WatchRequest};
 use crate::stream::Listener;
 use crate::{Etcd, failure, locked};
 
 const PAGE_SIZE: i64 = 1000;
+/// How long a new connection may spend on old leases before its first request.
+const CLEANUP_LIMIT: Duration = Duration::from_millis(500);
 
 type Connecting = Shared<BoxFuture<'static, Result<Arc<Connection>>>>;
 
@@ -26,6 +29,9 @@ pub(crate) struct Cluster {
     pub(crate) options: Etcd,
     pub(crate) environment: OnceLock<Environment>,
     state: Mutex<State>,
+    /// The leases that could not be revoked. After an outage, etcd gives each its full time again, and its key would
+    /// block the lock long after the engine has given up.
+    pub(crate) unrevoked: Arc<Mutex<BTreeSet<i64>>>,
 }
 
 struct State {
@@ -37,7 +43,7 @@ struct State {
 impl Cluster {
     pub(crate) fn new(options: Etcd) -> Self {
         let state = Mutex::new(State { hosts: options.hosts.clone(), current: None });
-        Self { options, environment: OnceLock::new(), state }
+        Self { options, environment: OnceLock::new(), state, unrevoked: Arc::default() }
     }
 
     pub(crate) fn environment(&self) -> &Environment {
@@ -53,12 +59,23 @@ impl Cluster {
         let State { hosts, current } = &mut *locked(&self.state);
         if let Some(connecting) = current {
             match connecting.peek() {
-                Some(Ok(old)) if old.is_retired() => hosts.sort_by_key(|host| *host == old.host),
+                Some(Ok(old)) if old.is_retired() => {
+                    // The members before this one had failed to connect, so they go to the back too.
+                    let position = hosts.iter().position(|host| *host == old.host).unwrap_or(0);
+                    hosts.rotate_left(position + usize::from(!old.is_blameless()));
+                }
                 Some(Err(_)) => {}
                 Some(Ok(_)) | None => return connecting.clone(),
             }
         }
-        let connecting = current.insert(self.connect_to(hosts.clone()).shared());
+        let (opening, unrevoked) = (self.connect_to(hosts.clone()), self.unrevoked.clone());
+        let clock = self.environment().clock.clone();
+        let connect = async move {
+            let connection = opening.await?;
+            within(&clock, CLEANUP_LIMIT, revoke_all(&connection, &unrevoked)).await;
+            Ok(connection)
+        };
+        let connecting = current.insert((Box::pin(connect) as BoxFuture<'static, _>).shared());
         // The attempt goes on if its callers leave.
         tokio::spawn(connecting.clone().map(drop));
         connecting.clone()
@@ -68,11 +85,16 @@ impl Cluster {
     pub(crate) fn connect_to(&self, hosts: Vec<Host>) -> BoxFuture<'static, Result<Arc<Connection>>> {
         let (options, environment) = (self.options.clone(), self.environment().clone());
         let (clock, limit) = (environment.clock.clone(), options.connect_timeout);
-        let open = move |host, address| {
+        let open = move |host: Host, address| {
             let (options, environment) = (options.clone(), environment.clone());
-            async move { Connection::open(&options, &environment, host, address).await }
+            // The member may be waiting for an election to end, and a load balancer may choose another one next time.
+            async move { repeat(&environment, || Connection::open(&options, &environment, host.clone(), address)).await }
         };
-        Box::pin(async move { connect_any(&clock, &hosts, limit, open).await.map(Arc::new) })
+        let explain = move |error: Error| match error.advice() == connect_timed_out(&"", limit).advice() {
+            true => failure::explain_silence(error, "connect-timeout"),
+            false => error,
+        };
+        Box::pin(async move { connect_any(&clock, &hosts, limit, open).await.map(Arc::new).map_err(explain) })
     }
 
     pub(crate) fn disconnect(&self) {
@@ -85,10 +107,22 @@ impl Cluster {
     }
 }
 
-/// Sends requests that have one operation timeout.
+/// Keeps the leases that still can't be revoked for the next connection.
+async fn revoke_all(connection: &Connection, leases: &Mutex<BTreeSet<i64>>) {
+    let revoke = async |id| {
+        if connection.call(RevokeLease { id }).await.err().is_none_or(|status| status.code() == Code::NotFound) {
+            locked(leases).remove(&id);
+        }
+    };
+    let ids = locked(leases).clone();
+    join_all(ids.into_iter().map(revoke)).await;
+}
+
+/// Sends requests within the engine's time limits.
 #[derive(Clone, Copy)]
 pub(crate) struct Client<'a> {
     pub(crate) cluster: &'a Cluster,
+    /// A member that is silent for a third of this time is left for another.
     pub(crate) timeout: Duration,
 }
 
@@ -99,7 +133,9 @@ impl Client<'_> {
         F: Future<Output = Result<T, Status>> + Send,
     {
         let tries = Box::pin(repeat(self.cluster.environment(), || self.until_answered(&send)));
-        Budget::current().request(tries).await
+        let mut is_silent = true;
+        let answer = Budget::current().request(tries.inspect(|_| is_silent = false)).await;
+        answer.map_err(|error| if is_silent { failure::explain_silence(error, "operation-timeout") } else { error })
     }
 
     /// Calls `send` again whenever its connection stalls. The member may just be slow, so the first answer counts.
@@ -114,13 +150,7 @@ impl Client<'_> {
                 let mut answer = Box::pin(send(connection.clone()));
                 tokio::select! {
                     biased;
-                    answer = &mut answer => answer.map(Ok).map_err(|status| {
-                        let error = failure::error(&connection.host, status);
-                        if failure::needs_new_connection(&error) {
-                            connection.retire();
-                        }
-                        error
-                    }),
+                    answer = &mut answer => answer.map(Ok).map_err(|status| connection.failed(&status)),
                     () = connection.stalled(self.timeout / 3) => Ok(Err(answer)),
                 }
             };

@@ -1,7 +1,7 @@
 //! One HTTP/2 connection to one member, with its login and its two streams.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -12,7 +12,6 @@ use pilotman_connect::{CertificateCheck, Host, keep_alive, optional_setting, tls
 use pilotman_core::backend::{Environment, within};
 use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::unstable::explain_refusal;
-use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{Error, Result};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite};
@@ -39,15 +38,20 @@ pub(crate) struct Connection {
     pub(crate) host: Host,
     origin: Uri,
     sender: SendRequest<Body>,
-    token: OnceLock<AsciiMetadataValue>,
+    has_login: bool,
+    token: Option<AsciiMetadataValue>,
     keep_alives: OnceLock<Arc<SharedStream<KeepAlive>>>,
     watches: OnceLock<Arc<SharedStream<WatchRequest>>>,
     clock: Arc<dyn Clock>,
     last_answer: Mutex<Time>,
+    /// The shortest time that an answer has taken.
+    round_trip: Mutex<Duration>,
     /// The Raft term of the first answer.
     term: AtomicU64,
     /// A retired connection gets no new requests, but can still answer the old ones.
     retired: watch::Sender<bool>,
+    /// Whether it was retired through no fault of its member.
+    is_blameless: AtomicBool,
     /// Dropping the connection ends these.
     tasks: Mutex<JoinSet<()>>,
 }
@@ -72,7 +76,7 @@ impl Connection {
         })?;
         optional_setting(stream.set_nodelay(true));
         optional_setting(keep_alive(&stream, KEEPALIVE_IDLE, KEEPALIVE_LIMIT));
-        let connection = match &options.tls {
+        let mut connection = match &options.tls {
             None => Self::over(stream, options, environment, host.clone()).await?,
             Some(certificates) => {
                 let name = ServerName::try_from(options.server_name.as_ref().unwrap_or(name).clone())
@@ -86,8 +90,7 @@ impl Connection {
                 Self::over(stream, options, environment, host.clone()).await?
             }
         };
-        // The member may be waiting for an election to end.
-        repeat(environment, || connection.log_in_and_probe(options)).await.map_err(|error| error.no_effect(true))?;
+        connection.log_in_and_probe(options).await.map_err(|error| error.no_effect(true))?;
         Ok(connection)
     }
 
@@ -110,24 +113,38 @@ impl Connection {
             }
             ended.send_replace(true);
         });
-        let (token, keep_alives, watches, term) = Default::default();
-        let (clock, last_answer, tasks) = (environment.clock.clone(), Mutex::default(), Mutex::new(tasks));
-        Ok(Self { host, origin, sender, token, keep_alives, watches, clock, last_answer, term, retired, tasks })
+        Ok(Self {
+            host,
+            origin,
+            sender,
+            has_login: options.login.is_some(),
+            token: None,
+            keep_alives: OnceLock::new(),
+            watches: OnceLock::new(),
+            clock: environment.clock.clone(),
+            last_answer: Mutex::default(),
+            round_trip: Mutex::new(Duration::MAX),
+            term: AtomicU64::new(0),
+            retired,
+            is_blameless: AtomicBool::new(false),
+            tasks: Mutex::new(tasks),
+        })
     }
 
-    async fn log_in_and_probe(&self, options: &Etcd) -> Result<()> {
-        let failed = |status: Status| match failure::is_broken(&status) {
-            true => not_connected(options, &self.host).with_source(status),
-            false => failure::error(&self.host, status),
+    async fn log_in_and_probe(&mut self, options: &Etcd) -> Result<()> {
+        let host = &self.host;
+        let failed = |status: Status| match failure::transport_cause(&status) {
+            Some(cause) => not_connected(options, host).with_source(cause),
+            None => failure::error(host, &status),
         };
-        if let Some((user, password)) = options.login.as_ref().filter(|_| self.token.get().is_none()) {
+        if let Some((user, password)) = &options.login {
             let password = password.read()?;
             match self.send(Login { user: user.clone(), password: password.clone() }).await {
                 Ok(reply) => {
                     let token = AsciiMetadataValue::try_from(reply.token);
                     let mut token = token.map_err(|_| failed(Status::invalid_argument("its token is not ASCII")))?;
                     token.set_sensitive(true);
-                    self.token.get_or_init(|| token);
+                    self.token = Some(token);
                 }
                 // Clients get their logins before the cluster starts to require them.
                 Err(status) if status.message().ends_with("authentication is not enabled") => {}
@@ -156,7 +173,7 @@ impl Connection {
         let mut request = tonic::Request::new(message);
         // A member without a leader then refuses requests and ends streams, instead of leaving them unanswered.
         request.metadata_mut().insert("hasleader", AsciiMetadataValue::from_static("true"));
-        if let Some(token) = self.token.get() {
+        if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.clone());
         }
         request
@@ -164,7 +181,11 @@ impl Connection {
 
     async fn send<Q: Request>(&self, request: Q) -> Result<Q::Response, Status> {
         let (path, codec) = (PathAndQuery::from_static(Q::PATH), ProstCodec::<Q, Q::Response>::default());
-        Ok(self.grpc().unary(self.with_metadata(request), path, codec).await?.into_inner())
+        let sent = self.clock.now();
+        let answer = self.grpc().unary(self.with_metadata(request), path, codec).await;
+        let mut round_trip = locked(&self.round_trip);
+        *round_trip = self.clock.now().since(sent).min(*round_trip);
+        answer.map(tonic::Response::into_inner)
     }
 
     /// Sends one request, and returns its response.
@@ -215,12 +236,30 @@ impl Connection {
         *locked(&self.last_answer) = self.clock.now();
         // Writes that the member had passed to the old leader are lost, and would get no answer for seconds.
         if (1..header.raft_term).contains(&self.term.fetch_max(header.raft_term, Ordering::Relaxed)) {
-            self.retire();
+            self.retire(true);
         }
     }
 
-    pub(crate) fn retire(&self) {
+    /// Returns the error for a failed request, and retires the connection if a new one may do better.
+    pub(crate) fn failed(&self, status: &Status) -> Error {
+        if self.has_login && failure::needs_new_login(status) {
+            self.retire(true);
+            return failure::error(&self.host, &Status::unauthenticated("the login has expired"));
+        }
+        let error = failure::error(&self.host, status);
+        if error.retry_after() == Some(Duration::ZERO) {
+            self.retire(false);
+        }
+        error
+    }
+
+    fn retire(&self, is_blameless: bool) {
+        self.is_blameless.store(is_blameless, Ordering::Relaxed);
         self.retired.send_replace(true);
+    }
+
+    pub(crate) fn is_blameless(&self) -> bool {
+        self.is_blameless.load(Ordering::Relaxed)
     }
 
     pub(crate) fn is_retired(&self) -> bool {
@@ -234,15 +273,16 @@ impl Connection {
 
     /// Completes when the connection is retired, and retires it once it has answered nothing for `limit`.
     pub(crate) async fn stalled(&self, limit: Duration) {
-        let mut since = self.clock.now();
+        // Another connection would be no faster than a distant member's.
+        let (limit, mut since) = (locked(&self.round_trip).saturating_mul(2).max(limit), self.clock.now());
         while !self.is_retired() {
             tokio::select! {
                 () = self.retired() => {}
                 () = Sleep::until(self.clock.clone(), since.after(limit)) => {}
             }
             let last_answer = *locked(&self.last_answer);
-            if last_answer <= since {
-                self.retire();
+            if last_answer <= since && !self.is_retired() {
+                self.retire(false);
             }
             since = last_answer;
         }

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, AttemptId};
 use pilotman_core::clock::Time;
-use pilotman_core::{LossReason, Result};
+use pilotman_core::{Error, LossReason, Result};
 
 use crate::client::{Client, Cluster};
 use crate::connection::Connection;
@@ -22,14 +23,36 @@ pub(crate) struct Prepared {
 }
 
 fn client<'a>(cluster: &'a Cluster, attempt: &Attempt) -> Client<'a> {
-    Client { cluster, timeout: attempt.spec.operation_timeout() }
+    // However patient the caller is, a holder must leave a silent member well before its lease ends.
+    let longest = attempt.spec.lease.map_or(Duration::MAX, |lease| lease / 3);
+    Client { cluster, timeout: attempt.spec.operation_timeout().min(longest) }
+}
+
+/// Revokes a lease after `before`. If either fails, the next connection does it.
+async fn revoke_after<T: Send>(
+    client: Client<'_>,
+    id: i64,
+    before: impl Future<Output = Result<T>> + Send,
+) -> Result<T> {
+    let revoked = async {
+        let output = before.await?;
+        client.call_with_lease(RevokeLease { id }).await.map(|_| output)
+    };
+    let revoked = revoked.await;
+    let mut unrevoked = locked(&client.cluster.unrevoked);
+    if revoked.is_ok() {
+        unrevoked.remove(&id)
+    } else {
+        unrevoked.insert(id)
+    };
+    revoked
 }
 
 /// Revokes the lease of an attempt that has no hold, if it has one. After that, none of its writes can succeed.
 pub(crate) async fn undo(cluster: &Cluster, attempt: &Attempt) -> Result<()> {
     let leases = &attempt.spec.prepared::<Prepared>().leases;
     let Some(id) = locked(leases).get(&attempt.id).copied() else { return Ok(()) };
-    client(cluster, attempt).call_with_lease(RevokeLease { id }).await?;
+    revoke_after(client(cluster, attempt), id, async { Ok(()) }).await?;
     locked(leases).remove(&attempt.id);
     Ok(())
 }
@@ -147,7 +170,8 @@ impl Contender {
                 (Some(_), None) => return Ok(Err(LossReason::Gone)),
                 (None, None) => return Ok(Err(LossReason::Expired)),
                 (renewed_in, found_in) if renewed_in == found_in => return Ok(Ok(sent)),
-                // The leader has changed, or a member that lags doesn't know the lease yet.
+                (None, Some(_)) => return Err(Error::unavailable("etcd has the lock's key, but not yet its lease")),
+                // The leader has changed.
                 _ => {}
             }
         }
@@ -155,8 +179,6 @@ impl Contender {
 
     /// Revokes the lease, which deletes the key. Returns whether the key still existed, which the revoke doesn't tell.
     pub(crate) async fn release(&self) -> Result<bool> {
-        let was_held = self.confirm().await?.is_some();
-        self.client().call_with_lease(RevokeLease { id: self.lease }).await?;
-        Ok(was_held)
+        Ok(revoke_after(self.client(), self.lease, self.confirm()).await?.is_some())
     }
 }

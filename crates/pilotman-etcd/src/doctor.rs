@@ -9,8 +9,10 @@ use pilotman_core::{Error, ErrorKind, Result};
 use tonic::Code;
 
 use crate::client::Cluster;
-use crate::failure::{self, CORRUPT_ADVICE, FULL_ADVICE};
-use crate::messages::{AskStatus, Condition, Keys, ListMembers, MemberStatus, Operation, Range, Response, Txn};
+use crate::failure::FULL_ADVICE;
+use crate::messages::{
+    Alarm, AskStatus, Condition, Keys, ListAlarms, ListMembers, MemberStatus, Operation, Range, Response, Txn,
+};
 
 /// The quota of a member that doesn't tell its own.
 const DEFAULT_QUOTA: i64 = 2 << 30;
@@ -40,6 +42,11 @@ pub(crate) async fn diagnose(cluster: &Cluster) -> Result<Vec<Finding>> {
         };
         findings.extend(found.into_iter().map(|finding| finding.at(host.to_string())));
     }
+    // With the other alarm, for corruption, no connection opens.
+    if cluster.client().call(ListAlarms {}).await?.alarms.iter().any(|alarm| alarm.kind == Alarm::NO_SPACE) {
+        findings
+            .push(Finding::problem("alarm", "the database is full, so no lock can be acquired").advice(FULL_ADVICE));
+    }
     findings.push(rights(cluster).await);
     findings.extend(compaction(cluster).await?);
     Ok(findings)
@@ -52,7 +59,7 @@ fn with_reason(new: fn(&'static str, String) -> Finding, about: &'static str, er
 /// Fails for a member that is down or in a minority.
 async fn status(cluster: &Cluster, host: &Host) -> Result<MemberStatus> {
     let (environment, connection) = (cluster.environment(), cluster.connect_to(vec![host.clone()]).await?);
-    let status = async { connection.call(AskStatus {}).await.map_err(|status| failure::error(host, status)) };
+    let status = async { connection.call(AskStatus {}).await.map_err(|status| connection.failed(&status)) };
     environment.within(environment.operation_timeout(), status).await
 }
 
@@ -74,17 +81,8 @@ fn of_member(status: &MemberStatus, voters: usize) -> Vec<Finding> {
         let what = format!("a leader of etcd {version} that was frozen or had a stalled disk can revoke live leases");
         findings.push(Finding::warning("version", what).advice("upgrade to 3.4.31, 3.5.13 or a newer version"));
     }
-    let has_alarm = |alarm| status.errors.iter().any(|error| error.contains(alarm));
-    if has_alarm("CORRUPT") {
-        findings.push(
-            Finding::problem("alarm", "the members' data differ, so etcd refuses requests").advice(CORRUPT_ADVICE),
-        );
-    }
     let (quota, whose) = if status.quota > 0 { (status.quota, "its") } else { (DEFAULT_QUOTA, "the default") };
-    if has_alarm("NOSPACE") {
-        findings
-            .push(Finding::problem("alarm", "the database is full, so no lock can be acquired").advice(FULL_ADVICE));
-    } else if status.size > quota / 5 * 4 {
+    if status.size > quota / 5 * 4 {
         let what = format!("the database has {} MiB, and {whose} quota is {} MiB", status.size >> 20, quota >> 20);
         findings
             .push(Finding::warning("quota", what).advice("compact and defragment it, or raise --quota-backend-bytes"));

@@ -1,6 +1,7 @@
 //! Turns the failures of gRPC calls into errors that say what to do.
 
 use std::error::Error as _;
+use std::io;
 use std::time::Duration;
 
 use pilotman_connect::Host;
@@ -9,22 +10,39 @@ use tonic::{Code, Status};
 
 pub(crate) const FULL_ADVICE: &str = "compact etcd's history, defragment each member, and run `etcdctl alarm disarm`; \
                                       set --auto-compaction-retention, so that it doesn't fill up again";
-pub(crate) const CORRUPT_ADVICE: &str = "replace the member that `etcdctl alarm list` names";
+const CORRUPT_ADVICE: &str = "replace the member that `etcdctl alarm list` names";
 const MAJORITY_ADVICE: &str =
     "check that a majority of the members run and can reach each other, and list all of them in the URL";
+const NO_LOGIN: &str = "user name is empty";
 
 /// The pause after etcd has refused a request because it has too many.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(100);
 
-/// Returns whether the connection failed, rather than the request.
-pub(crate) fn is_broken(status: &Status) -> bool {
-    status.source().is_some()
+/// Returns the innermost cause if the connection failed, rather than the request.
+pub(crate) fn transport_cause(status: &Status) -> Option<io::Error> {
+    std::iter::successors(status.source(), |cause| (*cause).source())
+        .last()
+        .map(|cause| io::Error::other(cause.to_string()))
+}
+
+/// Returns whether a client that has a login must log in again: its token has expired, or is older than a change of the
+/// users or roles, or the cluster has only now begun to require one.
+pub(crate) fn needs_new_login(status: &Status) -> bool {
+    let reason = status.message();
+    status.code() == Code::Unauthenticated
+        || reason.ends_with(NO_LOGIN)
+        || reason.contains("revision") && reason.ends_with("is old")
+}
+
+/// Replaces the advice of a timeout. A member that has lost its leader may run, and still answer nothing.
+pub(crate) fn explain_silence(error: Error, option: &str) -> Error {
+    error.with_advice(format!("{MAJORITY_ADVICE}; if etcd is only slow, raise {option}"))
 }
 
 /// Returns the error for `status`. It has a [`retry_after`](Error::retry_after) if a repeat may soon succeed.
 ///
 /// etcd gives many failures the same code, and its own clients tell them apart by their texts too.
-pub(crate) fn error(host: &Host, status: Status) -> Error {
+pub(crate) fn error(host: &Host, status: &Status) -> Error {
     let reason = status.message().trim_start_matches("etcdserver: ");
     let refused = |what: &str, advice: &'static str| {
         Error::misconfigured(format!("etcd at {host} {what}: {reason}")).with_advice(advice)
@@ -32,25 +50,26 @@ pub(crate) fn error(host: &Host, status: Status) -> Error {
     let failed =
         |advice: &'static str| Error::unavailable(format!("etcd at {host} failed: {reason}")).with_advice(advice);
     let at_once = Some(Duration::ZERO);
-    match status.code() {
-        _ if is_broken(&status) => Error::unavailable(format!("the connection to etcd at {host} broke"))
+    if let Some(cause) = transport_cause(status) {
+        return Error::unavailable(format!("the connection to etcd at {host} broke"))
             .with_advice("check that the member runs, and check its log")
             .with_retry_after(at_once)
-            .with_source(status),
+            .with_source(cause);
+    }
+    match status.code() {
         _ if reason.contains("database space exceeded") => failed(FULL_ADVICE),
         Code::DataLoss => failed(CORRUPT_ADVICE),
-        Code::ResourceExhausted => {
+        _ if reason == "too many requests" => {
             failed("give the cluster faster disks, or less work").with_retry_after(Some(OVERLOAD_PAUSE))
         }
-        // The login's token has expired, or is older than a change of the users or roles.
-        _ if status.code() == Code::Unauthenticated || reason.contains("revision") && reason.ends_with("is old") => {
-            failed("give its tokens a longer life").no_effect(true).with_retry_after(at_once)
-        }
-        _ if reason.starts_with("authentication failed") => {
+        _ if reason.contains("authentication failed") => {
             refused("refused the login", "check the user and the password")
         }
-        _ if reason == "user name is empty" => {
+        _ if reason == NO_LOGIN => {
             refused("requires a login", "set a user and a password, or a client certificate (cert-file, key-file)")
+        }
+        _ if needs_new_login(status) => {
+            failed("give etcd's tokens a longer life").no_effect(true).with_retry_after(at_once)
         }
         Code::PermissionDenied => refused(
             "refused the request",
@@ -62,9 +81,4 @@ pub(crate) fn error(host: &Host, status: Status) -> Error {
         }
         _ => failed(MAJORITY_ADVICE).no_effect(reason == "no leader").with_retry_after(at_once),
     }
-}
-
-/// Returns whether the request should be repeated on a new connection, which has a new login and another member.
-pub(crate) fn needs_new_connection(error: &Error) -> bool {
-    error.retry_after() == Some(Duration::ZERO)
 }

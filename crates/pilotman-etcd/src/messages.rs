@@ -60,6 +60,7 @@ methods! {
     "Watch/Watch": WatchRequest => WatchResponse;
     "Auth/Authenticate": Login => Token;
     "Maintenance/Status": AskStatus => MemberStatus;
+    "Maintenance/Alarm": ListAlarms => Alarms;
     "Cluster/MemberList": ListMembers => Members;
 }
 
@@ -207,8 +208,15 @@ messages! {
         1 [message, optional] header: Option<Header>,
         2 [string] version: String,
         3 [int64] size: i64,
-        8 [string, repeated] errors: Vec<String>,
         12 [int64] quota: i64,
+    }
+    ListAlarms {}
+    Alarms {
+        1 [message, optional] header: Option<Header>,
+        2 [message, repeated] alarms: Vec<Alarm>,
+    }
+    Alarm {
+        2 [int32] kind: i32,
     }
     ListMembers {}
     Members {
@@ -262,6 +270,10 @@ impl TxnResult {
     pub(crate) fn into_keys(self) -> Vec<KeyValue> {
         self.results.into_iter().filter_map(|result| result.found).flat_map(|found| found.keys).collect()
     }
+}
+
+impl Alarm {
+    pub(crate) const NO_SPACE: i32 = 1;
 }
 
 impl CreateWatch {

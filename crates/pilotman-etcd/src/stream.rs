@@ -32,9 +32,9 @@ impl Streamed for KeepAlive {
 
 impl Streamed for WatchRequest {
     fn listener(response: &WatchResponse, _: i64) -> Result<i64, Status> {
-        // A refusal names no watch. Each watch follows a read of its keys, so the stream's login must have expired.
+        // A refusal names no watch. Its keys have just been read, so the stream's login must have expired.
         if response.id < 0 && response.canceled {
-            Err(Status::aborted(&response.cancel_reason))
+            Err(Status::unauthenticated(&response.cancel_reason))
         } else {
             Ok(response.id)
         }
