@@ -1,0 +1,11 @@
+//! Tests the backend on real servers. Each test owns its cluster, so it can look at all keys and leases.
+#![cfg(target_os = "linux")]
+
+mod access;
+mod cluster;
+mod common;
+mod doctor;
+mod etcdctl;
+mod late;
+mod protocol;
+mod tls;
