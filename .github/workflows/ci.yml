@@ -61,7 +61,7 @@ jobs:
       - run: cargo xtask test --install
 
   # Unpackaged servers run as service containers, one job each. All others (Redis, PostgreSQL, MariaDB,
-  # ZooKeeper, Azurite) are installed and started by the test kit in the job `test`, as on every developer's machine.
+  # etcd, ZooKeeper, Azurite) are installed and started by the test kit in the job `test`, as on a developer's machine.
   mssql:
     name: SQL Server
     runs-on: ubuntu-24.04

@@ -20,7 +20,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<()> {
     let backends =
-        ["azure", "kubernetes", "mongodb", "mssql", "mysql", "oracle", "postgres", "redis", "s3", "zookeeper"];
+        ["azure", "etcd", "kubernetes", "mongodb", "mssql", "mysql", "oracle", "postgres", "redis", "s3", "zookeeper"];
     for backend in backends {
         let arguments = ["--package", "pilotman", "--no-default-features", "--features", backend];
         let tree = tree(&mut shell::cargo(), &arguments)?;

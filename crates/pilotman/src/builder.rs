@@ -98,6 +98,12 @@ impl Builder {
         self.use_result(pilotman_azure::AzureBackend::new(azure))
     }
 
+    /// Uses locks on an etcd cluster.
+    #[cfg(feature = "etcd")]
+    pub fn use_etcd(self, etcd: pilotman_etcd::Etcd) -> Self {
+        self.use_backend(pilotman_etcd::EtcdBackend::new(etcd))
+    }
+
     /// Uses Kubernetes Leases.
     #[cfg(feature = "kubernetes")]
     pub fn use_kubernetes(self, kubernetes: pilotman_kubernetes::Kubernetes) -> Self {

@@ -100,6 +100,7 @@
 //! | [`postgres`](https://docs.rs/pilotman-postgres) | machines, on PostgreSQL | `postgres://app@db/shop` |
 //! | [`mysql`](https://docs.rs/pilotman-mysql) | machines, on MySQL or MariaDB | `mysql://app@db/shop` |
 //! | [`mongodb`](https://docs.rs/pilotman-mongodb) | machines, on a MongoDB replica set | `mongodb://db1,db2,db3/shop` |
+//! | [`etcd`](https://docs.rs/pilotman-etcd) | machines, on etcd | `etcd://etcd1,etcd2,etcd3` |
 //! | [`zookeeper`](https://docs.rs/pilotman-zookeeper) | machines, on ZooKeeper | `zookeeper://zk1,zk2,zk3` |
 //! | [`kubernetes`](https://docs.rs/pilotman-kubernetes) | pods, on Leases | `kubernetes://` |
 //! | [`s3`](https://docs.rs/pilotman-s3) | machines, in a bucket; tested only on MinIO | `s3://reports/locks` |
@@ -144,6 +145,8 @@ pub use pilotman_core;
 
 #[cfg(feature = "azure")]
 pub use pilotman_azure as azure;
+#[cfg(feature = "etcd")]
+pub use pilotman_etcd as etcd;
 #[cfg(feature = "file")]
 pub use pilotman_file as file;
 #[cfg(feature = "kubernetes")]

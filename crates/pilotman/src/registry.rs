@@ -45,6 +45,7 @@ macro_rules! backend {
 /// All backends, including those that this build lacks.
 const BACKENDS: &[BackendInfo] = &[
     backend!("azure", "azure", pilotman_azure::URL_FORMAT, ["azblob"], "azblob://locks?account=contoso&auth=entra"),
+    backend!("etcd", "etcd", pilotman_etcd::URL_FORMAT, ["etcd", "etcds"], "etcd://10.0.0.1,10.0.0.2,10.0.0.3/app"),
     backend!("file", "file", pilotman_file::URL_FORMAT, ["file"], "file:///var/lib/myjob/locks"),
     backend!("kubernetes", "kubernetes", pilotman_kubernetes::URL_FORMAT, ["kubernetes"], "kubernetes://default"),
     backend!("memory", "memory", pilotman_core::memory::URL_FORMAT, ["memory"], "memory://"),
@@ -114,8 +115,8 @@ const TABLES: &[BackendInfo] = &[
 
 /// Returns all backends, including those that this build lacks. It connects to nothing.
 ///
-/// `kubernetes`, `mongodb`, `s3` and `table` are listed only if they are built. `table` has a scheme for each built
-/// database, and the URL format of the first.
+/// `etcd`, `kubernetes`, `mongodb`, `s3` and `table` are listed only if they are built. `table` has a scheme for each
+/// built database, and the URL format of the first.
 ///
 /// # URLs
 ///
@@ -126,7 +127,8 @@ const TABLES: &[BackendInfo] = &[
 pub fn backends() -> Vec<BackendInfo> {
     let capabilities = |info: &BackendInfo| Some(info.url_format?.open(info.example_url).ok()?.0.capabilities());
     // Released programs enable the features of their time, and expect that no backend is missing.
-    let listed = BACKENDS.iter().filter(|info| info.built || !matches!(info.kind, "kubernetes" | "mongodb" | "s3"));
+    let is_later = |kind| matches!(kind, "etcd" | "kubernetes" | "mongodb" | "s3");
+    let listed = BACKENDS.iter().filter(|info| info.built || !is_later(info.kind));
     let mut all: Vec<_> =
         listed.cloned().chain(table()).map(|info| BackendInfo { capabilities: capabilities(&info), ..info }).collect();
     all.sort_by_key(|info| info.kind);

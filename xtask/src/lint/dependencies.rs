@@ -77,8 +77,8 @@ fn allowed(from: Role<'_>, to: Role<'_>, for_tests: bool) -> bool {
         Connect | Conformance | Store => to == Core,
         Session => matches!(to, Core | Connect | Store),
         SessionSuite => matches!(to, Core | Session | Testkit),
-        // These two have no database sessions.
-        Backend("redis" | "zookeeper") => matches!(to, Core | Connect),
+        // These have no database sessions.
+        Backend("etcd" | "redis" | "zookeeper") => matches!(to, Core | Connect),
         Backend("kubernetes" | "mongodb" | "s3") => matches!(to, Core | Connect | Store),
         Backend(_) => matches!(to, Core | Connect | Session | Store),
         Facade => matches!(to, Core | Session | Store | Backend(_)),

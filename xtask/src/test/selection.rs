@@ -14,8 +14,8 @@ use super::Options;
 use crate::{simulate, workspace};
 
 /// The backends, features and crates that are left to `--rest`.
-pub(super) const REST: [&str; 10] =
-    ["azure", "kubernetes", "mongodb", "mssql", "mysql", "oracle", "s3", "sqlx", "store", "zookeeper"];
+pub(super) const REST: [&str; 11] =
+    ["azure", "etcd", "kubernetes", "mongodb", "mssql", "mysql", "oracle", "s3", "sqlx", "store", "zookeeper"];
 
 /// The crates that `cargo xtask clients` tests. The quick tier doesn't build them.
 const ADAPTERS: [&str; 2] = ["pilotman-diesel", "pilotman-sqlx08"];
@@ -194,10 +194,10 @@ mod tests {
     }
 
     #[test]
-    fn default_run_does_not_depend_on_the_driver_of_mongodb() {
-        for (options, has_driver) in [(Options::default(), false), (rest(), true)] {
+    fn default_run_does_not_depend_on_the_drivers_of_etcd_and_mongodb() {
+        for (options, has_drivers) in [(Options::default(), false), (rest(), true)] {
             let tree = shell::output(shell::cargo().arg("tree").args(packages(&options).unwrap())).unwrap();
-            assert_eq!(tree.contains(" mongodb v"), has_driver);
+            assert_eq!([" tonic v", " mongodb v"].map(|driver| tree.contains(driver)), [has_drivers; 2]);
         }
     }
 

@@ -120,6 +120,7 @@ distant! {
         ((), Distant::at(&with_option(shared("postgres").unwrap().url(), "scope=transaction")));
     postgres_table: "postgres", ((), Distant::at(&with_option(shared("postgres").unwrap().url(), "scope=lease")));
     mariadb: "mysql", on_shared("mariadb");
+    etcd: "etcd", on_shared("etcd");
     zookeeper: "zookeeper", on_shared("zookeeper");
     azure: "azure", on_shared("azurite");
     s3: "s3", on_shared("minio");

@@ -259,6 +259,14 @@ fn election_survives_faults_on_postgres_in_real_time() {
     run_on_server("postgres", "heartbeat=1500ms", Duration::ZERO, 3);
 }
 
+#[cfg(feature = "etcd")]
+#[test]
+#[ignore = "long: waits for several leases"]
+fn election_survives_faults_on_etcd_in_real_time() {
+    // The server looks for expired leases twice a second.
+    run_on_server("etcd", "lease=3s", LOSS_DETECTION_TIME + Duration::from_millis(500), 5);
+}
+
 #[test]
 #[ignore = "long: waits for several sessions to expire"]
 fn election_survives_faults_on_zookeeper_in_real_time() {

@@ -167,11 +167,11 @@ fn s3_in_real_time() {
     check(jobs, &[port], |ports| minio::url(ports[0], &prefix));
 }
 
-/// Checks a backend without a read-only user. `option` gives the test a place of its own.
-#[cfg(any(feature = "azure", feature = "zookeeper"))]
-fn check_shared(server: &str, option: &str) {
+/// Checks a backend without a read-only user. `place` returns a URL for a place with the given name.
+#[cfg(any(feature = "azure", feature = "etcd", feature = "zookeeper"))]
+fn check_shared(server: &str, place: fn(&str, String) -> String) {
     let Some(server) = pilotman_testkit::servers::shared_or_skip(server) else { return };
-    let url = with_option(server.url(), &format!("{option}{}", pilotman_testkit::unique()));
+    let url = place(server.url(), pilotman_testkit::unique());
     let port = url.split_once("127.0.0.1:").unwrap().1.split(['/', '?']).next().unwrap().parse().unwrap();
     let jobs = run_jobs(&url);
     check(jobs, &[port], |ports| url.replace(&format!(":{port}"), &format!(":{}", ports[0])));
@@ -180,11 +180,17 @@ fn check_shared(server: &str, option: &str) {
 #[cfg(feature = "azure")]
 #[test]
 fn azure_in_real_time() {
-    check_shared("azurite", "prefix=");
+    check_shared("azurite", |url, name| with_option(url, &format!("prefix={name}")));
+}
+
+#[cfg(feature = "etcd")]
+#[test]
+fn etcd_in_real_time() {
+    check_shared("etcd", |url, name| format!("{url}/{name}"));
 }
 
 #[cfg(feature = "zookeeper")]
 #[test]
 fn zookeeper_in_real_time() {
-    check_shared("zookeeper", "directory=/");
+    check_shared("zookeeper", |url, name| with_option(url, &format!("directory=/{name}")));
 }

@@ -28,7 +28,8 @@ fn labels_are_shown_beside_holder() {
     // Each backend has a comma-separated list of lock flags to test. An empty item selects the plain mutex.
     let mut urls = vec![(scratch.url(), ",-s,-x,--permits=2")];
     let servers = [("redis", ",-s,--permits=2"), ("redlock", ""), ("postgres", ",-s"), ("zookeeper", "")];
-    for (server, kinds) in servers {
+    let etcd = cfg!(feature = "etcd").then_some(("etcd", ",-s,--permits=2"));
+    for (server, kinds) in servers.into_iter().chain(etcd) {
         urls.extend(shared_or_skip(server).map(|server| (server.url().to_owned(), kinds)));
     }
     if cfg!(all(target_os = "linux", not(pilotman_portable))) {

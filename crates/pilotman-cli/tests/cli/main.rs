@@ -26,6 +26,8 @@ mod elect;
     feature = "zookeeper"
 ))]
 mod elections;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "etcd"))]
+mod etcd;
 #[cfg(unix)]
 mod exit_status;
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]

@@ -62,6 +62,11 @@ impl Server {
         Some(Self::at(format!("redlock://{hosts}?quorum-name=busy"), nodes))
     }
 
+    #[cfg(feature = "etcd")]
+    pub(crate) fn etcd() -> Option<Self> {
+        Some(Self::at(format!("{}/{}", shared_or_skip("etcd")?.url(), unique()), ()))
+    }
+
     #[cfg(feature = "kubernetes")]
     pub(crate) fn kubernetes() -> Option<Self> {
         use pilotman_testkit::servers::kubernetes::{ADMIN_TOKEN, Cluster};

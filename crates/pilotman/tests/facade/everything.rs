@@ -72,6 +72,7 @@ macro_rules! backends {
 
 backends! {
     "azure" azure: Server::shared("azurite", "prefix={unique}/");
+    "etcd" etcd: Server::etcd();
     "kubernetes" kubernetes: Server::kubernetes();
     "mongodb" mongodb: Server::shared("mongodb", "collection={unique}");
     "mssql" mssql: Server::mssql();

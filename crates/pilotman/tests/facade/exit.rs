@@ -158,7 +158,12 @@ fn count_locks_left(program: &Program, url: &str, nodes: &[u16], runs: usize) ->
 }
 
 fn assert_no_backend_keeps_a_lock(program: &Program, runs: usize) {
-    let servers = [("redis", true), ("zookeeper", cfg!(feature = "zookeeper")), ("azurite", cfg!(feature = "azure"))];
+    let servers = [
+        ("redis", true),
+        ("etcd", cfg!(feature = "etcd")),
+        ("zookeeper", cfg!(feature = "zookeeper")),
+        ("azurite", cfg!(feature = "azure")),
+    ];
     let servers = servers.into_iter().filter(|(_, is_built)| *is_built).filter_map(|(name, _)| shared_or_skip(name));
     let mut left: usize = servers.map(|server| count_locks_left(program, server.url(), &[], runs)).sum();
     if let Some(nodes) = start_quorum() {
@@ -175,7 +180,7 @@ fn ordinary_programs_leave_no_lock_in_real_time() {
 }
 
 #[test]
-#[ignore = "long: runs 1200 programs"]
+#[ignore = "long: runs 1500 programs"]
 fn ordinary_programs_leave_no_lock_in_100_runs() {
     let Some(program) = Program::new(|url, name| ordinary_main(url, name).unwrap()) else { return };
     assert_no_backend_keeps_a_lock(&program, 100);

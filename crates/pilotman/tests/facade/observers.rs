@@ -64,3 +64,10 @@ async fn zookeeper_pushes_changes() {
     let Some(server) = shared_or_skip("zookeeper") else { return };
     assert_changes_are_pushed(server.url()).await;
 }
+
+#[cfg(feature = "etcd")]
+#[tokio::test]
+async fn etcd_pushes_changes() {
+    let Some(server) = shared_or_skip("etcd") else { return };
+    assert_changes_are_pushed(server.url()).await;
+}

@@ -23,7 +23,7 @@ proptest! {
         scheme in prop_oneof![
             Just("memory"), Just("file"), Just("S"), Just("redis"), Just("rediss"), Just("redis-sentinel"),
             Just("redis-cluster"), Just("redis+unix"), Just("redlock"), Just("redlocks"), Just("mongodb"),
-            Just("mongodb+srv"),
+            Just("mongodb+srv"), Just("etcd"), Just("etcds"),
         ],
         before in "[a-z0-9:@/?&=%.,#+\\[\\]-]{0,20}",
         option in prop_oneof![Just(""), Just("password="), Just("?password="), Just("?db="), Just("?password-file=/")],

@@ -58,6 +58,24 @@ fn mongodb_is_listed_only_if_it_is_built_and_otherwise_names_its_feature() {
 }
 
 #[test]
+fn etcd_is_listed_only_if_it_is_built_and_otherwise_names_its_feature() {
+    assert_eq!(backends().iter().any(|backend| backend.kind == "etcd"), cfg!(feature = "etcd"));
+    for url in ["etcd://127.0.0.1", "etcds://127.0.0.1/app"] {
+        let opened = Locks::open(url);
+        assert_eq!(opened.is_ok(), cfg!(feature = "etcd"), "{opened:?}");
+        match opened {
+            Ok(locks) => assert_eq!(locks.backend_kind(), "etcd"),
+            Err(error) => assert!(error.to_string().contains("--features etcd"), "{error}"),
+        }
+    }
+    #[cfg(feature = "etcd")]
+    {
+        let options = pilotman::etcd::Etcd::from_url("etcd://127.0.0.1").unwrap();
+        assert_eq!(Locks::builder().use_etcd(options).build().unwrap().backend_kind(), "etcd");
+    }
+}
+
+#[test]
 fn each_backend_reads_exactly_its_documented_options() {
     for backend in backends().into_iter().filter(|backend| backend.capabilities.is_some()) {
         let format = backend.url_format.unwrap();
