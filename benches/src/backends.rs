@@ -1,6 +1,7 @@
 //! For each backend: its server, its bare commands, and the other libraries.
 
 pub(crate) mod azure;
+pub(crate) mod etcd;
 pub(crate) mod kubernetes;
 pub(crate) mod local;
 pub(crate) mod mariadb;

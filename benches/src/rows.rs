@@ -4,7 +4,7 @@ use futures_util::future::LocalBoxFuture;
 use pilotman_testkit::needs::Program;
 
 use crate::backends::redis::NO_TOKENS;
-use crate::backends::{azure, kubernetes, local, mariadb, mongodb, postgres, redis, s3, zookeeper};
+use crate::backends::{azure, etcd, kubernetes, local, mariadb, mongodb, postgres, redis, s3, zookeeper};
 use crate::figure::Figure;
 use crate::service::{self, FAR};
 use crate::workload::Workload::{Contention, Pair, Tasks};
@@ -28,6 +28,7 @@ const fn row(name: &'static str, server: Option<&'static str>, measure: Measure)
 const REDIS: Option<&str> = Some("redis");
 const POSTGRES: Option<&str> = Some("postgres");
 const MARIADB: Option<&str> = Some("mariadb");
+const ETCD: Option<&str> = Some("etcd");
 const KUBERNETES: Option<&str> = Some("kubernetes");
 
 const ROWS: &[Row] = &[
@@ -42,6 +43,7 @@ const ROWS: &[Row] = &[
     row("pair-quorum", REDIS, |o| Box::pin(redis::compare(o, Pair, 5, ""))),
     row("pair-postgres", POSTGRES, |o| Box::pin(postgres::advisory(o, Pair))),
     row("pair-mariadb", MARIADB, |o| Box::pin(mariadb::named(o, Pair))),
+    row("pair-etcd", ETCD, |o| Box::pin(etcd::compare(o, Pair))),
     row("pair-zookeeper", Some("zookeeper"), |o| Box::pin(zookeeper::pair(o))),
     row("pair-azure", Some("azurite"), |o| Box::pin(azure::pair(o))),
     row("pair-kubernetes", KUBERNETES, |o| Box::pin(kubernetes::pair(o))),
@@ -50,6 +52,7 @@ const ROWS: &[Row] = &[
     row("pair-table-postgres", POSTGRES, |o| Box::pin(postgres::table(o))),
     row("pair-table-mariadb", MARIADB, |o| Box::pin(mariadb::table(o))),
     row("command", None, |o| Box::pin(local::command(o))),
+    row("run-etcd", ETCD, |o| Box::pin(etcd::command(o))),
     row("tasks-redis-tokens", REDIS, |o| Box::pin(redis::compare(o, Tasks(64), 1, ""))),
     row("tasks-redis-no-tokens", REDIS, |o| Box::pin(redis::compare(o, Tasks(64), 1, NO_TOKENS))),
     row("tasks-tokenless", REDIS, |o| Box::pin(redis::without_tokens(o, Tasks(64)))),
@@ -66,6 +69,7 @@ const ROWS: &[Row] = &[
     row("contention-quorum", REDIS, |o| Box::pin(redis::compare(o, Contention(16), 3, ""))),
     row("contention-postgres", POSTGRES, |o| Box::pin(postgres::advisory(o, Contention(16)))),
     row("contention-mariadb", MARIADB, |o| Box::pin(mariadb::named(o, Contention(16)))),
+    row("contention-etcd", ETCD, |o| Box::pin(etcd::compare(o, Contention(16)))),
     row("contention-kubernetes", KUBERNETES, |o| Box::pin(kubernetes::hand_off(o))),
     row("scale-waiters", REDIS, |o| Box::pin(scale::waiters(o))),
     row("scale-hung-node", REDIS, |o| Box::pin(scale::hung_node(o))),

@@ -40,8 +40,8 @@ pub(crate) struct Options {
 /// How many more times `--check` runs a row with a figure past its limit. A regression shows in every run, and a burst
 /// of other load doesn't.
 const RETRIES: usize = 2;
-/// The only row that runs the command, whose build takes as long as the benchmark's.
-const COMMAND_ROW: &str = "command";
+/// The only rows that run the command, whose build takes as long as the benchmark's.
+const COMMAND_ROWS: [&str; 2] = ["command", "run-etcd"];
 /// Keeps the program from adding rounds until its ratios are precise.
 const FIXED: &str = "--fixed";
 
@@ -54,7 +54,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     build("bench", "pilotman-bench")?;
     let program = target.join("release/bench");
     let names = shell::output(Command::new(&program).arg("--list").args(&options.rows))?;
-    if names.lines().any(|name| name == COMMAND_ROW) {
+    if names.lines().any(|name| COMMAND_ROWS.contains(&name)) {
         build("release", "pilotman-cli")?;
     }
     if options.no_run {

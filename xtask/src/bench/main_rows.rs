@@ -27,6 +27,7 @@ const ONLY_IN_CHART: &[Choice] = &[
     ("pair-postgres time", "sqlx", "Time to lock and unlock, PostgreSQL on the same machine"),
     ("pair-file time", "named-lock", "Time to lock and unlock a file"),
     ("contention-postgres hand-off", "sqlx", "Time to pass a PostgreSQL lock to the next waiter"),
+    ("run-etcd time", "etcdctl", "Time to run an empty command under an etcd lock"),
 ];
 
 pub(super) struct MainRow {
