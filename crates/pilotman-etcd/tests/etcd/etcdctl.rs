@@ -163,3 +163,18 @@ async fn data_is_never_shown_or_deleted_and_blocks_nothing() {
     locks.close().await;
     assert_eq!(dump(), before);
 }
+
+/// Such a key has the form of a mutex's, and would block Go's mutex too.
+#[tokio::test(flavor = "multi_thread")]
+async fn registration_of_a_service_is_neither_listed_nor_released_by_force() {
+    let Some(cluster) = start(1, &[]) else { return };
+    let (locks, lease) = (open(&cluster), grant_lease(&cluster, LONG_LEASE));
+    let key = format!("/app/web/{}", lease.trim_start_matches('0'));
+    run(&cluster, &["put", &key, "address", "--lease", &lease]);
+
+    assert!(is_taken(&locks.mutex("web")).await);
+    assert_eq!(locks.list().await.unwrap(), []);
+    let error = locks.force_release("web", Primitive::Mutex).await.unwrap_err();
+    assert_advises(&error, ErrorKind::Misconfigured, "another name");
+    assert_eq!(keys(&cluster, ""), [key]);
+}
