@@ -13,7 +13,7 @@ use pilotman_testkit_mssql::{Encryption, StandIn};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use rustls::{ClientConfig, RootCertStore};
 
-use crate::protocol::Protocol::{self, Http, MongoDb, MySql, Postgres, Redis, Tds, ZooKeeper};
+use crate::protocol::Protocol::{self, Grpc, Http, MongoDb, MySql, Postgres, Redis, Tds, ZooKeeper};
 
 /// The clients' time limit for one request.
 pub(crate) const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -35,6 +35,7 @@ pub(crate) const BACKENDS: &[Backend] = &[
     Backend::leases("kubernetes", "kubernetes", Http, "lease=15s").started_by(kubernetes),
     Backend::leases("minio", "minio", Http, "lease=15s"),
     Backend::leases("mongodb", "mongodb", MongoDb, "lease=15s"),
+    Backend::leases("etcd", "etcd", Grpc, "lease=15s"),
 ];
 
 pub(crate) struct Backend {

@@ -103,7 +103,7 @@ impl Exchange {
         Break::ALL
             .into_iter()
             .filter(move |way| if way.hits_request() { has_request } else { self.has_reply })
-            .filter(move |way| !way.is_refusal() || protocol == Protocol::Http && has_request)
+            .filter(move |way| !way.is_refusal() || matches!(protocol, Protocol::Http | Protocol::Grpc) && has_request)
     }
 
     pub(crate) fn repeats(&self, other: &Self) -> bool {

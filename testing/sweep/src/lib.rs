@@ -8,7 +8,7 @@
 //! | `backends` | one line for each backend |
 //! | `scenarios`, `verdict` | what the clients do, what must hold, and the known failures |
 //! | `case`, `client` | the processes of one case |
-//! | `proxy`, `exchange`, `protocol` | the breaks, and how a case finds its exchange |
+//! | `proxy`, `exchange`, `protocol`, `grpc` | the breaks, and how a case finds its exchange |
 //! | `pace` | runs cases side by side |
 //! | [`table`] | the table in the documentation |
 
@@ -19,6 +19,7 @@ mod backends;
 mod case;
 mod client;
 mod exchange;
+mod grpc;
 mod pace;
 mod protocol;
 mod proxy;

@@ -9,6 +9,8 @@ pub(crate) enum Protocol {
     ZooKeeper,
     Http,
     MongoDb,
+    /// etcd's calls. A request is the name of its method, a space and its message, as [`crate::grpc`] reports it.
+    Grpc,
 }
 
 impl Protocol {
@@ -43,7 +45,7 @@ impl Protocol {
                 let name = request.iter().skip(26).take_while(|byte| **byte != 0);
                 return name.map(|byte| char::from(byte.to_ascii_lowercase())).collect();
             }
-            (Self::Redis, [b'*', ..]) => first_word(&text),
+            (Self::Redis, [b'*', ..]) | (Self::Grpc, _) => first_word(&text),
             (Self::Redis | Self::ZooKeeper, _) => "request",
         };
         kind.to_owned()
@@ -56,6 +58,8 @@ impl Protocol {
             // The login has the lock's name as a label, and an advisory lock's key is a hash.
             Self::Postgres => request.first() != Some(&0) && (text.contains(lock) || text.contains("pg_try_advisory")),
             Self::MySql => text.contains("GET_LOCK("),
+            // A lease has no name, and each attempt begins with one.
+            Self::Grpc => text.contains(lock) || text.starts_with("LeaseGrant"),
             _ => text.contains(lock),
         }
     }

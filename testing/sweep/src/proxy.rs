@@ -16,7 +16,9 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 
 use crate::backends::OPERATION_TIMEOUT;
-use crate::exchange::{Break, SharedTrace};
+use crate::exchange::{Break, Phase, SharedTrace, Trace};
+use crate::grpc::Calls;
+use crate::protocol::Protocol;
 
 /// How long a close takes to reach the other end of a broken connection. It stays below a second on a busy machine.
 const CLOSE_DELAY: Duration = Duration::from_millis(900);
@@ -114,9 +116,34 @@ impl End {
     }
 }
 
+/// The exchanges on a connection whose server answers in the order of the requests.
+#[derive(Default)]
+struct Turns {
+    unanswered: Vec<usize>,
+    armed: Option<Break>,
+    last_reply_phase: Option<Phase>,
+}
+
+impl Turns {
+    /// Records what has arrived from one end, and returns the break that hits it.
+    fn observe(&mut self, trace: &mut Trace, name: &str, is_request: bool, bytes: &[u8]) -> Option<Break> {
+        // Within one phase, more data from the server is the rest of its last reply.
+        if is_request || self.unanswered.is_empty() && self.last_reply_phase != Some(trace.phase) {
+            let (index, way) = trace.begin(name, is_request.then_some(bytes));
+            self.unanswered.push(index);
+            self.armed = self.armed.or(way);
+        }
+        if !is_request {
+            trace.note_reply(name, self.unanswered.drain(..), bytes);
+            self.last_reply_phase = Some(trace.phase);
+        }
+        self.armed.take_if(|way| way.hits_request() == is_request)
+    }
+}
+
 async fn relay(mut client: End, mut server: End, name: &str, trace: &SharedTrace) -> io::Result<()> {
     let protocol = trace.lock().protocol;
-    let (mut unanswered, mut armed, mut last_reply_phase) = (Vec::new(), None, None);
+    let (mut turns, mut calls) = (Turns::default(), (protocol == Protocol::Grpc).then(Calls::new));
     loop {
         let (is_request, is_open) = tokio::select! {
             is_open = client.receive() => (true, is_open),
@@ -129,18 +156,12 @@ async fn relay(mut client: End, mut server: End, name: &str, trace: &SharedTrace
             continue;
         }
         let way = {
-            let mut trace = trace.lock();
-            // Within one phase, more data from the server is the rest of its last reply.
-            if is_request || unanswered.is_empty() && last_reply_phase != Some(trace.phase) {
-                let (index, way) = trace.begin(name, is_request.then_some(&client.received[..]));
-                unanswered.push(index);
-                armed = armed.or(way);
-            }
-            if !is_request {
-                trace.note_reply(name, unanswered.drain(..), &server.received);
-                last_reply_phase = Some(trace.phase);
-            }
-            armed.take_if(|way| way.hits_request() == is_request).inspect(|way| {
+            let (mut trace, bytes) = (trace.lock(), if is_request { &client.received } else { &server.received });
+            let way = match &mut calls {
+                Some(calls) => calls.observe(&mut trace, name, is_request, bytes),
+                None => turns.observe(&mut trace, name, is_request, bytes),
+            };
+            way.inspect(|way| {
                 trace.note(name, &format!("BREAK {}", way.name()));
                 trace.has_fired = true;
             })
@@ -149,12 +170,18 @@ async fn relay(mut client: End, mut server: End, name: &str, trace: &SharedTrace
             None if is_request => client.pass_to(&mut server).await?,
             None => server.pass_to(&mut client).await?,
             Some(Break::LateRequest) => {
+                let length = client.received.len();
                 let _still_open = timeout(OPERATION_TIMEOUT, client.receive_until_closed()).await;
                 sleep(LATE_DELAY).await;
                 trace.lock().note(name, "the late request arrives");
+                // An HTTP server cancels a request if the close follows at once. So does a frame that cancels a call.
+                let later = if calls.is_some() { client.received.split_off(length) } else { Vec::new() };
                 client.pass_to(&mut server).await?;
-                // An HTTP server cancels a request if the close follows at once.
                 sleep((CLOSE_DELAY - LATE_DELAY) / 2).await;
+                if let Some(calls) = &mut calls {
+                    calls.observe(&mut trace.lock(), name, true, &later);
+                    server.stream.write_all(&later).await?;
+                }
             }
             Some(Break::LostRequest | Break::LostReply) => {
                 let line = tokio::select! {
@@ -167,7 +194,10 @@ async fn relay(mut client: End, mut server: End, name: &str, trace: &SharedTrace
             }
             Some(Break::ClientReset) => return reset_in_turn(client, server).await,
             Some(Break::ServerReset) => return reset_in_turn(server, client).await,
-            Some(Break::RefusalBefore | Break::RefusalAfter) => return client.stream.write_all(REFUSAL).await,
+            Some(Break::RefusalBefore | Break::RefusalAfter) => {
+                let refusal = calls.map_or(REFUSAL.to_vec(), |calls| calls.refusal());
+                return client.stream.write_all(&refusal).await;
+            }
         }
     }
 }
