@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use pilotman_testkit::servers::azurite::{self, Azurite};
+use pilotman_testkit::servers::etcd::EtcdCluster;
 use pilotman_testkit::servers::kubernetes::{ADMIN_TOKEN, Kubernetes};
 use pilotman_testkit::servers::minio::{self, Minio};
 use pilotman_testkit::servers::mysql::{Flavour, MySql};
@@ -15,12 +16,13 @@ use pilotman_testkit::servers::redis::{Node, SERVICE, Sentinels};
 use pilotman_testkit::servers::zookeeper::{Ensemble, ZooKeeper};
 
 use crate::worker::SQLX_PREFIX;
-use Fault::{Failover, NodeDown, NodeHung, ReadOnly, Restart};
+use Fault::{Failover, LeaderPause, NodeDown, NodeHung, ReadOnly, Restart};
 use Loses::{Data, Nothing, Sessions};
 
 const LEASE: Holds = Holds::Lease(Duration::from_secs(3));
 const HEARTBEAT: Holds = Holds::Heartbeat(Duration::from_secs(1));
 const READ_ONLY_TIME: Duration = Duration::from_millis(1500);
+const LEADER_PAUSE_TIME: Duration = Duration::from_secs(5);
 const TABLE_FAULTS: &[(Fault, Loses)] = &[(Restart, Nothing), (ReadOnly, Nothing)];
 
 pub(crate) const BACKENDS: &[Backend] = &[
@@ -84,6 +86,24 @@ pub(crate) const BACKENDS: &[Backend] = &[
     Backend::store("sqlx", sqlx, TABLE_FAULTS),
     Backend::store("kubernetes", kubernetes, &[(Restart, Nothing)]),
     Backend::store("minio", minio, &[(Restart, Nothing)]),
+    Backend::remote(
+        "etcd",
+        LEASE,
+        "lease=3s",
+        etcd,
+        &[(Restart, Nothing), (Failover, Nothing), (NodeDown, Nothing), (NodeHung, Nothing)],
+    ),
+    Backend {
+        workers: 8,
+        keeps_holds: true,
+        ..Backend::remote(
+            "etcd-defaults",
+            Holds::Lease(Duration::from_secs(15)),
+            "",
+            etcd,
+            &[(Failover, Nothing), (LeaderPause, Nothing)],
+        )
+    },
 ];
 
 /// Shows that the harness can fail.
@@ -110,6 +130,8 @@ pub(crate) enum Fault {
     NodeDown,
     /// One of several servers is stopped.
     NodeHung,
+    /// The leader of the servers is stopped for five seconds.
+    LeaderPause,
 }
 
 /// What the guarantees allow a server to lose in a fault.
@@ -143,13 +165,16 @@ pub(crate) struct Backend {
     server_faults: &'static [(Fault, Loses)],
     /// Whether a proxy can stand between a worker and the servers.
     is_proxied: bool,
+    pub(crate) workers: usize,
+    /// Whether no holder may lose its lock. Only the faults of the servers apply then.
+    pub(crate) keeps_holds: bool,
 }
 
 type Start = fn(Fault) -> io::Result<Servers>;
 
 impl Backend {
     const fn local(name: &'static str, start: Start) -> Self {
-        Self { name, holds: Holds::Process, options: "", start, server_faults: &[], is_proxied: false }
+        Self { is_proxied: false, ..Self::remote(name, Holds::Process, "", start, &[]) }
     }
 
     const fn remote(
@@ -159,7 +184,7 @@ impl Backend {
         start: Start,
         server_faults: &'static [(Fault, Loses)],
     ) -> Self {
-        Self { name, holds, options, start, server_faults, is_proxied: true }
+        Self { name, holds, options, start, server_faults, is_proxied: true, workers: 3, keeps_holds: false }
     }
 
     const fn store(name: &'static str, start: Start, server_faults: &'static [(Fault, Loses)]) -> Self {
@@ -168,7 +193,8 @@ impl Backend {
 
     pub(crate) fn faults(&self) -> impl Iterator<Item = Fault> {
         let network = [Fault::Cut, Fault::Distant].into_iter().filter(|_| self.is_proxied);
-        [Fault::Kill, Fault::Pause].into_iter().chain(network).chain(self.server_faults.iter().map(|entry| entry.0))
+        let of_workers = [Fault::Kill, Fault::Pause].into_iter().chain(network).filter(|_| !self.keeps_holds);
+        of_workers.chain(self.server_faults.iter().map(|entry| entry.0))
     }
 
     pub(crate) fn loses(&self, fault: Fault) -> Loses {
@@ -343,6 +369,31 @@ fn zookeeper(fault: Fault) -> io::Result<Servers> {
             NodeHung => follower.freeze(),
             _ => ensemble.members[leader].kill().and_then(|_| ensemble.leader()).map(drop),
         }
+    }))
+}
+
+fn etcd(fault: Fault) -> io::Result<Servers> {
+    let mut cluster = EtcdCluster::start(3, &[])?;
+    // Clients use the first member of the URL, so that is the one to hit.
+    let first = cluster.leader()? + usize::from(matches!(fault, NodeDown | NodeHung));
+    let members = [0, 1, 2].map(|step| (first + step) % 3);
+    Ok(Servers::new(cluster.url_of(&members), cluster.ports(), move || {
+        match fault {
+            Restart => {
+                members.into_iter().try_for_each(|member| cluster.kill(member))?;
+                members.into_iter().try_for_each(|member| cluster.restart(member))?;
+            }
+            NodeDown => return cluster.kill(members[0]),
+            NodeHung => return cluster.freeze(members[0]),
+            LeaderPause => {
+                let leader = cluster.leader()?;
+                cluster.freeze(leader)?;
+                sleep(LEADER_PAUSE_TIME);
+                cluster.thaw(leader)?;
+            }
+            _ => cluster.kill(cluster.leader()?)?,
+        }
+        cluster.leader().map(drop)
     }))
 }
 

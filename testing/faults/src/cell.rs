@@ -17,7 +17,6 @@ use crate::journal::{Call, Journal};
 use crate::outcome::Outcome;
 use crate::worker::{Assignment, INSPECT_FILE, KEPT, LEADER, STOP_FILE};
 
-const WORKERS: usize = 3;
 /// The worker that starts first. It leads and holds the kept mutex when the fault begins.
 const VICTIM: usize = 0;
 const ONE_WAY_DELAY: Duration = Duration::from_millis(75);
@@ -119,7 +118,7 @@ impl Run<'_> {
         if self.fault == Fault::Distant {
             self.proxies.iter().for_each(|proxy| proxy.delay(ONE_WAY_DELAY, ONE_WAY_DELAY));
         }
-        for process in 0..WORKERS {
+        for process in 0..self.backend.workers {
             self.start_worker(process)?;
             if process == VICTIM {
                 self.wait("the start", |run| run.unserved(Duration::ZERO))?;
@@ -131,7 +130,9 @@ impl Run<'_> {
         self.inject(began)?;
         let healed = self.journal.elapsed();
         // By then, each old holder must know of its loss, and some ticks have passed.
-        sleep(self.guarantees.loss_notice + 2 * SECOND);
+        let notice = self.guarantees.loss_notice + 2 * SECOND;
+        // A hold has been kept only if it outlasts the lease that it had before the fault.
+        sleep(if self.backend.keeps_holds { self.guarantees.linger } else { notice });
         self.wait("the fault", |run| run.unserved(healed))?;
         let recovered = self.recovered_at(healed);
         let (took, allowed) = (recovered - healed, self.guarantees.recovery);
@@ -150,7 +151,8 @@ impl Run<'_> {
             return Ok(None);
         }
         ensure!(took <= allowed, "the recovery took {took:?} instead of at most {allowed:?}");
-        let is_outage = matches!(self.fault, Fault::Pause | Fault::Cut | Fault::Restart | Fault::ReadOnly);
+        let is_outage =
+            matches!(self.fault, Fault::Pause | Fault::Cut | Fault::Restart | Fault::ReadOnly | Fault::LeaderPause);
         Ok(Some(if is_outage { took } else { recovered - began }))
     }
 
@@ -167,7 +169,7 @@ impl Run<'_> {
             url,
             process,
             // Some backends take another path for a hold without a token.
-            has_tokens: process != WORKERS - 1,
+            has_tokens: process != self.backend.workers - 1,
             // The checkers allow a shorter wait to fail without a fault.
             limit: cleanup,
             inspection_limit: linger + cleanup,

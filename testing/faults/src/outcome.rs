@@ -49,6 +49,10 @@ impl Outcome {
         self.findings.extend(history.check().iter().take(MAX_VIOLATIONS).map(ToString::to_string));
         self.acquisitions = journal.calls.values().filter(|call| call.acquired_at.is_some()).count();
         self.losses = history.entries.iter().filter(|entry| matches!(entry.event, Event::Lost(_))).count();
+        if self.backend.keeps_holds && self.losses > 0 {
+            self.findings
+                .push(format!("Loss: {} holds were lost, although their lease outlasts the fault", self.losses));
+        }
 
         let mut unexcused = history.clone();
         unexcused
