@@ -245,8 +245,9 @@ impl Job {
     }
 
     /// Skips the job if it ran less than `interval` ago on any machine. Use this when several machines schedule the
-    /// same job. The interval starts when the job gets the lock, and is measured by the server's clock. All callers
-    /// should use the same interval. A caller that has to wait counts it back from its arrival.
+    /// same job. The interval starts when the job gets the lock, and is measured by the server's clock, or on etcd by
+    /// the clients'. All callers should use the same interval. A caller that has to wait counts it back from its
+    /// arrival.
     ///
     /// The interval must cover the spread of start times across machines, and be shorter than the period of the
     /// schedule. A [`tick`](Self::tick) needs no such guess.

@@ -61,7 +61,8 @@ async fn alarm_is_a_problem_until_its_advice_is_followed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_rights_are_a_problem() {
     let Some(cluster) = start_with_login(&[]) else { return };
-    assert_eq!(concerns(&open_as_app(&cluster, "/app")).await, ["note members"]);
+    let findings = open_as_app(&cluster, "/app").diagnose().await.unwrap();
+    assert_eq!(about(&findings, "rights", Severity::Fine).len(), 1, "{findings:#?}");
     run(&cluster, &["role", "grant-permission", "app", "--prefix", "read", "/readable/"]);
     run(&cluster, &["role", "grant-permission", "app", "--prefix", "write", "/writable/"]);
     for prefix in ["/other", "/readable", "/writable", ""] {

@@ -7,5 +7,6 @@ mod common;
 mod doctor;
 mod etcdctl;
 mod late;
+mod outages;
 mod protocol;
 mod tls;

@@ -45,7 +45,7 @@ impl JobState {
 pub struct LastRun {
     /// The process that ran the job, such as `pid 4711 on web-1`. For an earlier tick, it is `another process`.
     pub owner: String,
-    /// The time since the job acquired the lock, by the server's clock.
+    /// The time since the job acquired the lock, by the server's clock, or on etcd by the clients'.
     pub ago: Duration,
     /// Whether the job succeeded, or `None` if it is running, was killed or could not record its outcome.
     pub succeeded: Option<bool>,
@@ -93,7 +93,7 @@ pub struct JobStatus {
     pub name: String,
     /// The last run whose start was not withdrawn.
     pub last_run: Option<LastRun>,
-    /// The time since the last successful run ended, by the server's clock.
+    /// The time since the last successful run ended, by the server's clock, or on etcd by the clients'.
     pub last_success: Option<Duration>,
     /// The schedule of the last run that had one, with its time zone. `Schedule` parses this text.
     pub schedule: Option<String>,
