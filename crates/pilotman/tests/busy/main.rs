@@ -35,7 +35,7 @@ macro_rules! backends {
             })?
 
             #[test]
-            fn contended_names_do_not_block_a_free_lock() {
+            fn contended_names_do_not_block_a_free_lock_in_real_time() {
                 if let Some(server) = $server {
                     contended::free_locks_are_granted(&server);
                 }
