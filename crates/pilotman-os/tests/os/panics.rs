@@ -10,16 +10,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 #[cfg(windows)]
 use std::task::Poll;
 use std::task::{Context, Wake, Waker};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, LocalBackend, Outcome, Spec};
 use pilotman_core::blocking::Locks;
 use pilotman_core::{LockOptions, Name, Primitive, Target};
 use pilotman_os::{OsBackend, OsOptions};
-use pilotman_testkit::wait::eventually;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const LOCK_NAME_ENV_VAR: &str = "PILOTMAN_OS_TEST_ROLE";
+
+/// These tests also run on Windows, where this crate has no test kit.
+#[track_caller]
+fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    let start = Instant::now();
+    while !condition() {
+        assert!(start.elapsed() < TIMEOUT, "{what}");
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
 
 fn backend(directory: &Path) -> OsBackend {
     #[cfg(target_os = "linux")]
