@@ -42,7 +42,9 @@ pub(super) const OLDEST: ServerKind = ServerKind {
 };
 
 fn start_shared(program: &Program, scratch: &Scratch) -> io::Result<Started> {
-    let mut server = Mongod::launch(&scratch.program(program)?, scratch.path(), &MEMBER, None)?;
+    // In a set of one, each linearizable read waits for the next flush of the journal, by default for 100 ms.
+    let arguments = [MEMBER, ["--journalCommitInterval", "5"]].concat();
+    let mut server = Mongod::launch(&scratch.program(program)?, scratch.path(), &arguments, None)?;
     server.initiate(&[server.port])?;
     Ok(Started { urls: vec![server.url()], processes: vec![server.process] })
 }
