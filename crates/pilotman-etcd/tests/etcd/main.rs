@@ -9,4 +9,5 @@ mod etcdctl;
 mod late;
 mod outages;
 mod protocol;
+mod requests;
 mod tls;
