@@ -32,9 +32,6 @@ pub(crate) struct Options {
     /// machine.
     #[arg(long)]
     record: bool,
-    /// Build the benchmark, but don't run it.
-    #[arg(long, conflicts_with_all = ["check", "record"])]
-    no_run: bool,
 }
 
 /// How many more times `--check` runs a row with a figure past its limit. A regression shows in every run, and a burst
@@ -56,9 +53,6 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let names = shell::output(Command::new(&program).arg("--list").args(&options.rows))?;
     if names.lines().any(|name| COMMAND_ROWS.contains(&name)) {
         build("release", "pilotman-cli")?;
-    }
-    if options.no_run {
-        return Ok(());
     }
     if options.rows.is_empty() {
         budgets.check_rows(&names.lines().collect::<Vec<_>>())?;
