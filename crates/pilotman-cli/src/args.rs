@@ -232,6 +232,11 @@ pub(crate) struct Run {
     #[arg(long, requires = "record", help_heading = "Scheduled jobs")]
     pub(crate) retry_failed: bool,
 
+    /// Like --retry-failed, but give up after N runs in all, on all machines together
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(requires = "record", help_heading = "Scheduled jobs")]
+    pub(crate) max_attempts: Option<u32>,
+
     /// Run COMMAND even if its tick has already run, or within --at-least. It still takes the lock
     #[arg(long, requires = "record", help_heading = "Scheduled jobs")]
     pub(crate) force: bool,
@@ -412,6 +417,7 @@ impl Elect {
             tick: None,
             at_least: None,
             retry_failed: false,
+            max_attempts: None,
             force: false,
             on_lost: OnLost::Kill,
             grace: self.grace,

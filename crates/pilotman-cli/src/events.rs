@@ -40,7 +40,8 @@ pub(crate) enum Event<'a> {
     /// The lock was not acquired in time.
     NotAcquired { waited: Duration, inspection: Option<&'a Inspection> },
     /// The job was skipped for this run. `is_failure` means that its tick has failed, and the exit status says so.
-    Skipped { run: &'a LastRun, is_failure: bool },
+    /// `is_exhausted` means that the run has reached `--max-attempts`.
+    Skipped { run: &'a LastRun, is_failure: bool, is_exhausted: bool },
     /// Others kept the lock until the wait ended, and none of them ran this tick.
     Missed { tick: &'a str, waited: Duration, inspection: Option<&'a Inspection> },
     /// `pilotman wait` found the lock free.

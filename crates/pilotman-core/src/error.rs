@@ -365,6 +365,18 @@ pub fn spell_duration(duration: Duration) -> String {
     parts.filter(|(count, _)| count != "0").map(spell).collect::<Vec<_>>().join(" ")
 }
 
+/// Returns an error's message, followed by those of its causes that it doesn't include already.
+pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |cause| cause.source()) {
+        let cause = cause.to_string();
+        if !text.contains(&cause) {
+            text = format!("{text}: {}", redact::message(cause));
+        }
+    }
+    text
+}
+
 /// Returns the first 80 characters of a name, with control characters escaped.
 pub(crate) fn printable_name(name: &str) -> String {
     let mut shown: String = name.chars().take(80).flat_map(char::escape_debug).collect();

@@ -48,6 +48,7 @@ mod loss;
 pub mod memory;
 mod metrics;
 mod name;
+mod outage_log;
 mod primitives;
 mod provider;
 pub mod random;

@@ -133,6 +133,44 @@ impl LockMetrics {
     }
 }
 
+/// Records the metrics of one job. Every metric gets the two fields as labels.
+#[derive(Clone, Copy)]
+#[cfg_attr(not(feature = "metrics"), expect(dead_code))]
+pub(crate) struct JobMetrics<'a> {
+    backend: &'static str,
+    name: &'a str,
+}
+
+impl<'a> JobMetrics<'a> {
+    pub(crate) fn new(backend: &'static str, name: &'a str) -> Self {
+        Self { backend, name }
+    }
+}
+
+#[cfg(feature = "metrics")]
+impl JobMetrics<'_> {
+    pub(crate) fn count(self, outcome: &'static str) {
+        let Self { backend, name } = self;
+        metrics::counter!("pilotman_job_runs_total", "backend" => backend, "name" => name.to_owned(), "outcome" => outcome)
+            .increment(1);
+    }
+
+    pub(crate) fn worked(self, duration: Duration) {
+        let Self { backend, name } = self;
+        metrics::histogram!("pilotman_job_run_seconds", "backend" => backend, "name" => name.to_owned())
+            .record(duration.as_secs_f64());
+    }
+
+    /// Sets the time of the last success, if it is known how long `ago` that was.
+    pub(crate) fn last_success(self, clock: &dyn Clock, ago: Option<Duration>) {
+        let Self { backend, name } = self;
+        let now = clock.wall_time().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+        let Some(time) = ago.and_then(|ago| now.checked_sub(ago)) else { return };
+        metrics::gauge!("pilotman_job_last_success_timestamp_seconds", "backend" => backend, "name" => name.to_owned())
+            .set(time.as_secs_f64());
+    }
+}
+
 #[cfg(not(feature = "metrics"))]
 #[rustfmt::skip]
 mod disabled {
@@ -148,6 +186,12 @@ mod disabled {
         pub(crate) fn lost(self, _cause: &'static str) {}
         pub(crate) fn queue_length(self, _waiters: usize) {}
         pub(crate) fn background_error(self, _operation: &'static str) {}
+    }
+
+    impl JobMetrics<'_> {
+        pub(crate) fn count(self, _outcome: &'static str) {}
+        pub(crate) fn worked(self, _duration: Duration) {}
+        pub(crate) fn last_success(self, _clock: &dyn Clock, _ago: Option<Duration>) {}
     }
 }
 
@@ -175,5 +219,12 @@ pub(crate) fn describe() {
         describe_counter!("pilotman_losses_total", "Locks lost before their release, by cause.");
         describe_histogram!("pilotman_queue_length", Unit::Count, "Local queue length seen by each new waiter.");
         describe_counter!("pilotman_background_errors_total", "Errors in background work, by operation.");
+        describe_counter!("pilotman_job_runs_total", "Runs of jobs, by outcome.");
+        describe_histogram!("pilotman_job_run_seconds", Unit::Seconds, "Time that the work of a job took.");
+        describe_gauge!(
+            "pilotman_job_last_success_timestamp_seconds",
+            Unit::Seconds,
+            "When the last successful run ended."
+        );
     }
 }

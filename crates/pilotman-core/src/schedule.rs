@@ -94,6 +94,11 @@ impl Schedule {
         Timestamp::try_from(due).unwrap_or(Timestamp::MAX).strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
     }
 
+    /// Returns the due time that a tick names.
+    pub(crate) fn due_of(tick: &str) -> Option<SystemTime> {
+        tick.parse::<Timestamp>().ok()?.try_into().ok()
+    }
+
     /// Returns whether the text has named a zone.
     #[doc(hidden)]
     pub fn names_zone(&self) -> bool {

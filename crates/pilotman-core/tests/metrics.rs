@@ -81,8 +81,9 @@ impl GaugeFn for Series {
         self.add(-by);
     }
 
-    fn set(&self, _: f64) {
-        panic!("gauges must not be set, because backends share them");
+    fn set(&self, value: f64) {
+        assert!(self.1.contains("name="), "gauges without a name must not be set, because backends share them");
+        self.0.by_series().insert(self.1.clone(), value);
     }
 }
 
@@ -153,6 +154,26 @@ async fn every_metric_is_recorded_and_described() {
         let name = metric.split('{').next().unwrap();
         assert!(described.contains(name), "{name} is not described");
     }
+}
+
+#[test]
+fn job_reports_its_outcomes_its_duration_and_its_last_success() {
+    let sums = Sums::get();
+    let test = TestLocks::new();
+    test.set_wall_time(std::time::UNIX_EPOCH + Duration::from_secs(1000));
+    let job = pilotman_core::blocking::Locks::from(test.locks()).mutex("report").job();
+    for (tick, result) in [("a", Ok(())), ("a", Ok(())), ("b", Err("no"))] {
+        let work = |_, _| {
+            test.advance(Duration::from_secs(7));
+            result
+        };
+        drop(job.clone().tick(tick).run(work).unwrap());
+    }
+    for outcome in ["succeeded", "skipped", "failed"] {
+        assert_eq!(sums.sum(&format!("pilotman_job_runs_total{{backend=memory,name=report,outcome={outcome}}}")), 1.0);
+    }
+    assert_eq!(sums.sum("pilotman_job_run_seconds{backend=memory,name=report} last"), 7.0);
+    assert_eq!(sums.sum("pilotman_job_last_success_timestamp_seconds{backend=memory,name=report}"), 1007.0);
 }
 
 /// Checks the exact counts after each step. All tests share the recorder, so the combination of `backend_kind` and

@@ -170,7 +170,11 @@ impl Reporter {
                     if waited.is_zero() { String::new() } else { format!(" within {}", format_duration(*waited)) };
                 Some(format!("could not acquire '{name}'{waited}: {}", held_by(*inspection)))
             }
-            Event::Skipped { run, is_failure: true } => {
+            Event::Skipped { run, is_failure: true, is_exhausted: true } => {
+                let run = printable(&run.to_string());
+                Some(format!("skipped '{name}': {run}; it has reached --max-attempts, but --force runs it again"))
+            }
+            Event::Skipped { run, is_failure: true, .. } => {
                 Some(format!("skipped '{name}': {}; --retry-failed runs it again", printable(&run.to_string())))
             }
             Event::Skipped { run, .. } if !quiet => Some(format!("skipped '{name}': {}", printable(&run.to_string()))),

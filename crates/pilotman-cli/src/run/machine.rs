@@ -327,7 +327,8 @@ impl<'a> Round<'a> {
         let Setup { plan, client, .. } = self.setup;
         let main_loop = client.main_loop;
         let deadline = client.allow_for_distance(self.wait.end().min(limit_end)).max(now().after(MIN_START_TIMEOUT));
-        let mut write = pin!(Record::begin(plan, &client.locks, &self.hold, self.claim.as_mut()));
+        let write = Record::begin(plan, &client.locks, &self.hold, self.claim.as_mut());
+        let mut write = pin!(record::explain_delay(client, "the start of the command", write));
         let written = match interruptible(main_loop, main_loop.within(deadline, write.as_mut())).await {
             Ok(written) => written.ok_or_else(|| not_started(Code::Unavailable, "timed out recording its start"))??,
             Err(stop) => {
@@ -380,7 +381,8 @@ impl<'a> Round<'a> {
     }
 
     async fn record_end(&mut self, ending: Option<Ending>, what: &str) {
-        let why = match self.cleanup.patient_step(self.record.end(ending, self.claim.as_ref())).await {
+        let write = record::explain_delay(&self.setup.client, what, self.record.end(ending, self.claim.as_ref()));
+        let why = match self.cleanup.patient_step(write).await {
             Some(Ok(())) => return,
             Some(Err(error)) => error.to_string(),
             None => "the backend did not answer in time".into(),
@@ -473,7 +475,9 @@ impl<'a> Round<'a> {
 fn skip(setup: &Setup<'_>, wait: WaitPlan, run: &LastRun) -> Stop {
     let is_own_tick = run.tick.is_some() && run.tick == setup.tick;
     let ending = if is_own_tick && run.succeeded == Some(true) { Ending::Own(0) } else { wait.conflict };
-    setup.client.reporter.report(&Event::Skipped { run, is_failure: is_own_tick && ending.status() != 0 });
+    let is_failure = is_own_tick && ending.status() != 0;
+    let is_exhausted = setup.plan.args.max_attempts.is_some_and(|most| run.attempts >= most);
+    setup.client.reporter.report(&Event::Skipped { run, is_failure, is_exhausted });
     Stop::Exit(ending)
 }
 

@@ -1,12 +1,20 @@
 //! Stores the start and end of a scheduled run or leadership term in the backend.
 
+use std::pin::pin;
+use std::time::Duration;
+
 use pilotman::unstable::JobClaim;
 use pilotman::{Job, JobRun, JobStart, LastRun, Locks, Result, Term};
 
+use super::client::Client;
 use super::hold::Hold;
 use super::plan::Plan;
 use super::tick::Tick;
 use crate::exit::Ending;
+use crate::platform::now;
+
+/// How long a write may take without a word. That leaves time to repeat one request that got no answer.
+const QUIET_TIME: Duration = Duration::from_secs(3);
 
 /// What the backend has on record while the command runs.
 #[derive(Debug, Default)]
@@ -31,8 +39,19 @@ pub(super) fn job(plan: &Plan, tick: Option<&Tick>, locks: &Locks, pid: u32) -> 
     let job = if let Some(tick) = tick { tick.give_to(job)? } else { job };
     let job = if args.skip_if_held { job.skip_if_held() } else { job };
     let job = if let Some(interval) = args.at_least { job.at_least(interval) } else { job };
+    let job = if let Some(attempts) = args.max_attempts { job.max_attempts(attempts) } else { job };
     let job = if args.force { job.force() } else { job };
     Ok(Some(if args.retry_failed { job.retry_failed() } else { job }))
+}
+
+/// Awaits a write, which the library may repeat for a whole lease. Says `what` it records if that takes long.
+pub(super) async fn explain_delay<T>(client: &Client<'_>, what: &str, write: impl Future<Output = T>) -> T {
+    let mut write = pin!(write);
+    if let Some(done) = client.main_loop.within(now().after(QUIET_TIME), write.as_mut()).await {
+        return done;
+    }
+    client.reporter.warn(&format!("waiting for the backend to record {what}"));
+    write.await
 }
 
 impl Record {

@@ -90,6 +90,18 @@ fn failed_or_crashed_tick_runs_again_only_on_request() {
 }
 
 #[test]
+fn max_attempts_counts_failures_and_crashes_of_one_tick() {
+    let scratch = Scratch::new();
+    let options = "--tick a --max-attempts 2";
+    assert!(!job(&scratch, options, CRASH).output().unwrap().status.success());
+    assert_eq!(code(&job(&scratch, options, "exit 3").output().unwrap()), 3);
+    expect(&scratch, "--tick b --max-attempts 1", 0, "ran b");
+    assert!(err(&expect(&scratch, options, 75, "")).contains("--max-attempts"));
+    expect(&scratch, "--tick a --max-attempts 0", 64, "");
+    expect(&scratch, "--tick a --max-attempts 3", 0, "ran a");
+}
+
+#[test]
 fn tick_is_missed_if_the_lock_stays_held() {
     let scratch = Scratch::new();
     let _hung = begin(&scratch, "--tick yesterday");

@@ -43,6 +43,11 @@ pub struct RecordVersion {
     pub revision: u32,
 }
 
+/// A *placeholder* is written only to test the permission, and counts as no record. Any run replaces this version.
+const PLACEHOLDER_VERSION: RecordVersion = RecordVersion { token: 0, revision: 0 };
+/// Releases before 0.1.5 read this as a job that has never run.
+const PLACEHOLDER_VALUE: &str = "withdrawn placeholder";
+
 /// A stored record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
@@ -56,6 +61,10 @@ pub struct Record {
 }
 
 impl Record {
+    pub(crate) fn is_placeholder(&self) -> bool {
+        self.version == PLACEHOLDER_VERSION && self.value == PLACEHOLDER_VALUE
+    }
+
     /// Returns the age of a record that was first written at `since`, when the server's clock shows `now`.
     ///
     /// A record that is dated more than a minute ahead was written before the clock was corrected. Its age is unknown,
@@ -81,6 +90,11 @@ pub struct NewRecord {
 impl NewRecord {
     /// The maximum length of a value, in UTF-8 bytes.
     pub const MAX_BYTES: usize = 2048;
+
+    #[cfg(feature = "schedule")]
+    pub(crate) fn placeholder() -> Self {
+        Self { version: PLACEHOLDER_VERSION, value: PLACEHOLDER_VALUE.into(), keep: Some(Duration::from_secs(1)) }
+    }
 }
 
 /// A job that [`RecordStore::list_jobs`] has found.

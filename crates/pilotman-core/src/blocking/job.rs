@@ -32,7 +32,7 @@ pub struct Job {
 
 impl Job {
     setters!(Job: skip_if_held(), at_least(interval: Duration), at_most(limit: Duration), retry_failed(), owner_pid(pid: u32));
-    setters!(Job: tick(tick: impl Into<String>));
+    setters!(Job: tick(tick: impl Into<String>), max_attempts(attempts: u32));
     #[cfg(feature = "schedule")]
     setters!(Job: schedule(schedule: crate::Schedule), start_within(limit: Duration));
 
@@ -53,14 +53,11 @@ impl Job {
     {
         // This thread will be busy running the work, so only the timer thread can enforce `at_most`.
         self.inner.check_timer()?;
-        let cancellation = async {
-            match &self.cancel {
-                Some(cancel) => cancel.cancelled().await,
-                None => std::future::pending().await,
-            }
-            cancelled()
+        let job = match self.cancel.clone() {
+            Some(cancel) => self.inner.clone().with_shutdown(async move { cancel.cancelled().await }),
+            None => self.inner.clone(),
         };
-        match block_on(self.inner.begin(cancellation))? {
+        match block_on(job.begin())? {
             BeginOutcome::Skipped(outcome) => Ok(outcome),
             BeginOutcome::Running(guard, run) => self.do_work(guard, run, work),
         }
@@ -118,6 +115,7 @@ impl Job {
         run: crate::JobRun,
         work: impl FnOnce(Held, CancelToken) -> R,
     ) -> Result<JobOutcome<R::Value>> {
+        let began = guard.held().clock().now();
         let watchdog = JobWatchdog::new(&guard.held(), self.inner.at_most);
         let done = work(guard.held(), watchdog.token.clone()).into_result();
         let overran = watchdog.has_timed_out();
@@ -127,7 +125,7 @@ impl Job {
             Ok(done) => JobOutcome::Ran(done),
             Err(error) => JobOutcome::Failed(error),
         };
-        block_on(run.end(guard, outcome))
+        block_on(self.inner.end(run, guard, outcome, began))
     }
 
     /// See [`crate::Job::last_run`].

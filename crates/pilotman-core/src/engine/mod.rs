@@ -60,12 +60,13 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use tokio::runtime::Handle;
-use tokio::sync::OnceCell;
+use tokio::sync::{Notify, OnceCell};
 
 use crate::backend::{Attempt, AttemptId, Backend, Environment, Events, Report, Spec, operation_timeout};
 use crate::calls::budget::Pace;
 use crate::calls::{admission, deadlines};
 use crate::clock::{Clock, Time};
+use crate::outage_log::OutageLog;
 use crate::random::Random;
 use crate::sync::lock;
 use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, LossReason, Name, Result, Target};
@@ -119,7 +120,11 @@ pub(crate) struct Engine {
     /// The builder's setting, for locks that have none of their own.
     operation_timeout: Option<Duration>,
     pub(crate) pace: Arc<Pace>,
+    /// Shared by all jobs, which would otherwise each log the same outage.
+    pub(crate) outage_log: OutageLog,
     closed: AtomicBool,
+    /// Notified when `closed` is set.
+    closing: Notify,
     /// Whether `close` has stopped waiting for the pending work.
     has_given_up: AtomicBool,
     backend_closed: OnceCell<()>,
@@ -162,7 +167,9 @@ impl Engine {
             subscribed_holds: Mutex::default(),
             enqueued: Mutex::default(),
             unanswered: AtomicU64::new(0),
+            outage_log: OutageLog::default(),
             closed: AtomicBool::new(false),
+            closing: Notify::new(),
             has_given_up: AtomicBool::new(false),
             backend_closed: OnceCell::new(),
             generation: crate::fork::generation(),
@@ -240,7 +247,7 @@ impl Engine {
         }
     }
 
-    fn is_closed(&self) -> bool {
+    pub(crate) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Acquire)
     }
 
@@ -300,7 +307,7 @@ impl Engine {
     }
 }
 
-fn closed_during_wait() -> Error {
+pub(crate) fn closed_during_wait() -> Error {
     Error::new(ErrorKind::Closed, "the locks were closed during the wait")
 }
 

@@ -1,5 +1,6 @@
 //! An acquire that makes one attempt before it waits, so that its caller can say whom it waits for.
 
+use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,16 +26,24 @@ pub struct Acquisition {
     /// Whether the caller only asks for the holders, so that no wait of the engine bridges an outage for it.
     polls: bool,
     /// Whether the last answer was that others hold the lock. Silence leaves that standing, but an error does not.
-    is_refused: bool,
+    is_refused: Cell<bool>,
     /// The error to report if the backend is silent at the end.
-    outage: Option<Error>,
+    outage: RefCell<Option<Error>>,
 }
 
 impl Acquisition {
     /// Begins an acquire. Sends nothing.
     pub fn new(locks: &Locks, end: Time, waits: bool, polls: bool) -> Self {
         let (engine, retries_unreachable) = (locks.engine().clone(), locks.default_options().retry_unreachable);
-        Self { engine, end, waits, retries_unreachable, polls, is_refused: false, outage: None }
+        Self {
+            engine,
+            end,
+            waits,
+            retries_unreachable,
+            polls,
+            is_refused: Cell::new(false),
+            outage: RefCell::new(None),
+        }
     }
 
     /// Calls `acquire` with a limit of zero, and if others use the lock, with the time that is left. `on_refusal` runs
@@ -49,25 +58,29 @@ impl Acquisition {
     ) -> Result<Option<T>> {
         loop {
             let error = match acquire(Duration::ZERO).await {
-                Ok(None) if self.waits => break self.is_refused = true,
+                Ok(None) if self.waits => {
+                    self.is_refused.set(true);
+                    break;
+                }
                 // A wait gets a place in the crowd, and has the time limits of a job.
                 Err(error) if self.waits && error.known_cause() == Some(Cause::Crowded) => {
-                    break self.outage = Some(error);
+                    self.outage.replace(Some(error));
+                    break;
                 }
                 Err(error) if self.engine.clock.now() < self.end && self.outlasts(&error) => error,
                 result => return result,
             };
-            if self.outage.is_none() {
-                on_outage(self.outage.insert(error));
+            if self.outage.borrow().is_none() {
+                on_outage(&error);
+                self.outage.replace(Some(error));
             }
             self.pause(RETRY_INTERVAL).await;
         }
-        let wait = async {
+        let Some(claim) = claim else {
             on_refusal.await;
-            self.wait(acquire).await
+            return self.wait(&acquire).await;
         };
-        let Some(claim) = claim else { return wait.await };
-        match claim.wait(wait).await? {
+        match claim.wait(self.end, on_refusal, || self.wait(&acquire)).await? {
             None if !claim.is_skipped() => self.timed_out(Error::crowded()),
             acquired => Ok(acquired),
         }
@@ -86,7 +99,7 @@ impl Acquisition {
     /// The engine does the waiting. The loop is for a caller that polls or starts over, and for an outage that begins
     /// before the engine's wait has seen the holder.
     #[allow(clippy::future_not_send, reason = "the command's futures are not Send")]
-    async fn wait<T>(&mut self, acquire: impl AsyncFn(Duration) -> Result<Option<T>>) -> Result<Option<T>> {
+    async fn wait<T>(&self, acquire: impl AsyncFn(Duration) -> Result<Option<T>>) -> Result<Option<T>> {
         let (clock, end) = (self.engine.clock.clone(), self.end);
         let (mut pause, mut last_refusal) = (RETRY_INTERVAL / 32, clock.now());
         loop {
@@ -96,16 +109,24 @@ impl Acquisition {
                 Ok(None) => None,
                 Err(error) if clock.now() >= end && is_silence(&error) => {
                     // The last refusal stands only if the rest of the wait was too short for another answer.
-                    self.is_refused &= end.since(last_refusal) < OPERATION_LIMIT;
+                    if end.since(last_refusal) >= OPERATION_LIMIT {
+                        self.is_refused.set(false);
+                    }
                     return self.timed_out(error);
                 }
                 Err(error) if error.is_outage() && (self.polls || self.engine.adapter.has_outages) => Some(error),
                 result => return result,
             };
             match &outage {
-                None => (self.is_refused, last_refusal) = (true, clock.now()),
+                None => {
+                    self.is_refused.set(true);
+                    last_refusal = clock.now();
+                }
                 Some(error) if is_silence(error) => {}
-                Some(error) => (self.is_refused, self.outage) = (false, Some(error.clone())),
+                Some(error) => {
+                    self.is_refused.set(false);
+                    self.outage.replace(Some(error.clone()));
+                }
             }
             if clock.now() >= end || clock.now().since(last_refusal) >= SHORT_OUTAGE && !self.retries_unreachable {
                 return outage.map_or(Ok(None), Err);
@@ -116,13 +137,13 @@ impl Acquisition {
     }
 
     /// Returns the result of an acquire whose time has run out without an answer. `silence` is the error for that.
-    pub fn timed_out<T>(&mut self, silence: Error) -> Result<Option<T>> {
-        if self.is_refused { Ok(None) } else { Err(self.outage.take().unwrap_or(silence)) }
+    pub fn timed_out<T>(&self, silence: Error) -> Result<Option<T>> {
+        if self.is_refused.get() { Ok(None) } else { Err(self.outage.take().unwrap_or(silence)) }
     }
 
-    async fn pause(&self, pause: Duration) {
+    fn pause(&self, pause: Duration) -> Sleep {
         let clock = &self.engine.clock;
-        Sleep::until(clock.clone(), self.end.min(clock.now().after(pause))).await;
+        Sleep::until(clock.clone(), self.end.min(clock.now().after(pause)))
     }
 }
 
@@ -133,8 +154,6 @@ fn is_silence(error: &Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::{Cell, RefCell};
-
     use super::*;
 
     /// Runs an acquire whose calls get `answers`. Returns its result, and whether each call was a wait.

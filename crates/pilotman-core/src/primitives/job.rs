@@ -3,17 +3,23 @@
 //! With a tick, a schedule or `at_least`, the runs are kept in the mutex's *record*, a small entry at the backend.
 
 use std::fmt;
-use std::future::{Future, pending};
+use std::future::Future;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::records::{Records, mutex_holders};
+use super::records::Records;
+use super::shutdown::Shutdown;
 use super::{FencedGuard, Guard, Held, Mutex};
 use crate::backend::{Holder, RecordKind};
 use crate::clock::{Sleep, Time};
+use crate::error::with_causes;
+use crate::metrics::JobMetrics;
 use crate::select::{Either, either};
 use crate::{Error, ErrorKind, Result};
 
+mod attempts;
+mod begin;
 mod claim;
 #[cfg(feature = "schedule")]
 mod due;
@@ -26,6 +32,7 @@ mod run;
 mod scheduler;
 mod status;
 
+pub(crate) use begin::BeginOutcome;
 pub use claim::JobClaim;
 use history::{History, MAX_TICK_BYTES, RecordedSchedule, is_tick};
 pub use run::JobRun;
@@ -34,9 +41,6 @@ pub use scheduler::ScheduledRun;
 #[cfg(feature = "schedule")]
 pub(crate) use scheduler::{Scheduler, Step, catch_panic};
 pub use status::{JobState, JobStatus, LastRun};
-
-/// The pause between attempts while too many nodes of a quorum are quarantined.
-const QUARANTINE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An error returned by a job.
 type JobError = Box<dyn std::error::Error + Send + Sync>;
@@ -80,10 +84,12 @@ pub struct Job {
     at_least: Option<Duration>,
     pub(crate) at_most: Option<Duration>,
     retry_failed: bool,
-    /// How long ago a failed run must have ended to be retried.
-    retry_pause: Duration,
+    max_attempts: Option<u32>,
+    /// Whether a failed run is repeated only after a pause, as in a loop.
+    backs_off: bool,
     force: bool,
     owner_pid: Option<u32>,
+    shutdown: Option<Arc<Shutdown>>,
 }
 
 /// What a schedule says about one run.
@@ -137,7 +143,7 @@ impl<T> fmt::Display for JobOutcome<T> {
             }
             Self::SkippedRecent(last) => write!(f, "skipped: {last}"),
             Self::Overran(_) => f.write_str("the job took longer than allowed"),
-            Self::Failed(error) => write!(f, "the job failed: {error}"),
+            Self::Failed(error) => write!(f, "the job failed: {}", with_causes(&**error)),
         }
     }
 }
@@ -180,12 +186,6 @@ pub enum JobStart {
     Recent(LastRun),
 }
 
-/// The result of `Job::begin`.
-pub(crate) enum BeginOutcome<T> {
-    Skipped(JobOutcome<T>),
-    Running(Guard, JobRun),
-}
-
 impl Job {
     pub(crate) fn new(mutex: &Mutex) -> Self {
         Self {
@@ -199,9 +199,11 @@ impl Job {
             at_least: None,
             at_most: None,
             retry_failed: false,
-            retry_pause: Duration::ZERO,
+            max_attempts: None,
+            backs_off: false,
             force: false,
             owner_pid: None,
+            shutdown: None,
         }
     }
 
@@ -274,6 +276,13 @@ impl Job {
         Self { retry_failed: true, ..self }
     }
 
+    /// Like [`retry_failed`](Self::retry_failed), but gives up after `attempts` runs in all, including the first. The
+    /// record counts them, so the limit covers all machines, and runs that have crashed.
+    #[must_use]
+    pub fn max_attempts(self, attempts: u32) -> Self {
+        Self { max_attempts: Some(attempts), ..self.retry_failed() }
+    }
+
     /// Lets the job run whatever runs have ended before, for the command's `--force`.
     #[doc(hidden)]
     #[must_use]
@@ -305,7 +314,22 @@ impl Job {
     }
 
     fn has_record(&self) -> bool {
+        #[cfg(feature = "schedule")]
+        if self.schedule.is_some() {
+            return true;
+        }
         self.tick.is_some() || self.at_least.is_some()
+    }
+
+    /// Returns the length of the lock's lease, or `None` if its holds don't expire.
+    fn lease(&self) -> Option<Duration> {
+        self.mutex.lock_queue().ok()?.spec.lease
+    }
+
+    fn metrics(&self) -> JobMetrics<'_> {
+        // Jobs without a record may have a name for each invoice, which would be too many series.
+        let name = if self.has_record() { self.mutex.name() } else { "" };
+        JobMetrics::new(self.mutex.engine().kind, name)
     }
 
     fn check(&self) -> Result<()> {
@@ -313,6 +337,9 @@ impl Job {
         let refuse = |why: &'static str, advice: &'static str| {
             Err(Error::misconfigured(why).with_advice(advice).with_lock(self.mutex.name()))
         };
+        if self.max_attempts == Some(0) {
+            return refuse("max_attempts is zero, so the job could never run", "count the first run too");
+        }
         match (self.at_least, self.at_most, self.start_within) {
             (Some(Duration::ZERO), ..) => refuse("at_least is zero, so it would skip nothing", "leave it out"),
             (_, Some(Duration::ZERO), _) => {
@@ -347,82 +374,6 @@ impl Job {
         checked.map_err(|error| error.with_lock(self.mutex.name()).with_backend(engine.kind))
     }
 
-    /// Acquires the lock. Returns `None` if the job stops waiting for its holder.
-    async fn acquire(&self, claim: &mut JobClaim) -> Result<Option<Guard>> {
-        let lock = match self.has_record() {
-            // Fail before acquiring the lock if the backend can't store records.
-            true => &Records::new(&self.mutex, RecordKind::Job).and_then(|_| self.mutex.fenced())?.0,
-            false => &*self.mutex,
-        };
-        let wait = async { lock.acquire().await.map(Some) };
-        if !self.skip_if_held && self.tick.is_none() {
-            return wait.await;
-        }
-        loop {
-            match lock.attempt_in_turn().await {
-                Err(error) if error.is_quarantine() => {}
-                Ok(None) if self.tick.is_some() => return claim.wait(wait).await,
-                // Only a wait retries an unreachable backend.
-                Err(error) if !self.skip_if_held && lock.should_retry(&error) => return claim.wait(wait).await,
-                result => return result,
-            }
-            Sleep::new(self.mutex.engine().clock.clone(), QUARANTINE_POLL_INTERVAL).await;
-        }
-    }
-
-    /// Acquires the lock and records the start, or returns the reason for skipping the job. `cancelled` ends only the
-    /// wait for the lock: a job that holds it goes on, because the other machines skip for it.
-    pub(crate) async fn begin<T>(&self, cancelled: impl Future<Output = Error> + Send) -> Result<BeginOutcome<T>> {
-        let job = self.for_run()?;
-        job.begin_with(&mut JobClaim::new(job.clone()), cancelled).await
-    }
-
-    async fn begin_with<T>(
-        &self,
-        claim: &mut JobClaim,
-        cancelled: impl Future<Output = Error> + Send,
-    ) -> Result<BeginOutcome<T>> {
-        let mut cancelled = pin!(cancelled);
-        let (result, guard) = loop {
-            let acquired = match either(cancelled.as_mut(), pin!(self.acquire(claim))).await {
-                Either::First(error) => break (Err(error), None),
-                Either::Second(acquired) => acquired,
-            };
-            let (error, guard) = match acquired {
-                Ok(Some(guard)) => match claim.start(&guard).await {
-                    Ok(JobStart::Started(run)) => return Ok(BeginOutcome::Running(guard, run)),
-                    Ok(JobStart::Recent(last)) => break (Ok(last), Some(guard)),
-                    Err(error) => (error, Some(guard)),
-                },
-                Ok(None) => match claim.confirm_refusal(Time::ZERO).await {
-                    Ok(Some(last)) if !matches!(last.state, JobState::Running | JobState::Unfinished) => {
-                        break (Ok(last), None);
-                    }
-                    Ok(_) => {
-                        let holder = mutex_holders(&self.mutex).await.ok().and_then(|all| all.into_iter().next());
-                        return Ok(BeginOutcome::Skipped(JobOutcome::SkippedHeld(holder)));
-                    }
-                    Err(error) => (error, None),
-                },
-                Err(error) => (error, None),
-            };
-            let pause = match claim.pause_after(error) {
-                Ok(pause) => pause,
-                Err(error) => break (Err(error), guard),
-            };
-            drop(guard);
-            Sleep::new(self.mutex.engine().clock.clone(), pause).await;
-        };
-        if result.is_err() {
-            claim.withdraw_or_log().await;
-        }
-        if let Some(guard) = guard {
-            // No work ran, so a loss doesn't matter.
-            let _ = guard.release_after_work().await;
-        }
-        result.map(|last| BeginOutcome::Skipped(JobOutcome::SkippedRecent(last)))
-    }
-
     /// Starts a run with an existing guard of this job's mutex. Records the start, unless [`tick`](Self::tick) or
     /// [`at_least`](Self::at_least) skips it. Use this instead of [`run`](Self::run) for work that isn't a future, such
     /// as a child process. The caller releases the guard. Use a new guard for each run.
@@ -452,8 +403,9 @@ impl Job {
     /// Runs `work` under the lock, unless [`skip_if_held`](Self::skip_if_held), [`tick`](Self::tick) or
     /// [`at_least`](Self::at_least) skips the run.
     ///
-    /// A job that may have won the lock tries to start for 5 s from its first error, because other machines may have
-    /// skipped for it. If it loses the lock before the work begins, it acquires the lock again.
+    /// A job that may have won the lock tries to start for one lease from its first error, because other machines may
+    /// have skipped for it. If it loses the lock before the work begins, it acquires the lock again. It tries just as
+    /// long to record its end. On a backend without leases, that time is 30 s.
     ///
     /// # Errors
     ///
@@ -469,15 +421,21 @@ impl Job {
     ///
     /// One [`Lock::acquire`](crate::Lock::acquire) and one [`Guard::release`]. A tick or an interval adds a
     /// fencing token, a read and two durable writes.
-    pub async fn run<F, Fut>(&self, work: F) -> Result<JobOutcome<<Fut::Output as JobReturn>::Value>>
+    #[allow(clippy::manual_async_fn, reason = "callers can't prove an async fn Send if the work's error is boxed")]
+    pub fn run<F, Fut>(
+        &self,
+        work: F,
+    ) -> impl Future<Output = Result<JobOutcome<<Fut::Output as JobReturn>::Value>>> + Send
     where
         F: FnOnce(Held) -> Fut + Send,
         Fut: Future + Send,
         Fut::Output: JobReturn<Value: Send> + Send,
     {
-        match Box::pin(self.begin(pending())).await? {
-            BeginOutcome::Skipped(outcome) => Ok(outcome),
-            BeginOutcome::Running(guard, run) => self.do_work(guard, run, work).await,
+        async move {
+            match Box::pin(self.begin()).await? {
+                BeginOutcome::Skipped(outcome) => Ok(outcome),
+                BeginOutcome::Running(guard, run) => self.do_work(guard, run, work).await,
+            }
         }
     }
 
@@ -489,6 +447,7 @@ impl Job {
         T: Send,
     {
         let limit = self.at_most.unwrap_or(Duration::MAX);
+        let began = self.mutex.engine().clock.now();
         let ended = {
             let clock = self.mutex.engine().clock.clone();
             let limited = async {
@@ -505,6 +464,30 @@ impl Job {
             Either::Second(Some(Err(error))) => JobOutcome::Failed(error),
             Either::Second(None) => JobOutcome::Overran(None),
         };
-        run.end(guard, outcome).await
+        self.end(run, guard, outcome, began).await
+    }
+
+    /// Records and counts the outcome of work that `began` at that time, and releases the lock.
+    pub(crate) async fn end<T>(
+        &self,
+        run: JobRun,
+        guard: Guard,
+        outcome: JobOutcome<T>,
+        began: Time,
+    ) -> Result<JobOutcome<T>> {
+        let clock = &self.mutex.engine().clock;
+        let metrics = self.metrics();
+        metrics.worked(clock.now().since(began));
+        let result = run.end(guard, outcome).await;
+        match &result {
+            Ok(JobOutcome::Ran(_)) => {
+                metrics.count("succeeded");
+                metrics.last_success(&**clock, Some(Duration::ZERO));
+            }
+            Ok(JobOutcome::Overran(_)) => metrics.count("overran"),
+            Ok(_) => metrics.count("failed"),
+            Err(_) => metrics.count("lost"),
+        }
+        result
     }
 }

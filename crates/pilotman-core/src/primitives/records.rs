@@ -37,7 +37,8 @@ impl Records {
 
     pub(super) async fn read(&self) -> Result<Option<Record>> {
         let (engine, key) = (self.engine.clone(), self.key.clone());
-        self.call_backend(async move { record_store(&engine)?.read(&key).await }).await
+        let record = self.call_backend(async move { record_store(&engine)?.read(&key).await }).await?;
+        Ok(record.filter(|record| !record.is_placeholder()))
     }
 
     /// Writes the record. Returns `false` if a later holder has already written it.

@@ -17,6 +17,12 @@ pub(super) struct Shutdown {
     waiters: Arc<Waiters>,
 }
 
+impl std::fmt::Debug for Shutdown {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Shutdown").finish_non_exhaustive()
+    }
+}
+
 struct Waiters(Notify);
 
 impl Wake for Waiters {

@@ -1,11 +1,15 @@
 //! Tests that the record of a scheduled job says what really happened.
 
+mod flaky;
+#[cfg(feature = "schedule")]
+mod logs;
 mod retries;
 #[cfg(feature = "schedule")]
 mod scheduler;
 #[cfg(feature = "schedule")]
 mod schedules;
 pub(crate) mod ticks;
+mod watch;
 
 use std::time::Duration;
 

@@ -15,13 +15,13 @@ use tracing::{Dispatch, Event, Metadata, Subscriber};
 
 /// Records the message of each event, followed by its token if it has one.
 #[derive(Clone, Default)]
-struct Events {
+pub(crate) struct Events {
     messages: Arc<Mutex<Vec<String>>>,
     max_level: Option<LevelFilter>,
 }
 
 impl Events {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         // Register a second, idle subscriber. If only one is registered, and a thread without a subscriber is the first
         // to log an event, `tracing` disables that event for all threads.
         static SECOND: OnceLock<Dispatch> = OnceLock::new();
@@ -29,7 +29,13 @@ impl Events {
         Self::default()
     }
 
-    fn messages(&self) -> Vec<String> {
+    /// Leaves out the events below the level `INFO`.
+    #[cfg(feature = "schedule")]
+    pub(crate) fn without_debug(self) -> Self {
+        Self { max_level: Some(LevelFilter::INFO), ..self }
+    }
+
+    pub(crate) fn messages(&self) -> Vec<String> {
         self.messages.lock().unwrap().clone()
     }
 }
@@ -73,6 +79,9 @@ impl Subscriber for Events {
     fn exit(&self, _: &Id) {}
 
     fn event(&self, event: &Event<'_>) {
+        if self.max_level.is_some_and(|most| *event.metadata().level() > most) {
+            return;
+        }
         let mut fields = EventFields::default();
         event.record(&mut fields);
         let token = fields.token.map(|token| format!(" {token}")).unwrap_or_default();

@@ -211,7 +211,13 @@ fn apply_renewal(engine: &Arc<Engine>, lease: Duration, hold: &Arc<Hold>, sent: 
         }
         Err(error) => {
             metrics.renewal("failed", None);
-            tracing::warn!(error = %hold.lock_queue().add_context(error), "a renewal failed and will be retried");
+            let error = hold.lock_queue().add_context(error);
+            // One warning for each outage is enough. Its end is logged too.
+            if hold.lease.is_at_risk() {
+                tracing::debug!(%error, "a renewal failed again");
+            } else {
+                tracing::warn!(%error, "a renewal failed and will be retried");
+            }
             hold.set_at_risk(true);
             // Add up to 50% jitter to spread out the retries.
             let pause = (lease / 12).min(MAX_RETRY_PAUSE);

@@ -25,6 +25,15 @@ impl Engine {
         self.registry.unconfirmed()
     }
 
+    /// Completes once `close` has been called.
+    pub(crate) async fn closed(&self) {
+        // Register before the check, so that no call is missed.
+        let closing = self.closing.notified();
+        if !self.is_closed() {
+            closing.await;
+        }
+    }
+
     async fn close_with(self: &Arc<Self>, patience: Duration) {
         if self.is_forked() {
             return;
@@ -35,6 +44,7 @@ impl Engine {
             }
             self.admission.iter().for_each(|admission| admission.close());
             self.request_deadlines.expire_all();
+            self.closing.notify_waiters();
         }
         let engine = self.clone();
         match self.call_backend(async move { Ok(engine.drain(patience).await) }).await {

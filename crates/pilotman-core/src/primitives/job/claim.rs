@@ -1,6 +1,5 @@
 //! Takes one run of a job from its first attempt to its recorded start, which may need several holds.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,15 +8,17 @@ use super::retries::{END_TIMEOUTS, StartRetries};
 use super::run::{Start, State};
 use super::status::read_history;
 use super::{Job, JobRun, JobStart, JobState, LastRun};
-use crate::backend::{Record, RecordKind, SHORT_OUTAGE};
+use crate::backend::{Record, RecordKind, RecordVersion};
 use crate::clock::{Sleep, Time};
+use crate::error::with_causes;
 use crate::primitives::election::newer_record_error;
 use crate::primitives::records::Records;
-use crate::select::{Either, either, within};
 use crate::{Error, ErrorKind, Guard, LossReason, Result};
 
-/// The first and the longest pause between a waiter's reads of the record. A winner normally starts at once.
-const READ_INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(4));
+mod memory;
+mod wait;
+
+pub(super) use memory::TickMemory;
 
 const FUTURE_RUN_WARNING: &str =
     "the job's last run is dated in the future and was ignored; check the clock of the server that stores it";
@@ -43,12 +44,31 @@ pub struct JobClaim {
     /// The starts that may be on record, oldest first.
     starts: Vec<JobRun>,
     warning: Option<String>,
+    pub(super) memory: TickMemory,
+}
+
+/// What the record has shown to a job that doesn't hold the lock.
+#[derive(Default)]
+struct Reading {
+    version: Option<RecordVersion>,
+    /// Whether a run of any tick may hold the lock.
+    has_run_in_progress: bool,
+    in_the_way: Option<LastRun>,
+}
+
+/// What the record means for this run.
+enum Verdict {
+    /// This run keeps it from starting: that of its tick, or one within the interval.
+    InTheWay(LastRun),
+    /// It may start, and the record will then count this many attempts.
+    Start { attempts: u32 },
 }
 
 impl JobClaim {
     /// Begins a run. Sends nothing.
     pub fn new(job: Job) -> Self {
-        let (retries, arrival) = (StartRetries::new(job.mutex.engine()), job.mutex.engine().clock.now());
+        let retries = StartRetries::new(&job);
+        let arrival = job.mutex.engine().clock.now();
         Self {
             job,
             arrival,
@@ -59,6 +79,7 @@ impl JobClaim {
             had_unsettled: false,
             starts: Vec::new(),
             warning: None,
+            memory: TickMemory::default(),
         }
     }
 
@@ -80,50 +101,6 @@ impl JobClaim {
         }
     }
 
-    /// Runs a wait for the lock. A job with a tick reads its record before and during the wait, and ends the wait with
-    /// `None` once the record gives a reason to skip.
-    #[allow(clippy::future_not_send, reason = "the command's wait is not Send")]
-    pub async fn wait<T>(&mut self, wait: impl Future<Output = Result<Option<T>>>) -> Result<Option<T>> {
-        if self.job.tick.is_none() {
-            return wait.await;
-        }
-        let clock = self.job.mutex.engine().clock.clone();
-        // A winner that has died before its start keeps the lock for one lease.
-        let limit = match self.job.skip_if_held && !self.has_own_limit {
-            true => self.job.mutex.lock_queue()?.spec.lease.unwrap_or_default().saturating_add(SHORT_OUTAGE),
-            false => Duration::MAX,
-        };
-        if self.look_for_skip().await? {
-            return Ok(None);
-        }
-        let due = self.job.due.as_ref().filter(|_| !self.has_own_limit);
-        let limit = due.map_or(limit, |due| limit.min(due.wait_end.since(clock.now())));
-        let watch = async {
-            let (mut pause, longest) = READ_INTERVALS;
-            loop {
-                Sleep::new(clock.clone(), pause).await;
-                if self.look_for_skip().await? {
-                    return Ok(None);
-                }
-                pause = longest.min(pause * 2);
-            }
-        };
-        match within(&clock, limit, either(pin!(wait), pin!(watch))).await {
-            Some(Either::First(result) | Either::Second(result)) => result,
-            None => Ok(None),
-        }
-    }
-
-    async fn look_for_skip(&mut self) -> Result<bool> {
-        match self.read_without_lock().await {
-            Ok(run) => self.skipped_for = run.filter(|run| !self.waits_for(run)),
-            // The wait has its own rules for outages, and a read follows it in any case.
-            Err(error) if error.is_outage() => tracing::debug!(%error, "a waiting job can't read its record"),
-            Err(error) => return Err(error),
-        }
-        Ok(self.is_skipped())
-    }
-
     /// Returns whether the last wait was given up for a run on record.
     pub(crate) fn is_skipped(&self) -> bool {
         self.skipped_for.is_some()
@@ -133,21 +110,36 @@ impl JobClaim {
         !self.job.skip_if_held && matches!(run.state, JobState::Running | JobState::Unfinished)
     }
 
-    async fn read_without_lock(&mut self) -> Result<Option<LastRun>> {
+    async fn read_without_lock(&mut self) -> Result<Reading> {
         let waited = self.waited();
         let (record, history) = read_history(&self.job.mutex).await?;
-        match record {
-            Some(record) if self.own_start(&record).is_none() => self.run_in_the_way(&history, waited),
-            _ => Ok(None),
+        let last_state = history.last.as_ref().map(|last| last.state);
+        let mut reading = Reading {
+            version: record.as_ref().map(|record| record.version),
+            has_run_in_progress: matches!(last_state, Some(JobState::Running | JobState::Unfinished)),
+            in_the_way: None,
+        };
+        let is_own = record.as_ref().is_some_and(|record| self.own_start(record).is_some());
+        if !is_own && let Verdict::InTheWay(run) = self.judge(record.as_ref(), &history, waited)? {
+            reading.in_the_way = Some(run);
         }
+        Ok(reading)
     }
 
     fn waited(&self) -> Duration {
         self.job.mutex.engine().clock.now().since(self.arrival)
     }
 
-    /// Returns the run that keeps this one from starting: that of its tick, or one within the interval.
-    fn run_in_the_way(&mut self, history: &History, waited: Duration) -> Result<Option<LastRun>> {
+    fn judge(&mut self, record: Option<&Record>, history: &History, waited: Duration) -> Result<Verdict> {
+        let clock = &self.job.mutex.engine().clock;
+        let of_tick = match &self.job.tick {
+            Some(tick) => self.memory.run_of(tick, record, history, clock.now()),
+            None => None,
+        };
+        if let Some(run) = of_tick.as_ref().or(history.last.as_ref()) {
+            self.memory.log_crash(self.job.mutex.name(), run);
+        }
+        self.job.metrics().last_success(&**clock, history.last_success);
         #[cfg(feature = "schedule")]
         {
             self.job.schedule_warning(history).into_iter().for_each(|warning| self.warn(warning));
@@ -156,25 +148,19 @@ impl JobClaim {
                     let tick = self.job.tick.as_deref().unwrap_or_default();
                     self.warn(format!("the due time {tick} is skipped, because all runs on record were due later"));
                 }
-                return Ok(Some(later.clone()));
+                return Ok(Verdict::InTheWay(later.clone()));
             }
         }
-        let Job { tick, at_least, retry_failed, retry_pause, force, .. } = &self.job;
-        let of_tick = history.runs_with_ticks().map(|(_, run)| run).find(|run| run.tick == *tick);
+        let at_least = self.job.at_least;
         // Counting from the grant would repeat a job that takes longer than its interval, once for each waiter.
         let is_recent = |run: &&LastRun| at_least.is_some_and(|interval| run.ago < interval.saturating_add(waited));
         let recent = history.last.as_ref().filter(is_recent);
-        let is_retried = |run: &LastRun| match run.state {
-            JobState::Running | JobState::Unfinished => false,
-            JobState::Succeeded => *force,
-            JobState::Failed | JobState::Crashed => {
-                *force || *retry_failed && run.ago.saturating_sub(run.duration.unwrap_or_default()) >= *retry_pause
-            }
+        let Some(run) = of_tick.iter().chain(recent).find(|run| !self.job.may_repeat(run)) else {
+            let repeated = if self.job.tick.is_some() { of_tick.as_ref() } else { recent };
+            return Ok(Verdict::Start { attempts: repeated.map_or(1, |run| run.attempts.saturating_add(1)) });
         };
-        let run = of_tick.into_iter().chain(recent).find(|run| !is_retried(run));
         // A later holder has carried a crash forward. It may be this claim's own start, whose work never began.
-        if !self.starts.is_empty()
-            && run.is_some_and(|run| run.succeeded.is_none() && (history.is_withdrawn || history.earlier.contains(run)))
+        if !self.starts.is_empty() && run.succeeded.is_none() && (history.is_withdrawn || history.earlier.contains(run))
         {
             self.retries.give_up();
             return Err(self
@@ -182,7 +168,7 @@ impl JobClaim {
                 .clone()
                 .unwrap_or_else(|| Error::lost(LossReason::Gone).with_lock(self.job.mutex.name())));
         }
-        Ok(run.cloned())
+        Ok(Verdict::InTheWay(run.clone()))
     }
 
     /// Records the start, unless the job must be skipped. Repeats its requests only while `guard` is held.
@@ -201,7 +187,7 @@ impl JobClaim {
 
     async fn try_start(&mut self, guard: &Guard) -> Result<JobStart> {
         let token = guard.token().unwrap_or_default();
-        let run = JobRun { start: None, token, warning: None, exit_status: None, outcome: None };
+        let run = JobRun { start: None, token, warning: None, exit_status: None, outcome: None, ended: None };
         if !self.job.has_record() {
             return guard.ensure_held().map(|()| JobStart::Started(run));
         }
@@ -211,23 +197,25 @@ impl JobClaim {
         if is_in_future && self.job.at_least.is_some() {
             self.warn(FUTURE_RUN_WARNING.into());
         }
-        let (history, time) = match record.as_ref().and_then(|record| Some((record, self.own_start(record)?))) {
+        let (history, time, attempts) = match record.as_ref().and_then(|record| Some((record, self.own_start(record)?)))
+        {
             // A second write with the same token keeps the record's age.
-            Some((record, own)) if record.version.token == token => (own.history.clone(), own.time),
-            Some((record, own)) => (own.history.after(record.age), records.engine.clock.now()),
+            Some((record, own)) if record.version.token == token => (own.history.clone(), own.time, own.attempts),
+            Some((record, own)) => (own.history.after(record.age), records.engine.clock.now(), own.attempts),
             None => {
                 let history = History::of(record.as_ref()).with_unfinished_as(JobState::Crashed);
-                if let Some(last) = self.run_in_the_way(&history, waited)? {
-                    return Ok(JobStart::Recent(last));
-                }
+                let attempts = match self.judge(record.as_ref(), &history, waited)? {
+                    Verdict::InTheWay(last) => return Ok(JobStart::Recent(last)),
+                    Verdict::Start { attempts } => attempts,
+                };
                 if self.job.due.as_ref().is_some_and(|due| records.engine.clock.now() >= due.start_by) {
                     return Err(self.missed("it could not start within the limit of start_within"));
                 }
-                (history, records.engine.clock.now())
+                (history, records.engine.clock.now(), attempts)
             }
         };
         guard.ensure_held()?;
-        let start = Some(Arc::new(Start { job: self.job.clone(), records, history, time }));
+        let start = Some(Arc::new(Start { job: self.job.clone(), records, history, time, attempts }));
         let run = JobRun { start, warning: self.warning.clone(), ..run };
         // Remember the start first, because the caller may drop this future.
         self.starts.push(run.clone());
@@ -263,20 +251,20 @@ impl JobClaim {
         }
         let clock = self.job.mutex.engine().clock.clone();
         while self.job.tick.is_some() {
-            if let Some(run) = self.read_without_lock().await? {
+            if let Some(run) = self.read_without_lock().await?.in_the_way {
                 return Ok(Some(run).filter(|run| !self.waits_for(run)));
             }
             if clock.now() >= deadline {
                 return Err(self.missed("others kept the lock").with_advice("check whether an earlier run hangs"));
             }
-            Sleep::until(clock.clone(), deadline.min(clock.now().after(READ_INTERVALS.0))).await;
+            Sleep::until(clock.clone(), deadline.min(clock.now().after(wait::FIRST_PAUSE))).await;
         }
         // While this job's start may be on record, the holder may be a machine that skips for it. Then only the record
         // of a later run counts.
         let Some((loss, own)) = self.loss.as_ref().zip(self.starts.last()) else {
             // A request that arrived late keeps the lock beyond its lapse. Only the record shows that the job has run.
             let is_in_doubt = self.job.has_record() && (self.had_unsettled || self.has_unsettled());
-            if is_in_doubt && self.read_without_lock().await?.is_none() {
+            if is_in_doubt && self.read_without_lock().await?.in_the_way.is_none() {
                 return Err(Error::unsettled().with_lock(self.job.mutex.name()));
             }
             return Ok(None);
@@ -302,7 +290,7 @@ impl JobClaim {
             self.loss = Some(error.clone());
         }
         self.had_unsettled = self.has_unsettled();
-        match self.retries.pause_after(&error) {
+        match self.retries.pause_after(&self.job, &error) {
             Some(pause) => {
                 tracing::debug!(%error, "the job can't start yet; trying again");
                 Ok(pause)
@@ -323,11 +311,12 @@ impl JobClaim {
 
     pub(super) async fn withdraw_or_log(&self) {
         if let Err(error) = self.withdraw().await {
-            tracing::warn!(%error, "the job did not start, but may count as an unfinished run");
+            tracing::warn!(error = %with_causes(&error), "the job did not start, but may count as an unfinished run");
         }
     }
 
-    /// Returns how long to wait for a silent server after the run. `None` if the job has no record or no server.
+    /// Returns how long to wait for a silent server to confirm the release. `None` if the job has no record or no
+    /// server.
     pub fn end_timeout(&self) -> Option<Duration> {
         let mutex = &self.job.mutex;
         (self.job.has_record() && mutex.engine().adapter.has_outages).then(|| mutex.record_timeout() * END_TIMEOUTS)

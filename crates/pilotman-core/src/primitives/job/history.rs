@@ -1,7 +1,7 @@
 //! The text of a job's record: the last run, and what is remembered of earlier ones.
 //!
 //! ```text
-//! failed pid 7 on web-1 deploy=blue  tick=c took=1200 exit=3 ok=85000 s:86400:b f:172800:a
+//! failed pid 7 on web-1 deploy=blue  tick=c took=1200 exit=3 attempts=2 ok=85000 s:86400:b f:172800:a x5
 //! running pid 7 on web-1  tick=2026-03-29T03:00:00Z schedule=@daily%20UTC due=2026-03-29T03:00:00Z keep=8812800000
 //! withdrawn pid 8 on web-2  5000  failed pid 7 on web-1 deploy=blue  tick=c …
 //! ```
@@ -81,14 +81,18 @@ impl History {
         let last = LastRun {
             duration: field("took=").and_then(parse_millis),
             exit_status: field("exit=").and_then(|status| status.parse().ok()),
+            attempts: field("attempts=").and_then(|count| count.parse().ok()).unwrap_or(1),
             ..LastRun::new(state.unwrap_or(JobState::Unfinished), owner, age, field("tick=").filter(|it| is_tick(it)))
         };
-        let earlier_tick = |field: &str| {
+        let earlier_tick = |(field, next): (&str, &str)| {
             let (state, rest) = field.split_once(':')?;
             let (offset, tick) = rest.split_once(':').filter(|(_, tick)| is_tick(tick))?;
             let mut states = [JobState::Succeeded, JobState::Failed, JobState::Crashed].into_iter();
-            Some(LastRun::new(states.find(|known| letter(*known) == state)?, UNKNOWN_OWNER, ago(offset)?, Some(tick)))
+            let state = states.find(|known| letter(*known) == state)?;
+            let attempts = next.strip_prefix('x').and_then(|count| count.parse().ok()).unwrap_or(1);
+            Some(LastRun { attempts, ..LastRun::new(state, UNKNOWN_OWNER, ago(offset)?, Some(tick)) })
         };
+        let next_fields = fields.split(' ').skip(1).chain([""]);
         let last_success = match last.state {
             JobState::Succeeded if age == Duration::MAX => Some(age),
             JobState::Succeeded => Some(age.saturating_sub(last.duration.unwrap_or_default())),
@@ -100,7 +104,7 @@ impl History {
         };
         Self {
             last: Some(last),
-            earlier: fields.split(' ').filter_map(earlier_tick).collect(),
+            earlier: fields.split(' ').zip(next_fields).filter_map(earlier_tick).collect(),
             last_success,
             name: field("name=").map(unescape),
             is_withdrawn: false,
@@ -121,6 +125,10 @@ impl History {
         self.last.iter().chain(&self.earlier).filter_map(|run| Some((run.tick.as_deref()?, run)))
     }
 
+    pub(super) fn run_of(&self, tick: &str) -> Option<&LastRun> {
+        self.runs_with_ticks().find(|(known, _)| *known == tick).map(|(_, run)| run)
+    }
+
     /// Returns the runs whose tick is a due time, up to the tick `latest`. Such ticks sort by their text.
     pub(super) fn due_runs<'a>(&'a self, latest: &str) -> impl Iterator<Item = &'a LastRun> {
         self.runs_with_ticks().filter(move |(tick, _)| is_due_time(tick) && *tick <= latest).map(|(_, run)| run)
@@ -134,6 +142,7 @@ impl History {
             run.tick.as_ref().map(|tick| format!("tick={tick}")),
             run.duration.map(|duration| format!("took={}", millis(duration))),
             run.exit_status.map(|status| format!("exit={status}")),
+            (run.attempts > 1).then(|| format!("attempts={}", run.attempts)),
             self.last_success.filter(|_| run.state != JobState::Succeeded).map(|ago| format!("ok={}", millis(ago))),
             previous.filter(|previous| previous.state != JobState::Succeeded).map(|_| "after=failure".into()),
             schedule.map(|it| format!("schedule={} due={} keep={}", escape(&it.text), it.due, millis(it.keep))),
@@ -156,7 +165,7 @@ impl History {
         let mut fields: Vec<_> = earlier
             .map(|(index, (tick, run))| (index, tick, run, pinned.contains(&Some(run))))
             .filter(|&(index, .., is_pinned)| is_pinned || index < remembered)
-            .map(|(_, tick, run, is_pinned)| (format!("{}:{}:{tick} ", letter(run.state), millis(run.ago)), is_pinned))
+            .map(|(_, tick, run, is_pinned)| (earlier_field(tick, run), is_pinned))
             .collect();
         // Only the longest ticks together with a long schedule don't fit.
         while fields.iter().map(|(field, _)| field.len()).sum::<usize>() > room
@@ -206,6 +215,12 @@ fn name_field(name: &Name) -> Option<String> {
     let text = name.as_str();
     let is_plain = text.len() <= 200 && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_.:".contains(c));
     (!is_plain && !name.is_physical()).then(|| format!("name={}", escape(text)))
+}
+
+/// The number of attempts is a word of its own, which releases before 0.1.5 ignore.
+fn earlier_field(tick: &str, run: &LastRun) -> String {
+    let field = format!("{}:{}:{tick} ", letter(run.state), millis(run.ago));
+    if run.attempts > 1 { format!("{field}x{} ", run.attempts) } else { field }
 }
 
 fn letter(state: JobState) -> &'static str {
@@ -270,6 +285,14 @@ mod tests {
         assert_eq!(history.text_retired("pid 8 on b"), retired);
         let never_ran = read("withdrawn pid 7 on a", Duration::ZERO).text_retired("pid 8 on b");
         assert!(read(&never_ran, Duration::ZERO).is_retired, "{never_ran}");
+    }
+
+    #[test]
+    fn attempts_are_read_and_written() {
+        let history = read("failed pid 7 on a  tick=c attempts=2 s:1:b c:2:a x5", Duration::ZERO);
+        let run = LastRun { attempts: 3, ..LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some("d")) };
+        let text = history.text_with(&run, None, &Name::new("x").unwrap());
+        assert_eq!(text, "running pid 9 on c  tick=d attempts=3 f:0:c x2 s:1:b c:2:a x5");
     }
 
     #[test]

@@ -101,6 +101,9 @@ impl Locks {
     /// Returns `None` if the record has gone since the listing.
     async fn status_of_listed(&self, job: ListedJob) -> Result<Option<JobStatus>> {
         let (listed, history) = match job {
+            ListedJob::WithRecord(_, record) | ListedJob::Unnamed(_, record) if record.is_placeholder() => {
+                return Ok(None);
+            }
             ListedJob::Named(listed) => (listed, None),
             ListedJob::WithRecord(listed, record) => (listed, Some(History::of(Some(&record))).filter(has_ended)),
             ListedJob::Unnamed(shown, record) => {

@@ -1,82 +1,108 @@
 //! The rules for how long a job repeats its requests. The library and the command share them.
 
-use std::sync::Arc;
 use std::time::Duration;
 
+use super::Job;
 use crate::backend::SHORT_OUTAGE;
 use crate::clock::{Sleep, Time};
-use crate::engine::Engine;
 use crate::error::Cause;
-use crate::primitives::records::Records;
-use crate::{Error, LossReason, Result, Vote};
+use crate::{Error, ErrorKind, LossReason, Result, Vote};
 
-const PAUSE: Duration = Duration::from_millis(100);
+const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+/// Takes the place of the lease where holds don't expire, as on database sessions.
+const LIMIT_WITHOUT_LEASE: Duration = Duration::from_secs(30);
 /// How much longer a job tries while the server answers, but its own request may hold the lock.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
-/// The number of operation timeouts that the end of a run gets. The first may be spent on a silent connection.
+/// The least number of operation timeouts that the end of a run gets. The first may be spent on a silent connection.
 pub(super) const END_TIMEOUTS: u32 = 2;
 
+impl Job {
+    /// Returns how long the job repeats a request: for as long as its lock would survive the outage, and at `least`
+    /// this long. A program that is shutting down gets only the least, and so does a job for which nobody skips.
+    fn retry_limit(&self, least: Duration) -> Duration {
+        let others_skip = self.has_record() || self.skip_if_held;
+        if !others_skip || self.is_interrupted() {
+            return least;
+        }
+        least.max(self.lease().unwrap_or(LIMIT_WITHOUT_LEASE))
+    }
+}
+
 /// Decides whether a job tries again before its work has begun. Once it may have held the lock, the other machines may
-/// have skipped for it, so it tries for [`SHORT_OUTAGE`] from the first error. That limit never cuts a request short.
+/// have skipped for it, so it tries for [`Job::retry_limit`]. That limit never cuts a request short.
 #[derive(Debug)]
 pub(super) struct StartRetries {
-    engine: Arc<Engine>,
-    /// An error from this time on is final. Set by the first error that may have cost a grant.
-    deadline: Option<Time>,
+    /// The time of the first error that may have cost a grant.
+    first_error: Option<Time>,
+    /// When the job first lost the lock.
+    first_loss: Option<Time>,
     /// The engine's count before the first attempt. An error tells only of the last request of its call.
     unanswered: u64,
     has_failed: bool,
     has_won: bool,
-    has_lost: bool,
+    has_given_up: bool,
 }
 
 impl StartRetries {
-    pub(super) fn new(engine: &Arc<Engine>) -> Self {
+    pub(super) fn new(job: &Job) -> Self {
         Self {
-            engine: engine.clone(),
-            deadline: None,
-            unanswered: engine.unanswered(),
+            first_error: None,
+            first_loss: None,
+            unanswered: job.mutex.engine().unanswered(),
             has_failed: false,
             has_won: false,
-            has_lost: false,
+            has_given_up: false,
         }
     }
 
     pub(super) fn note_grant(&mut self) {
-        if !std::mem::replace(&mut self.has_won, true) {
-            // An error before a long wait must not use up the time for recording the start.
-            self.deadline = self.deadline.filter(|deadline| self.engine.clock.now() < *deadline);
+        if !self.has_won {
+            self.has_won = true;
+            // An error before the grant must not use up the time for recording the start.
+            self.first_error = None;
         }
     }
 
     /// Makes the next error final.
     pub(super) fn give_up(&mut self) {
-        self.deadline = Some(Time::ZERO);
+        self.has_given_up = true;
     }
 
     /// Returns the pause before the next try, or `None` if `error` is final.
-    pub(super) fn pause_after(&mut self, error: &Error) -> Option<Duration> {
+    pub(super) fn pause_after(&mut self, job: &Job, error: &Error) -> Option<Duration> {
+        let engine = job.mutex.engine();
+        let now = engine.clock.now();
         let is_loss = error.loss().is_some_and(|reason| *reason != LossReason::HoldLimit);
-        if !(self.engine.adapter.has_outages && (is_loss || error.is_outage())) {
+        if self.has_given_up || !(engine.adapter.has_outages && (is_loss || error.is_outage())) {
             return None;
         }
-        if is_loss && !std::mem::replace(&mut self.has_lost, true) {
-            // It takes most of the time to notice that a silent session is lost.
-            self.deadline = None;
+        if is_loss {
+            self.first_loss.get_or_insert(now);
         }
         let is_first = !std::mem::replace(&mut self.has_failed, true);
-        let has_unanswered = self.engine.unanswered() > self.unanswered;
-        if self.deadline.is_none() && !self.has_won && !may_have_won(error, has_unanswered) {
+        let has_unanswered = engine.unanswered() > self.unanswered;
+        if self.first_error.is_none() && !self.has_won && !may_have_won(error, has_unanswered) {
             // Nobody has skipped for this job. If the login has failed, the server is down. Otherwise one more attempt
             // tells a bad reply from an outage.
-            return (is_first && self.engine.backend.ready_to_read().is_none()).then(|| requested_pause(error));
+            return (is_first && engine.backend.ready_to_read().is_none()).then(|| requested_pause(error));
         }
-        let now = self.engine.clock.now();
-        let deadline = *self.deadline.get_or_insert(now.after(SHORT_OUTAGE));
-        let deadline =
-            if error.known_cause() == Some(Cause::Unsettled) { deadline.after(SETTLE_TIME) } else { deadline };
-        (now < deadline).then(|| requested_pause(error).max(PAUSE))
+        let first_error = *self.first_error.get_or_insert(now);
+        let mut deadline = first_error.after(job.retry_limit(SHORT_OUTAGE));
+        if let Some(loss) = self.first_loss {
+            // It can take most of the time to notice that a silent hold is lost.
+            deadline = deadline.max(loss.after(SHORT_OUTAGE));
+        }
+        if error.known_cause() == Some(Cause::Unsettled) {
+            deadline = deadline.after(SETTLE_TIME);
+        }
+        (now < deadline).then(|| pause(error, now.since(first_error)))
     }
+}
+
+/// The pause grows with the outage, so that many jobs don't flood a server that is just coming back.
+fn pause(error: &Error, outage: Duration) -> Duration {
+    (outage / 10).clamp(SHORTEST_PAUSE, LONGEST_PAUSE).max(requested_pause(error))
 }
 
 fn requested_pause(error: &Error) -> Duration {
@@ -94,25 +120,42 @@ fn may_have_won(error: &Error, has_unanswered: bool) -> bool {
     voters.count() >= votes.needed
 }
 
-/// Repeats a request that records the end of a run, for [`END_TIMEOUTS`] and at least once.
-pub(super) async fn record_end<F>(records: &Records, request: impl Fn() -> F + Send) -> Result<()>
+/// Returns whether an error may pass, given that the server has accepted the run's start. In the middle of a failover,
+/// it gives the same answers as a wrong configuration, such as "read-only". Renewals go on after those too.
+pub(super) fn may_pass_after_start(error: &Error) -> bool {
+    error.is_outage() || error.kind() == ErrorKind::Misconfigured
+}
+
+/// Repeats a request that records the end of a run, or its withdrawal, after each error that `may_pass`. It does so
+/// at least once, and until [`Job::retry_limit`] after the run has `ended`.
+pub(super) async fn record_end<F>(
+    job: &Job,
+    ended: Time,
+    may_pass: fn(&Error) -> bool,
+    request: impl Fn() -> F + Send,
+) -> Result<()>
 where
     F: Future<Output = Result<()>> + Send,
 {
-    let clock = &records.engine.clock;
-    let deadline = clock.now().after(records.timeout * END_TIMEOUTS);
-    let first_error = match request().await {
-        Err(error) if error.is_outage() && records.engine.adapter.has_outages => error,
-        result => return result,
-    };
-    let (mut has_no_effect, mut pause) = (first_error.has_no_effect(), requested_pause(&first_error));
-    loop {
-        Sleep::new(clock.clone(), pause.min(deadline.since(clock.now())).max(PAUSE)).await;
-        let Err(error) = request().await else { return Ok(()) };
+    let engine = job.mutex.engine();
+    let clock = &engine.clock;
+    let least = job.mutex.record_timeout() * END_TIMEOUTS;
+    let began = clock.now();
+    // The correction of a success can begin when the limit has passed.
+    let deadline = || ended.after(job.retry_limit(least)).max(began.after(least));
+    let mut has_no_effect = true;
+    let mut is_repeated = false;
+    while let Err(error) = request().await {
+        let now = clock.now();
         has_no_effect &= error.has_no_effect();
-        pause = requested_pause(&error);
-        if !error.is_outage() || clock.now() >= deadline {
+        if !engine.adapter.has_outages || !may_pass(&error) || is_repeated && now >= deadline() {
             return Err(error.no_effect(has_no_effect));
         }
+        engine.outage_log.note_error(now, job.mutex.name(), "a job can't record its end", &error);
+        let pause = pause(&error, now.since(began)).min(deadline().since(now));
+        Sleep::new(clock.clone(), pause.max(SHORTEST_PAUSE)).await;
+        is_repeated = true;
     }
+    engine.outage_log.note_success(clock.now(), job.mutex.name());
+    Ok(())
 }

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::history::History;
+use super::history::{History, RecordedSchedule};
 use super::{Job, JobOutcome, JobState, LastRun, retries};
 use crate::backend::{NewRecord, RecordVersion};
 use crate::clock::Time;
+use crate::error::with_causes;
 use crate::primitives::records::Records;
-use crate::{Guard, Result};
+use crate::{Error, Guard, Result};
 
 /// The least time for which the record of a run is kept, so that an operator can look it up.
 const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
@@ -25,6 +26,8 @@ pub struct JobRun {
     pub(super) exit_status: Option<u32>,
     /// Whether the run has succeeded, once that may be on record.
     pub(super) outcome: Option<bool>,
+    /// When the work ended. The time that it takes to record that is not part of the run.
+    pub(super) ended: Option<Time>,
 }
 
 /// What all writes of one run share.
@@ -35,6 +38,8 @@ pub(super) struct Start {
     /// The runs before this one.
     pub(super) history: History,
     pub(super) time: Time,
+    /// The number of attempts, including this one.
+    pub(super) attempts: u32,
 }
 
 impl JobRun {
@@ -51,7 +56,8 @@ impl JobRun {
     ///
     /// # Errors
     ///
-    /// If the backend can't write the record within two operation timeouts. The run then counts as crashed.
+    /// If the backend can't write the record within one lease, or 30 s if it has no leases. The run then counts as
+    /// crashed.
     ///
     /// # Cancel safety
     ///
@@ -78,27 +84,39 @@ impl JobRun {
             return Ok(());
         }
         self.exit_status = exit_status;
+        self.note_end();
         self.clone().finish(succeeded).await
     }
 
+    fn note_end(&mut self) {
+        if let Some(start) = &self.start {
+            self.ended.get_or_insert(start.records.engine.clock.now());
+        }
+    }
+
     /// Records the outcome and releases the lock. Fails if the lock was lost.
-    pub(crate) async fn end<T>(mut self, guard: Guard, outcome: JobOutcome<T>) -> Result<JobOutcome<T>> {
+    pub(super) async fn end<T>(mut self, guard: Guard, outcome: JobOutcome<T>) -> Result<JobOutcome<T>> {
         let succeeded = matches!(outcome, JobOutcome::Ran(_)) && guard.ensure_held().is_ok();
         if let Err(error) = self.record_outcome(succeeded, None).await {
-            tracing::warn!(%error, "the end of a job could not be recorded, so the run counts as crashed");
+            tracing::warn!(error = %with_causes(&error), "the end of a job could not be recorded, so the run counts as crashed");
         }
         let released = guard.release_after_work().await;
         if released.is_err()
             && let Err(error) = self.record_outcome(false, None).await
         {
-            tracing::warn!(%error, "the job lost its lock, but may still count as a successful run");
+            tracing::warn!(error = %with_causes(&error), "the job lost its lock, but may still count as a successful run");
         }
         released.map(|()| outcome)
     }
 
-    async fn record_end(&self, state: State) -> Result<()> {
-        let Some(Start { records, .. }) = self.start.as_deref() else { return Ok(()) };
-        retries::record_end(records, || self.try_record_end(records, state)).await
+    async fn record_end(mut self, state: State) -> Result<()> {
+        self.note_end();
+        let Some((start, ended)) = self.start.as_deref().zip(self.ended) else { return Ok(()) };
+        let may_pass = match state {
+            State::Withdrawn => Error::is_outage,
+            _ => retries::may_pass_after_start,
+        };
+        retries::record_end(&start.job, ended, may_pass, || self.try_record_end(&start.records, state)).await
     }
 
     async fn try_record_end(&self, records: &Records, state: State) -> Result<()> {
@@ -125,30 +143,37 @@ impl JobRun {
     }
 
     pub(super) fn to_record(&self, state: State) -> Option<NewRecord> {
-        let Start { job, records, history, time } = self.start.as_deref()?;
+        let Start { job, records, history, time, attempts } = self.start.as_deref()?;
         let owner = job.owner();
         // A backfill keeps the schedule. A job that was retired starts afresh.
         let carried = history.schedule.as_ref().filter(|_| !history.is_retired);
         let schedule = job.due.as_ref().map(|due| &due.recorded).or(carried);
         let text = |state, duration| {
             let run = LastRun::new(state, &owner, Duration::ZERO, job.tick.as_deref());
-            history.text_with(&LastRun { duration, exit_status: self.exit_status, ..run }, schedule, &records.key.name)
+            let run = LastRun { duration, exit_status: self.exit_status, attempts: *attempts, ..run };
+            history.text_with(&run, schedule, &records.key.name)
         };
-        let duration = Some(records.engine.clock.now().since(*time));
+        let duration = self.ended.map(|ended| ended.since(*time));
         let value = match state {
             State::Running => text(JobState::Running, None),
             State::Succeeded => text(JobState::Succeeded, duration),
             State::Failed => text(JobState::Failed, duration),
             State::Withdrawn => history.text_withdrawn(&owner),
         };
-        let has_ticks = job.tick.is_some() || history.runs_with_ticks().next().is_some();
-        let keep = Some(if has_ticks { TICK_LIFETIME } else { RECORD_LIFETIME }).max(job.at_least);
-        let keep = keep.max(schedule.map(|schedule| schedule.keep));
+        let keep = Some(job.record_lifetime(history, schedule));
         Some(NewRecord { version: RecordVersion { token: self.token, revision: state as u32 }, value, keep })
     }
 }
 
 impl Job {
+    /// Returns how long the backend must keep the record.
+    pub(super) fn record_lifetime(&self, history: &History, schedule: Option<&RecordedSchedule>) -> Duration {
+        let has_ticks = self.tick.is_some() || history.runs_with_ticks().next().is_some();
+        let usual = if has_ticks { TICK_LIFETIME } else { RECORD_LIFETIME };
+        let for_schedule = schedule.map_or(Duration::ZERO, |schedule| schedule.keep);
+        usual.max(self.at_least.unwrap_or_default()).max(for_schedule)
+    }
+
     /// Describes this process for the record.
     pub(super) fn owner(&self) -> String {
         let pid = self.owner_pid.unwrap_or_else(std::process::id);

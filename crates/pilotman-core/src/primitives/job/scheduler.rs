@@ -10,21 +10,24 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
+use super::attempts::backoff;
+use super::claim::TickMemory;
 use super::history::History;
 use super::{BeginOutcome, Job, JobClaim, JobError, JobOutcome, JobReturn, JobRun};
 use crate::backend::RecordKind;
 use crate::clock::{Clock, Sleep, Time};
+use crate::error::with_causes;
+use crate::outage_log::OutageLog;
 use crate::primitives::records::Records;
 use crate::primitives::retries::LoopRetries;
 use crate::primitives::shutdown::Shutdown;
-use crate::schedule::MAX_LEAD;
 use crate::select::{Either, either};
 use crate::{Error, ErrorKind, Fence, Guard, Held, Result, Schedule};
 
+mod startup;
+
 /// Nothing reports a step of the wall clock, so a long wait looks at it this often.
 const WALL_CLOCK_INTERVAL: Duration = Duration::from_secs(10);
-/// The first and the longest pause before a failed run is repeated.
-const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(5 * 60));
 /// How many due times are remembered, so that they don't run again after the wall clock has stepped back.
 const REMEMBERED_DUE_TIMES: usize = 4096;
 
@@ -101,13 +104,14 @@ impl Job {
     ///
     /// If due times have passed while all replicas were down or the backend was away, the latest one is made up for.
     /// [`start_within`](Self::start_within) limits how late that may be. A job that has never run waits for its first
-    /// due time. If it last ran on another schedule or without one, only a due time after that run is made up for.
+    /// due time. A change of the schedule causes no extra run.
     ///
     /// A failed run is repeated only with [`retry_failed`](Self::retry_failed), until the next due time. The pause
-    /// before that doubles from one second to five minutes.
+    /// before that doubles from one second to five minutes. [`max_attempts`](Self::max_attempts) sets a limit.
     ///
     /// After the shutdown signal, no further run begins. Running work sees the signal through
     /// [`ScheduledRun::stopping`], and this method returns once that work has.
+    /// [`Locks::close`](crate::Locks::close) ends the loop too, and also lets running work finish.
     ///
     /// # Errors
     ///
@@ -120,35 +124,39 @@ impl Job {
     ///
     /// # Cost
     ///
-    /// One read at the start, and one [`run`](Self::run) for each due time. Nothing is sent in between.
-    pub async fn run_on_schedule<F, Fut>(
+    /// A read and a write at the start, and one [`run`](Self::run) for each due time. Nothing is sent in between.
+    #[allow(clippy::manual_async_fn, reason = "callers can't prove an async fn Send if the work's error is boxed")]
+    pub fn run_on_schedule<F, Fut>(
         &self,
         shutdown: impl Future<Output = ()> + Send + 'static,
         mut work: F,
         mut report: impl FnMut(SystemTime, Result<JobOutcome<<Fut::Output as JobReturn>::Value>>) + Send,
-    ) -> Result<()>
+    ) -> impl Future<Output = Result<()>> + Send
     where
         F: FnMut(ScheduledRun) -> Fut + Send,
         Fut: Future + Send,
         Fut::Output: JobReturn<Value: Send> + Send,
     {
-        let mut scheduler = Scheduler::new(self, shutdown)?;
-        loop {
-            let result = match Box::pin(scheduler.next()).await? {
-                Step::Shutdown => return Ok(()),
-                Step::Run(guard, run, handle) => {
-                    let work = async |_| {
-                        let mut running = pin!(async { work(handle).await.into_result() });
-                        let poll = poll_fn(|cx| {
-                            catch_panic(|| running.as_mut().poll(cx)).unwrap_or_else(|error| Poll::Ready(Err(error)))
-                        });
-                        poll.await
-                    };
-                    self.do_work(guard, run, work).await
-                }
-                Step::Report(result) => result,
-            };
-            report(scheduler.conclude(&result)?, result);
+        async move {
+            let mut scheduler = Scheduler::new(self, shutdown)?;
+            loop {
+                let result = match Box::pin(scheduler.next()).await? {
+                    Step::Shutdown => return Ok(()),
+                    Step::Run(guard, run, handle) => {
+                        let work = async |_| {
+                            let mut running = pin!(async { work(handle).await.into_result() });
+                            let poll = poll_fn(|cx| {
+                                catch_panic(|| running.as_mut().poll(cx))
+                                    .unwrap_or_else(|error| Poll::Ready(Err(error)))
+                            });
+                            poll.await
+                        };
+                        self.do_work(guard, run, work).await
+                    }
+                    Step::Report(result) => result,
+                };
+                report(scheduler.conclude(&result)?, result);
+            }
         }
     }
 }
@@ -183,7 +191,9 @@ pub(crate) struct Scheduler {
     passed: VecDeque<SystemTime>,
     current: Attempts,
     retries: LoopRetries,
-    /// The first due time that the last run has outlasted. Nobody else could run it, or may be there to report it.
+    /// For errors of this job alone, such as a missing permission. All jobs share the engine's log for outages.
+    refusal_log: OutageLog,
+    /// The first due time that the last run has outlasted. Nobody else may be there to report it as missed.
     outlasted: Option<SystemTime>,
     /// The claim of the last attempt, if that has failed. Its start may be on record, and would look like a crash.
     failed_claim: Option<JobClaim>,
@@ -193,14 +203,16 @@ pub(crate) struct Scheduler {
 struct Attempts {
     due: SystemTime,
     next: Time,
-    backoff: Duration,
-    /// Whether the work has begun in the latest one.
-    has_worked: bool,
+    /// How often the due time was skipped because it was running.
+    skips: u32,
+    /// The number of the latest attempt, if its work has begun here.
+    worked: Option<u32>,
+    memory: TickMemory,
 }
 
 impl Attempts {
     fn new(due: SystemTime) -> Self {
-        Self { due, next: Time::ZERO, backoff: BACKOFF.0, has_worked: false }
+        Self { due, next: Time::ZERO, skips: 0, worked: None, memory: TickMemory::default() }
     }
 }
 
@@ -214,15 +226,17 @@ impl Scheduler {
         })?;
         let clock = job.mutex.engine().clock.clone();
         clock.check().map_err(|error| error.with_lock(job.mutex.name()))?;
+        let shutdown = Arc::new(Shutdown::new(shutdown));
         Ok(Self {
-            job: job.clone(),
+            job: Job { backs_off: true, shutdown: Some(shutdown.clone()), ..job.clone() },
             schedule,
-            shutdown: Arc::new(Shutdown::new(shutdown)),
+            shutdown,
             began: clock.now(),
             horizon: None,
             passed: VecDeque::new(),
             current: Attempts::new(clock.wall_time()),
             retries: LoopRetries::default(),
+            refusal_log: OutageLog::default(),
             outlasted: None,
             failed_claim: None,
             clock,
@@ -231,31 +245,24 @@ impl Scheduler {
 
     /// Waits for a due time, and tries to start its run.
     pub(crate) async fn next<T>(&mut self) -> Result<Step<T>> {
-        if let Some(due) = self.outlasted.take() {
+        if let Some(due) = self.outlasted.take()
+            && let Err(error) = self.check_outlasted(due).await
+        {
             self.current = Attempts::new(due);
-            return Ok(Step::Report(Err(self.job.missed(&Schedule::tick(due), "the run before it took too long"))));
+            return Ok(Step::Report(Err(error)));
         }
-        let shutdown = self.shutdown.clone();
-        let job = match either(pin!(shutdown.requested()), pin!(self.wait_for_turn())).await {
-            Either::First(()) => return Ok(Step::Shutdown),
+        let job = self.job.clone();
+        let job = match either(pin!(job.interrupted()), pin!(self.wait_for_turn())).await {
+            Either::First(error) => Err(error),
             Either::Second(job) => job?,
         };
-        let cancelled = async {
-            shutdown.requested().await;
-            Error::new(ErrorKind::Cancelled, "the program is shutting down")
-        };
         let begun = match job {
-            Ok(job) => {
-                let mut claim = JobClaim::new(job.clone());
-                let begun = job.begin_with(&mut claim, cancelled).await;
-                self.failed_claim = begun.is_err().then_some(claim);
-                begun
-            }
+            Ok(job) => self.attempt(job).await,
             Err(error) => Err(error),
         };
-        self.current.has_worked = matches!(begun, Ok(BeginOutcome::Running(..)));
         Ok(match begun {
             Ok(BeginOutcome::Running(guard, run)) => {
+                self.current.worked = run.start.as_ref().map(|start| start.attempts);
                 let (due, shutdown) = (self.current.due, self.shutdown.clone());
                 let handle = ScheduledRun { held: guard.held(), token: run.token, due, shutdown };
                 Step::Run(guard, run, handle)
@@ -264,6 +271,34 @@ impl Scheduler {
             Err(error) if error.kind() == ErrorKind::Cancelled => Step::Shutdown,
             Err(error) => Step::Report(Err(error)),
         })
+    }
+
+    async fn attempt<T>(&mut self, job: Job) -> Result<BeginOutcome<T>> {
+        let mut claim = JobClaim::new(job.clone());
+        claim.memory = self.current.memory.clone();
+        let begun = job.begin_with(&mut claim).await;
+        self.current.memory = claim.memory.clone();
+        match &begun {
+            Ok(_) => self.note_recovery(),
+            Err(_) => self.failed_claim = Some(claim),
+        }
+        begun
+    }
+
+    /// Fails if `due` was missed. If this process was paused and lost its lock, another replica may have run it.
+    async fn check_outlasted(&self, due: SystemTime) -> Result<()> {
+        let tick = Schedule::tick(due);
+        let history = History::of(self.records()?.read().await?.as_ref());
+        let is_forgotten = self.job.clone().due_at(due)?.later_due_run(&history).is_some();
+        if history.run_of(&tick).is_some() || is_forgotten {
+            return Ok(());
+        }
+        self.job.metrics().count("missed");
+        Err(self.job.missed(&tick, "the run before it took too long"))
+    }
+
+    fn records(&self) -> Result<Records> {
+        Records::new(&self.job.mutex, RecordKind::Job)
     }
 
     /// Returns the job of the next attempt, or the error of a request that must precede it.
@@ -286,18 +321,22 @@ impl Scheduler {
                 continue;
             }
             let Some((time, age)) = self.horizon else {
-                match self.read_horizon().await {
-                    Ok(age) => self.horizon = Some((self.clock.now(), age)),
-                    Err(error) => return Ok(Err(error)),
+                if let Err(error) = self.start_up().await {
+                    return Ok(Err(error));
                 }
-                self.retries.note_success();
                 continue;
             };
             let lateness = self.clock.wall_time().duration_since(due).unwrap_or_default();
             if lateness < age.saturating_add(self.clock.now().since(time)) {
-                // The replicas back off together, so they repeat a failed run once for each pause, not once each.
-                return Ok(Job { retry_pause: self.current.backoff / 2, ..self.job.clone() }.due_at(due));
+                return Ok(self.job.clone().due_at(due));
             }
+            tracing::info!(
+                lock.name = self.job.mutex.name(),
+                "the due time {} is passed over, because the schedule '{}' is new; the first run is due at {}",
+                Schedule::tick(due),
+                self.schedule,
+                Schedule::tick(next)
+            );
             self.pass();
         }
     }
@@ -314,53 +353,89 @@ impl Scheduler {
         }
     }
 
-    /// Returns how old a due time may be to be made up for.
-    async fn read_horizon(&self) -> Result<Duration> {
+    /// Reads the record for the first time, and sets the horizon.
+    async fn start_up(&mut self) -> Result<()> {
         self.job.mutex.fenced()?;
-        let history = History::of(Records::new(&self.job.mutex, RecordKind::Job)?.read().await?.as_ref());
-        Ok(match (history.schedule, history.last) {
-            (Some(recorded), _) if recorded.text == self.schedule.to_string() => Duration::MAX,
-            // That run may have started early.
-            (_, Some(last)) if last.ago != Duration::MAX => last.ago.saturating_sub(MAX_LEAD),
-            _ => self.clock.now().since(self.began),
-        })
+        let records = self.records()?;
+        let record = records.read().await?;
+        let history = History::of(record.as_ref());
+        let now = self.clock.now();
+        let limit = self.job.catch_up_limit(&self.schedule, &history, self.clock.wall_time());
+        // Due times after the loop's start always count.
+        self.horizon = Some((now, limit.max(now.since(self.began))));
+        self.retries.note_success();
+        self.note_recovery();
+        self.job.metrics().last_success(&*self.clock, history.last_success);
+        self.job.check_write_access(&records, record, &history).await;
+        Ok(())
     }
 
     /// Decides whether the current due time gets another attempt, and returns that time. Fails if the loop must end.
     pub(crate) fn conclude<T>(&mut self, result: &Result<JobOutcome<T>>) -> Result<SystemTime> {
-        let (name, tick) = (self.job.mutex.name(), Schedule::tick(self.current.due));
-        let has_worked = std::mem::take(&mut self.current.has_worked);
-        if has_worked {
-            let latest = self.schedule.latest_at(self.clock.wall_time());
-            self.outlasted = self.schedule.next_after(self.current.due).filter(|next| Some(*next) < latest);
+        let pause = match self.current.worked.take() {
+            Some(attempts) => self.pause_after_work(result, attempts),
+            None => self.pause_without_work(result)?,
+        };
+        match pause {
+            Some(pause) => self.current.next = self.clock.now().after(pause),
+            None => self.pass(),
         }
-        let needs_retry = match result {
-            Ok(JobOutcome::Ran(_)) => false,
-            Ok(JobOutcome::SkippedRecent(last)) => last.succeeded != Some(true),
-            // That run may yet fail.
-            Ok(JobOutcome::SkippedHeld(_)) => true,
-            Ok(outcome @ (JobOutcome::Failed(_) | JobOutcome::Overran(_))) => {
-                tracing::warn!(lock.name = name, "the run of {tick} has not succeeded: {outcome}");
-                true
+        Ok(self.current.due)
+    }
+
+    /// Returns the pause before the next attempt, or `None` if the due time needs none.
+    fn pause_after_work<T>(&mut self, result: &Result<JobOutcome<T>>, attempts: u32) -> Option<Duration> {
+        let latest = self.schedule.latest_at(self.clock.wall_time());
+        self.outlasted = self.schedule.next_after(self.current.due).filter(|next| Some(*next) < latest);
+        match result {
+            Ok(JobOutcome::Ran(_)) => return None,
+            Ok(outcome) => {
+                let tick = Schedule::tick(self.current.due);
+                tracing::warn!(lock.name = self.job.mutex.name(), "the run of {tick} has not succeeded: {outcome}");
             }
-            Err(error) if has_worked || error.kind() == ErrorKind::TimedOut => {
-                tracing::warn!(lock.name = name, %error, "the run of {tick} has not succeeded");
-                has_worked
+            Err(error) => self.log_failure(error),
+        }
+        self.job.retries_after(attempts).then(|| backoff(attempts))
+    }
+
+    /// Like [`Self::pause_after_work`], after a skip or an error.
+    fn pause_without_work<T>(&mut self, result: &Result<JobOutcome<T>>) -> Result<Option<Duration>> {
+        match result {
+            Ok(JobOutcome::SkippedRecent(last)) => {
+                let needs_retry = last.succeeded != Some(true) && self.job.retries_after(last.attempts);
+                let pause = backoff(last.attempts);
+                // The run may be that of another tick, and long ago. That must not make the loop spin.
+                let rest = pause.saturating_sub(last.since_end()).max(pause / 2);
+                Ok(needs_retry.then_some(rest))
+            }
+            // The tick is running, and may yet fail.
+            Ok(_) => {
+                self.current.skips += 1;
+                Ok(self.job.retry_failed.then(|| backoff(self.current.skips)))
+            }
+            Err(error) if error.kind() == ErrorKind::TimedOut => {
+                self.log_failure(error);
+                Ok(None)
             }
             Err(error) => {
                 let pause = self.retries.pause_after(error).ok_or_else(|| error.clone())?;
-                tracing::warn!(lock.name = name, %error, "a scheduled job can't start, and will try again");
-                self.current.next = self.clock.now().after(pause);
-                return Ok(self.current.due);
+                let log = if error.is_outage() { &self.job.mutex.engine().outage_log } else { &self.refusal_log };
+                log.note_error(self.clock.now(), self.job.mutex.name(), "a scheduled job can't start", error);
+                Ok(Some(pause))
             }
-        };
-        if needs_retry && self.job.retry_failed {
-            self.current.next = self.clock.now().after(self.current.backoff);
-            self.current.backoff = BACKOFF.1.min(self.current.backoff * 2);
-        } else {
-            self.pass();
         }
-        Ok(self.current.due)
+    }
+
+    fn log_failure(&self, error: &Error) {
+        let tick = Schedule::tick(self.current.due);
+        let error = with_causes(error);
+        tracing::warn!(lock.name = self.job.mutex.name(), %error, "the run of {tick} has not succeeded");
+    }
+
+    fn note_recovery(&self) {
+        for log in [&self.job.mutex.engine().outage_log, &self.refusal_log] {
+            log.note_success(self.clock.now(), self.job.mutex.name());
+        }
     }
 
     fn pass(&mut self) {

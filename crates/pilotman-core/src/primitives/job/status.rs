@@ -57,13 +57,15 @@ pub struct LastRun {
     pub duration: Option<Duration>,
     /// The exit status, if the `pilotman` command has recorded the end.
     pub exit_status: Option<u32>,
+    /// The number of attempts so far: 1, and one more each time that a run was [repeated](Job::retry_failed).
+    pub attempts: u32,
 }
 
 impl LastRun {
     pub(super) fn new(state: JobState, owner: &str, ago: Duration, tick: Option<&str>) -> Self {
         let succeeded = matches!(state, JobState::Succeeded | JobState::Failed).then(|| state == JobState::Succeeded);
         let (owner, tick) = (owner.to_owned(), tick.map(str::to_owned));
-        Self { owner, ago, succeeded, state, tick, duration: None, exit_status: None }
+        Self { owner, ago, succeeded, state, tick, duration: None, exit_status: None, attempts: 1 }
     }
 }
 

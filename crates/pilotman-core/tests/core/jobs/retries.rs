@@ -1,22 +1,13 @@
 //! Tests which requests a job or a candidate repeats, and for how long, on simulated time.
 
 use std::future::pending;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Holding, Inspection, NewRecord, Outcome, Prepared, Record, RecordKey,
-    RecordStore, Released, Renewal,
-};
-use pilotman_core::memory::MemoryBackend;
-use pilotman_core::{
-    Capabilities, Error, ErrorKind, Job, JobOutcome, LockOptions, Locks, Name, Primitive, Result, Target, Waiting,
-};
+use pilotman_core::{ErrorKind, Job, JobOutcome, LockOptions, Locks};
 use tokio::time::{Instant, sleep};
 
 use super::INTERVAL;
-use crate::budget::PausedClock;
+use super::flaky::{FAULTS, Fault, machines};
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -25,136 +16,6 @@ const ATTEMPT: usize = 0;
 const READ: usize = 1;
 const START: usize = 2;
 const END: usize = 3;
-
-#[derive(Debug, Clone, Copy, PartialEq)]
-enum Fault {
-    Rejected,
-    RequestLost,
-    ReplyLost,
-    Reset,
-    /// A reset that also ends the hold. The server then refuses attempts, and can't undo them, for this long.
-    SessionEnded(Duration),
-}
-
-const FAULTS: [Fault; 4] = [Fault::Rejected, Fault::RequestLost, Fault::ReplyLost, Fault::Reset];
-
-/// Chooses the fault of a request, by its number and its time.
-type Plan = Box<dyn Fn(usize, Duration) -> Option<Fault> + Send + Sync>;
-
-struct Flaky {
-    inner: MemoryBackend,
-    plan: Plan,
-    requests: AtomicUsize,
-    began: Instant,
-    refuses_until: Mutex<Instant>,
-}
-
-impl std::fmt::Debug for Flaky {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.inner.fmt(f)
-    }
-}
-
-impl Flaky {
-    async fn exchange<T: Send>(&self, name: &Name, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
-        let fault = (self.plan)(self.requests.fetch_add(1, Ordering::SeqCst), self.began.elapsed());
-        match fault {
-            None => return request.await,
-            Some(Fault::Rejected) => return Err(Error::unavailable("rejected").no_effect(true)),
-            Some(Fault::RequestLost) => return pending().await,
-            Some(_) => drop(request.await),
-        }
-        if let Some(Fault::SessionEnded(taken)) = fault {
-            *self.refuses_until.lock().unwrap() = Instant::now() + taken;
-            self.inner.force_release(&Target { name: name.clone(), primitive: Primitive::Mutex }).await?;
-        }
-        if fault == Some(Fault::ReplyLost) { pending().await } else { Err(Error::unavailable("reset")) }
-    }
-}
-
-impl Backend for Flaky {
-    fn kind(&self) -> &'static str {
-        "flaky"
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        let mut capabilities = self.inner.capabilities();
-        capabilities.waiting = Waiting::Poll;
-        capabilities
-    }
-
-    fn start(&self, environment: Environment) {
-        self.inner.start(environment);
-    }
-
-    fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
-        self.inner.prepare(target, options)
-    }
-
-    fn physical_name(&self, target: &Target) -> Result<String> {
-        self.inner.physical_name(target)
-    }
-
-    fn check(&self) -> BoxFuture<'_, Result<()>> {
-        self.inner.check()
-    }
-
-    fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
-        if Instant::now() < *self.refuses_until.lock().unwrap() {
-            return Box::pin(async { Ok(Outcome::Contended { retry_after: None }) });
-        }
-        Box::pin(self.exchange(&attempt.spec.target.name, async { self.inner.try_acquire(attempt).await }))
-    }
-
-    fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
-        if Instant::now() < *self.refuses_until.lock().unwrap() {
-            return Box::pin(pending());
-        }
-        self.inner.abandon(attempts)
-    }
-
-    fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {
-        self.inner.renew(holds)
-    }
-
-    fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
-        self.inner.release(holds)
-    }
-
-    fn observe(&self, hold: &Arc<Holding>) {
-        self.inner.observe(hold);
-    }
-
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        self.inner.inspect(target)
-    }
-
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
-    }
-}
-
-impl RecordStore for Flaky {
-    fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
-        Box::pin(self.exchange(&key.name, async { self.inner.read(key).await }))
-    }
-
-    fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(self.exchange(&key.name, async { self.inner.write(key, record).await }))
-    }
-}
-
-/// Returns a client whose requests fail as planned, and a healthy client of the same server.
-fn machines(plan: impl Fn(usize, Duration) -> Option<Fault> + Send + Sync + 'static) -> [Locks; 2] {
-    static SERVERS: AtomicUsize = AtomicUsize::new(0);
-    let (server, began) = (format!("flaky {}", SERVERS.fetch_add(1, Ordering::SeqCst)), Instant::now());
-    let plans: [Plan; 2] = [Box::new(plan), Box::new(|_, _| None)];
-    plans.map(|plan| {
-        let inner = MemoryBackend::shared(&server);
-        let backend = Flaky { inner, plan, requests: 0.into(), began, refuses_until: began.into() };
-        Locks::builder(backend).clock(Arc::new(PausedClock(began))).runtime(tokio::runtime::Handle::current()).build()
-    })
-}
 
 fn break_one(request: usize, fault: Fault) -> [Locks; 2] {
     machines(move |number, _| (number == request).then_some(fault))
@@ -200,13 +61,13 @@ async fn request_is_repeated_once_even_if_its_timeout_exceeds_five_seconds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn job_tries_for_five_seconds_from_its_first_error() {
+async fn job_without_a_lease_tries_for_thirty_seconds_from_its_first_error() {
     for request in [ATTEMPT, READ, START] {
         let outage =
             |length| machines(move |number, time| (number >= request && time < length).then_some(Fault::Reset));
-        let [flaky, healthy] = outage(Duration::from_millis(4_900));
+        let [flaky, healthy] = outage(Duration::from_millis(29_900));
         assert_runs(job(&flaky), &healthy, &format!("request {request}")).await;
-        let [flaky, healthy] = outage(Duration::from_millis(5_300));
+        let [flaky, healthy] = outage(Duration::from_millis(31_300));
         assert_eq!(job(&flaky).run(async |_| ()).await.unwrap_err().kind(), ErrorKind::Unavailable);
         assert_runs(job(&healthy), &healthy, "the next run").await;
     }
@@ -260,8 +121,10 @@ async fn job_that_cannot_get_its_lock_back_fails_and_withdraws_its_start() {
 #[cfg(feature = "schedule")]
 #[tokio::test(start_paused = true)]
 async fn due_time_is_made_up_for_if_an_outage_began_with_its_start() {
-    // The loop reads the record once before its first attempt.
-    let [flaky, _] = machines(|number, time| match number.saturating_sub(1) {
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    // The loop reads and writes the record once before its first attempt.
+    let [flaky, _] = machines(|number, time| match number.saturating_sub(2) {
         START => Some(Fault::ReplyLost),
         later => (later > START && time < 4000 * SECOND).then_some(Fault::Rejected),
     });
@@ -272,13 +135,46 @@ async fn due_time_is_made_up_for_if_an_outage_began_with_its_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn end_gets_two_operation_timeouts() {
-    for fault in [Fault::RequestLost, Fault::Rejected] {
+async fn end_gets_a_lease_and_at_least_two_operation_timeouts() {
+    for (lease, expected) in [(60, 60), (1, 4)] {
         for result in [Ok(()), Err("the work failed")] {
-            let ([flaky, _], began) = (machines(move |number, _| (number >= END).then_some(fault)), Instant::now());
-            assert!(!job(&flaky).run(async |_| result).await.unwrap().is_skipped());
-            assert_eq!(began.elapsed().as_secs(), 4, "{fault:?}, {result:?}");
+            let [flaky, _] = machines(move |number, _| (number >= END).then_some(Fault::Rejected));
+            let job = flaky.mutex("a").lease(lease * SECOND).job().at_least(INTERVAL);
+            let began = Instant::now();
+            assert!(!job.run(async |_| result).await.unwrap().is_skipped());
+            assert_eq!(began.elapsed().as_secs(), expected, "{result:?}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn success_is_recorded_after_an_outage_that_the_lock_survives() {
+    for fault in [Fault::RequestLost, Fault::Rejected, Fault::ReadOnly] {
+        let [flaky, healthy] = machines(move |number, time| (number >= END && time < 25 * SECOND).then_some(fault));
+        assert_runs(job(&flaky), &healthy, &format!("{fault:?}")).await;
+        let last = job(&healthy).last_run().await.unwrap().unwrap();
+        assert_eq!(last.duration, Some(Duration::ZERO), "the outage is no part of the run");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_leaves_the_end_only_two_operation_timeouts() {
+    let [flaky, _] = machines(|number, _| (number >= END).then_some(Fault::RequestLost));
+    let began = Instant::now();
+    assert!(!job(&flaky).run(async |_| flaky.close().await).await.unwrap().is_skipped());
+    assert_eq!(began.elapsed().as_secs(), 4);
+}
+
+#[cfg(feature = "schedule")]
+#[tokio::test(start_paused = true)]
+async fn shutdown_ends_the_long_retries() {
+    // The loop reads and writes the record once before its first attempt.
+    for request in [START + 2, END + 2] {
+        let [flaky, _] = machines(move |number, _| (number >= request).then_some(Fault::Rejected));
+        let job = flaky.mutex("a").job().schedule("* * * * *".parse().unwrap());
+        let began = Instant::now();
+        job.run_on_schedule(sleep(70 * SECOND), async |_| (), |_, _| ()).await.unwrap();
+        assert_eq!(began.elapsed().as_secs(), 70, "request {request}");
     }
 }
 

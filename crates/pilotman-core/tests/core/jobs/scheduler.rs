@@ -97,11 +97,112 @@ async fn only_the_latest_due_time_is_made_up_for() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_schedule_makes_up_only_for_a_due_time_after_the_last_run() {
+async fn changed_schedule_makes_up_only_for_a_run_that_the_old_one_still_owes() {
+    // The old schedule is served on the first day. The deploy comes this many hours after that day began.
+    for (old, new, deploy, expected) in [
+        ("0 1 * * *", "0 2 * * *", 15, &[][..]),
+        ("0 1 * * *", "0 1 * * * America/New_York", 15, &[]),
+        ("0 2 * * *", "0 1 * * *", 15, &[]),
+        ("0 1 * * *", "0 2 * * *", 24 + 15, &["02:00"]),
+        ("0 10 * * *", "0 6 * * *", 24 + 8, &["06:00"]),
+        ("0 1 * * *", "1 15 * * *", 15, &["15:01"]),
+    ] {
+        let service = Service::new();
+        assert_eq!(service.serve(&service.job(old), 11 * 60).await.len(), 1);
+        sleep(MINUTE * 60 * (deploy - 11)).await;
+        assert_eq!(service.serve(&service.job(new), 5).await, expected, "from {old} to {new}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backoff_and_limit_outlast_crashes() {
+    for (limit, expected) in [(u32::MAX, 7), (3, 3)] {
+        let service = Service::new();
+        let job = service.job("1 * * * *").max_attempts(limit);
+        let crash = tokio::sync::Notify::new();
+        let work = async |_| {
+            service.runs.add("crash");
+            crash.notify_one();
+            std::future::pending::<()>().await;
+        };
+        let supervisor = async {
+            loop {
+                tokio::select! {
+                    result = job.run_on_schedule(std::future::pending(), work, |_, _| ()) => panic!("{result:?}"),
+                    () = crash.notified() => sleep(Duration::from_millis(100)).await,
+                }
+            }
+        };
+        tokio::time::timeout(MINUTE * 3, supervisor).await.unwrap_err();
+        // After 0, 1, 3, 7, 15, 31 and 63 s.
+        assert_eq!(service.runs.take().len(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_due_time_gets_its_own_attempts() {
     let service = Service::new();
-    assert_eq!(service.serve(&service.job("30 * * * *"), 40).await, ["00:30"]);
-    assert_eq!(service.serve(&service.job("20 * * * *"), 1).await, [""; 0]);
-    assert_eq!(service.serve(&service.job("35 * * * *"), 1).await, ["00:35"]);
+    let runs = service.serve_with(&service.job("10,20 * * * *").max_attempts(2), 30, Duration::ZERO, true).await;
+    assert_eq!(runs, ["00:10", "00:10", "00:20", "00:20"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn close_ends_an_idle_loop_at_once() {
+    let service = Service::new();
+    let replica = service.replica(&service.job("@daily"), 10_000, MINUTE, false);
+    sleep(MINUTE).await;
+    let closed = Instant::now();
+    service.test.locks().close().await;
+    assert_eq!(replica.await.unwrap().unwrap_err().kind(), ErrorKind::Closed);
+    assert_eq!(closed.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_replica_misses_no_tick_that_another_ran() {
+    // After the longer pause, the record has forgotten the first of those ticks.
+    for minutes in [25, 305] {
+        let service = Service::new();
+        let job = service.job("*/10 * * * *");
+        let report = |_, outcome: Result<_>| {
+            if let Err(error) = outcome {
+                service.problems.add(format!("{:?}", error.kind()));
+            }
+        };
+        let mut paused = Box::pin(job.run_on_schedule(sleep(MINUTE * 400), async |_| sleep(MINUTE * 2).await, report));
+        tokio::time::timeout(MINUTE * 11, &mut paused).await.unwrap_err();
+        service.test.lose("report");
+        assert_eq!(service.serve(&job, minutes).await[..2], ["00:20", "00:30"]);
+        tokio::time::timeout(MINUTE, paused).await.unwrap_err();
+        assert_eq!(service.problems.take(), ["Lost"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn spawned_work_may_return_a_boxed_error() {
+    async fn write(_: String) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        Ok(())
+    }
+
+    let job = Service::new().job("* * * * *");
+    let task = tokio::spawn(async move {
+        job.run_on_schedule(sleep(MINUTE * 3 / 2), async |run| write(run.tick()).await, |_, _| ()).await?;
+        job.run(async |held| write(held.name().to_owned()).await).await
+    });
+    assert!(task.await.unwrap().unwrap().is_skipped());
+}
+
+#[tokio::test(start_paused = true)]
+async fn start_of_a_loop_changes_no_status() {
+    let service = Service::new();
+    let job = service.job("30 * * * *");
+    job.run_on_schedule(sleep(Duration::from_millis(1)), async |_| (), |_, _| ()).await.unwrap();
+    assert_eq!(service.test.locks().jobs().await.unwrap(), []);
+
+    assert_eq!(service.serve(&job, 40).await, ["00:30"]);
+    let before = job.last_run().await.unwrap().unwrap();
+    assert_eq!(service.serve(&job, 1).await, [""; 0]);
+    let after = job.last_run().await.unwrap().unwrap();
+    assert_eq!((after.state, after.ago), (before.state, before.ago + MINUTE));
 }
 
 #[tokio::test(start_paused = true)]

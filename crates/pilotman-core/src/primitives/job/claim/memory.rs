@@ -1,0 +1,61 @@
+//! What a replica remembers of its tick, in case the server forgets it.
+
+use crate::backend::Record;
+use crate::clock::Time;
+use crate::primitives::job::history::History;
+use crate::{JobState, LastRun};
+
+/// What the record has shown so far. A loop passes it from each claim of a due time to the next.
+#[derive(Debug, Clone, Default)]
+pub(in crate::primitives::job) struct TickMemory {
+    seen: Option<SeenRun>,
+    /// The tick and the attempt of the last crash that was logged.
+    logged_crash: Option<(Option<String>, u32)>,
+}
+
+#[derive(Debug, Clone)]
+struct SeenRun {
+    run: LastRun,
+    /// The token of the record that showed the run.
+    token: u64,
+    time: Time,
+}
+
+impl TickMemory {
+    /// Returns the run of `tick`. If the record has shown one before and no longer does, the server has lost its data.
+    /// The work may have been done, so that run counts as crashed, unless its end was seen.
+    pub(super) fn run_of(
+        &mut self,
+        tick: &str,
+        record: Option<&Record>,
+        history: &History,
+        now: Time,
+    ) -> Option<LastRun> {
+        let token = record.map_or(0, |record| record.version.token);
+        if let Some(run) = history.run_of(tick) {
+            self.seen = Some(SeenRun { run: run.clone(), token, time: now });
+            return Some(run.clone());
+        }
+        let seen = self.seen.as_ref()?;
+        // A server that has gone back to a snapshot may show an older withdrawal.
+        if history.is_withdrawn && token >= seen.token {
+            self.seen = None;
+            return None;
+        }
+        let mut run = seen.run.clone();
+        run.ago = run.ago.saturating_add(now.since(seen.time));
+        if run.succeeded.is_none() {
+            run.state = JobState::Crashed;
+        }
+        Some(run)
+    }
+
+    /// Logs `run` once, if it has crashed. Its own process could not.
+    pub(super) fn log_crash(&mut self, name: &str, run: &LastRun) {
+        let crash = Some((run.tick.clone(), run.attempts));
+        if run.state == JobState::Crashed && self.logged_crash != crash {
+            tracing::warn!(lock.name = name, "found a crashed run: {run}");
+            self.logged_crash = crash;
+        }
+    }
+}

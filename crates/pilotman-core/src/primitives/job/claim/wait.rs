@@ -1,0 +1,178 @@
+//! How a job with a tick waits while others hold its lock.
+//!
+//! Most replicas will only skip the run, and a place in the lock's queue can cost a database connection. So a replica
+//! *watches* the record while its tick is running, and *queues* only while it may have to run the tick itself.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::{JobClaim, Reading};
+use crate::backend::SHORT_OUTAGE;
+use crate::clock::{Clock, Sleep, Time};
+use crate::select::{Either, either, within};
+use crate::{Error, JobState, Result};
+
+/// The first pause between two reads of the record. A winner normally starts at once.
+pub(super) const FIRST_PAUSE: Duration = Duration::from_millis(50);
+/// The longest pause, and so the longest delay of a take-over after a crash.
+const LONGEST_PAUSE: Duration = Duration::from_secs(4);
+/// The longest pause during an outage, which gets several reads before it ends the watch.
+const OUTAGE_PAUSE: Duration = Duration::from_millis(500);
+/// How long the holder gets to record a start, before the others take it for a holder that won't, and queue.
+const START_GRACE: Duration = Duration::from_secs(2);
+
+impl JobClaim {
+    /// Waits for the lock by calling `queue`, which gives up at `end`. `announce` runs before the wait.
+    ///
+    /// A job with a tick reads its record before and during the wait, and ends the wait with `None` once the record
+    /// gives a reason to skip. It may drop the future of `queue`, and call it again.
+    #[allow(clippy::future_not_send, reason = "the command's wait is not Send")]
+    pub(crate) async fn wait<T, F: Future<Output = Result<Option<T>>>>(
+        &mut self,
+        end: Time,
+        announce: impl Future<Output = ()>,
+        queue: impl Fn() -> F,
+    ) -> Result<Option<T>> {
+        if self.job.tick.is_none() {
+            announce.await;
+            return queue().await;
+        }
+        let first = self.read_unless_away().await?;
+        if self.is_skipped() {
+            return Ok(None);
+        }
+        let clock = self.clock();
+        let limit = self.wait_limit();
+        let end = end.min(clock.now().after(limit));
+        let wait = async {
+            announce.await;
+            let mut reading = self.await_start(first, end).await?;
+            loop {
+                reading = self.watch(reading, end).await?;
+                if self.is_skipped() {
+                    return Ok(None);
+                }
+                reading = match either(pin!(queue()), pin!(self.reason_to_leave_queue(reading))).await {
+                    Either::First(acquired) => return acquired,
+                    Either::Second(reading) => reading?,
+                };
+            }
+        };
+        within(&clock, limit, wait).await.unwrap_or(Ok(None))
+    }
+
+    fn wait_limit(&self) -> Duration {
+        if self.has_own_limit {
+            return Duration::MAX;
+        }
+        let now = self.clock().now();
+        let until_next_due = self.job.due.as_ref().map_or(Duration::MAX, |due| due.wait_end.since(now));
+        if !self.job.skip_if_held {
+            return until_next_due;
+        }
+        // A winner that has died before its start keeps the lock for one lease.
+        until_next_due.min(self.job.lease().unwrap_or_default().saturating_add(SHORT_OUTAGE))
+    }
+
+    /// Gives the holder a moment to record its start. Replicas that are due together are refused before it has.
+    async fn await_start(&mut self, first: Reading, end: Time) -> Result<Reading> {
+        if !self.avoids_queue() || first.has_run_in_progress {
+            return Ok(first);
+        }
+        let clock = self.clock();
+        // Most of a short wait remains for the queue.
+        let grace = START_GRACE.min(end.since(clock.now()) / 4);
+        let deadline = clock.now().after(grace);
+        let mut pause = FIRST_PAUSE;
+        while clock.now().after(pause) <= deadline {
+            Sleep::new(clock.clone(), pause).await;
+            let reading = self.read_unless_away().await?;
+            if self.is_skipped() || reading.version != first.version {
+                return Ok(reading);
+            }
+            pause *= 2;
+        }
+        Ok(first)
+    }
+
+    /// Reads the record for as long as the run in the way holds the lock.
+    async fn watch(&mut self, mut reading: Reading, end: Time) -> Result<Reading> {
+        let clock = self.clock();
+        let mut pause = FIRST_PAUSE;
+        let mut failing_since = None;
+        while !self.is_skipped() && self.can_watch(&reading) {
+            // A run that fails near the end of the wait can still be repeated.
+            let half_of_rest = FIRST_PAUSE.max(end.since(clock.now()) / 2);
+            Sleep::new(clock.clone(), pause.min(half_of_rest)).await;
+            pause = LONGEST_PAUSE.min(pause * 2);
+            match self.read_for_skip().await {
+                Ok(next) => {
+                    reading = next;
+                    failing_since = None;
+                }
+                Err(error) => {
+                    let since = *failing_since.get_or_insert(clock.now());
+                    if !self.outlasts(&error, since) {
+                        return Err(error);
+                    }
+                    pause = pause.min(OUTAGE_PAUSE);
+                }
+            }
+        }
+        Ok(reading)
+    }
+
+    /// Returns whether the watch goes on after an error. The rule is that of a wait in the queue.
+    fn outlasts(&self, error: &Error, failing_since: Time) -> bool {
+        let is_short = self.clock().now().since(failing_since) < SHORT_OUTAGE;
+        error.is_outage() && is_short || self.job.mutex.should_retry(error)
+    }
+
+    /// Reads the record until it gives a reason to skip, or shows a new start that can be watched.
+    async fn reason_to_leave_queue(&mut self, before: Reading) -> Result<Reading> {
+        let mut pause = FIRST_PAUSE;
+        loop {
+            Sleep::new(self.clock(), pause).await;
+            let reading = self.read_unless_away().await?;
+            // Where holders show no token, this job's own grant makes a crashed run look running.
+            let is_new = reading.version != before.version;
+            if self.is_skipped() || is_new && self.can_watch(&reading) {
+                return Ok(reading);
+            }
+            pause = LONGEST_PAUSE.min(pause * 2);
+        }
+    }
+
+    /// Without a server, a place in the queue costs nothing, and learns of a run's end at once.
+    fn avoids_queue(&self) -> bool {
+        self.job.mutex.engine().adapter.has_outages
+    }
+
+    /// A run is only `Unfinished` if the backend hides its holders. Then nothing but the queue can reveal a crash.
+    fn can_watch(&self, reading: &Reading) -> bool {
+        self.avoids_queue() && reading.in_the_way.as_ref().is_some_and(|run| run.state == JobState::Running)
+    }
+
+    /// Returns an empty reading during an outage. The queue has its own rules for that, and a read follows any grant.
+    async fn read_unless_away(&mut self) -> Result<Reading> {
+        match self.read_for_skip().await {
+            Err(error) if error.is_outage() => {
+                tracing::debug!(%error, "a waiting job can't read its record");
+                Ok(Reading::default())
+            }
+            result => result,
+        }
+    }
+
+    /// Reads the record, and notes whether it gives a reason to skip.
+    async fn read_for_skip(&mut self) -> Result<Reading> {
+        let reading = self.read_without_lock().await?;
+        self.skipped_for = reading.in_the_way.clone().filter(|run| !self.waits_for(run));
+        Ok(reading)
+    }
+
+    fn clock(&self) -> Arc<dyn Clock> {
+        self.job.mutex.engine().clock.clone()
+    }
+}

@@ -1,0 +1,68 @@
+//! What a loop does once, with the record that it finds at its start.
+
+use std::time::{Duration, SystemTime};
+
+use crate::backend::{NewRecord, Record};
+use crate::error::with_causes;
+use crate::primitives::job::history::History;
+use crate::primitives::records::Records;
+use crate::schedule::MAX_LEAD;
+use crate::{Job, Schedule};
+
+impl Job {
+    /// Returns how old a due time from before the loop's start may be, to be made up for.
+    pub(super) fn catch_up_limit(&self, schedule: &Schedule, history: &History, now: SystemTime) -> Duration {
+        if history.schedule.as_ref().is_some_and(|recorded| recorded.text == schedule.to_string()) {
+            return Duration::MAX;
+        }
+        match (self.inherits_due_time(schedule, history, now), &history.last) {
+            (Some(true), _) => Duration::MAX,
+            // The last run had no schedule, and may have started early.
+            (None, Some(last)) if last.ago != Duration::MAX => last.ago.saturating_sub(MAX_LEAD),
+            _ => Duration::ZERO,
+        }
+    }
+
+    /// Returns whether the latest due time of `schedule` stands for one that the recorded schedule has not served.
+    /// Otherwise it would be an extra run. Returns `None` if the record has no schedule that can be read here.
+    fn inherits_due_time(&self, schedule: &Schedule, history: &History, now: SystemTime) -> Option<bool> {
+        let recorded = history.schedule.as_ref()?;
+        let old_schedule: Schedule = recorded.text.parse().ok()?;
+        let last_due = Schedule::due_of(&recorded.due)?;
+        let (due, next) = schedule.around(now).ok()?;
+        if due <= last_due {
+            // If both schedules have that tick, its run on record decides.
+            return Some(due == last_due);
+        }
+        let last_run = history.run_of(&recorded.due);
+        let awaits_retry = last_run.is_some_and(|run| run.succeeded == Some(false) && self.retries_after(run.attempts));
+        let unserved = if awaits_retry { last_due } else { old_schedule.next_after(last_due)? };
+        let halfway = due + next.duration_since(due).ok()? / 2;
+        Some(unserved < halfway)
+    }
+
+    /// Warns if the record can't be written, which would otherwise show only at the first due time.
+    ///
+    /// The write needs no lock. It stores what is there already, and can't replace a later version.
+    pub(super) async fn check_write_access(&self, records: &Records, found: Option<Record>, history: &History) {
+        let unchanged = match found {
+            Some(Record { version, value, .. }) => {
+                let keep = self.record_lifetime(history, history.schedule.as_ref());
+                NewRecord { version, value, keep: Some(keep) }
+            }
+            None => NewRecord::placeholder(),
+        };
+        let name = self.mutex.name();
+        match records.write(unchanged).await {
+            Ok(_) => {}
+            Err(error) if error.is_outage() => {
+                tracing::debug!(lock.name = name, %error, "can't check whether the job may write its record");
+            }
+            Err(error) => tracing::warn!(
+                lock.name = name,
+                error = %with_causes(&error),
+                "a scheduled job can't write its record, and won't run until it can"
+            ),
+        }
+    }
+}

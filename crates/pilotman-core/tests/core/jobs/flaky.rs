@@ -1,0 +1,157 @@
+//! A server whose requests fail as a test has planned, on simulated time.
+
+use std::future::pending;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use pilotman_core::backend::{
+    Attempt, Backend, BoxFuture, Environment, Holder, Holding, Inspection, Leftover, NewRecord, Outcome, Prepared,
+    Record, RecordKey, RecordStore, Released, Renewal,
+};
+use pilotman_core::memory::MemoryBackend;
+use pilotman_core::{Capabilities, Error, LockOptions, Locks, Name, Primitive, Result, Target, Waiting};
+use tokio::time::Instant;
+
+use crate::budget::PausedClock;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Fault {
+    /// The answer of a server that is no longer the primary.
+    ReadOnly,
+    Rejected,
+    RequestLost,
+    ReplyLost,
+    Reset,
+    /// A reset that also ends the hold. The server then refuses attempts, and can't undo them, for this long.
+    SessionEnded(Duration),
+}
+
+pub(super) const FAULTS: [Fault; 4] = [Fault::Rejected, Fault::RequestLost, Fault::ReplyLost, Fault::Reset];
+
+/// Chooses the fault of a request, by its number and its time.
+type Plan = Box<dyn Fn(usize, Duration) -> Option<Fault> + Send + Sync>;
+
+struct Flaky {
+    inner: MemoryBackend,
+    plan: Plan,
+    requests: AtomicUsize,
+    began: Instant,
+    refuses_until: Mutex<Instant>,
+}
+
+impl std::fmt::Debug for Flaky {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.inner.fmt(f)
+    }
+}
+
+impl Flaky {
+    async fn exchange<T: Send>(&self, name: &Name, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        let fault = (self.plan)(self.requests.fetch_add(1, Ordering::SeqCst), self.began.elapsed());
+        match fault {
+            None => return request.await,
+            Some(Fault::Rejected) => return Err(Error::unavailable("rejected").no_effect(true)),
+            Some(Fault::ReadOnly) => return Err(Error::misconfigured("read-only")),
+            Some(Fault::RequestLost) => return pending().await,
+            Some(_) => drop(request.await),
+        }
+        if let Some(Fault::SessionEnded(taken)) = fault {
+            *self.refuses_until.lock().unwrap() = Instant::now() + taken;
+            self.inner.force_release(&Target { name: name.clone(), primitive: Primitive::Mutex }).await?;
+        }
+        if fault == Some(Fault::ReplyLost) { pending().await } else { Err(Error::unavailable("reset")) }
+    }
+}
+
+impl Backend for Flaky {
+    fn kind(&self) -> &'static str {
+        "flaky"
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        let mut capabilities = self.inner.capabilities();
+        capabilities.waiting = Waiting::Poll;
+        capabilities
+    }
+
+    fn start(&self, environment: Environment) {
+        self.inner.start(environment);
+    }
+
+    fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
+        self.inner.prepare(target, options)
+    }
+
+    fn physical_name(&self, target: &Target) -> Result<String> {
+        self.inner.physical_name(target)
+    }
+
+    fn check(&self) -> BoxFuture<'_, Result<()>> {
+        self.inner.check()
+    }
+
+    fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
+        if Instant::now() < *self.refuses_until.lock().unwrap() {
+            return Box::pin(async { Ok(Outcome::Contended { retry_after: None }) });
+        }
+        Box::pin(self.exchange(&attempt.spec.target.name, async { self.inner.try_acquire(attempt).await }))
+    }
+
+    fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
+        if Instant::now() < *self.refuses_until.lock().unwrap() {
+            return Box::pin(pending());
+        }
+        self.inner.abandon(attempts)
+    }
+
+    fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {
+        self.inner.renew(holds)
+    }
+
+    fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
+        self.inner.release(holds)
+    }
+
+    fn observe(&self, hold: &Arc<Holding>) {
+        self.inner.observe(hold);
+    }
+
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        self.inner.inspect(target)
+    }
+
+    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        self.inner.force_release(target)
+    }
+
+    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        self.inner.prune(older_than, is_dry_run)
+    }
+
+    fn records(&self) -> Option<&dyn RecordStore> {
+        Some(self)
+    }
+}
+
+impl RecordStore for Flaky {
+    fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
+        Box::pin(self.exchange(&key.name, async { self.inner.read(key).await }))
+    }
+
+    fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(self.exchange(&key.name, async { self.inner.write(key, record).await }))
+    }
+}
+
+/// Returns a client whose requests fail as planned, and a healthy client of the same server.
+pub(super) fn machines(plan: impl Fn(usize, Duration) -> Option<Fault> + Send + Sync + 'static) -> [Locks; 2] {
+    static SERVERS: AtomicUsize = AtomicUsize::new(0);
+    let (server, began) = (format!("flaky {}", SERVERS.fetch_add(1, Ordering::SeqCst)), Instant::now());
+    let plans: [Plan; 2] = [Box::new(plan), Box::new(|_, _| None)];
+    plans.map(|plan| {
+        let inner = MemoryBackend::shared(&server);
+        let backend = Flaky { inner, plan, requests: 0.into(), began, refuses_until: began.into() };
+        Locks::builder(backend).clock(Arc::new(PausedClock(began))).runtime(tokio::runtime::Handle::current()).build()
+    })
+}
