@@ -268,6 +268,9 @@ impl<'a> Round<'a> {
         self.record_start(limit_end).await?;
         let waited = now().since(self.wait.start);
         self.report_warning();
+        if let Some(run) = self.claim.as_ref().and_then(JobClaim::found_crash) {
+            client.reporter.warn(&format!("found a crashed run: {run}"));
+        }
         let job = self.start_job(held_variable, waited, limit_end)?;
         Ok(Started { job, waited, at_most })
     }

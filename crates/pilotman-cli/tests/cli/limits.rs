@@ -61,8 +61,15 @@ fn frozen_server_does_not_delay_exit_after_job_in_real_time() {
 /// The end gets two operation timeouts and one login.
 #[cfg(feature = "redis")]
 #[test]
-fn frozen_server_delays_exit_after_job_with_a_record_by_its_timeouts_in_real_time() {
-    check_exit_after_job("run --at-least 1m", Duration::from_secs(2 * 2 + 5) + SLACK);
+fn frozen_server_delays_exit_after_job_with_a_record_by_its_lease_in_real_time() {
+    if pilotman_testkit::servers::is_skipped("redis") {
+        return;
+    }
+    let (status, messages, took) = end_job_on_frozen_server("run --at-least 1m --lease 6s");
+    assert_eq!(status, Some(76), "{messages}");
+    assert!(messages.contains("waiting for the backend to record the end"), "{messages}");
+    // The request that is under way at the lease's end and the one after it may each spend 5 s on a login.
+    assert!((Duration::from_secs(6)..Duration::from_secs(6 + 2 * 5) + SLACK).contains(&took), "{took:?}");
 }
 
 /// Checks that the command exits within `limit` after its job ends, although the server is frozen.
@@ -71,6 +78,15 @@ pub(crate) fn check_exit_after_job(subcommand: &str, limit: Duration) {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
+    let (status, messages, took) = end_job_on_frozen_server(subcommand);
+    assert_eq!(status, Some(0));
+    assert!(messages.contains("not released yet") && messages.contains("free within"), "{messages}");
+    assert!(took < limit, "{took:?}");
+}
+
+/// Returns the command's exit status, its messages, and how long after its job it has exited.
+#[cfg(feature = "redis")]
+fn end_job_on_frozen_server(subcommand: &str) -> (Option<i32>, String, Duration) {
     let mut server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
     let mut command = pilotman_command(&[]);
     command.args(subcommand.split(' ')).args(["x", "--", "sh", "-c", "echo held; read line; exit 0"]);
@@ -80,11 +96,9 @@ pub(crate) fn check_exit_after_job(subcommand: &str, limit: Duration) {
     drop(holder.wrapper.stdin.take());
     let mut messages = holder.wrapper.stderr.take().unwrap();
     let ((status, _), took) = time_of(|| holder.finish());
-    assert_eq!(status.code(), Some(0));
     let mut stderr_text = String::new();
     std::io::Read::read_to_string(&mut messages, &mut stderr_text).unwrap();
-    assert!(stderr_text.contains("not released yet") && stderr_text.contains("free within"), "{stderr_text}");
-    assert!(took < limit, "{took:?}");
+    (status.code(), stderr_text, took)
 }
 
 #[cfg(feature = "redis")]

@@ -94,7 +94,8 @@ fn max_attempts_counts_failures_and_crashes_of_one_tick() {
     let scratch = Scratch::new();
     let options = "--tick a --max-attempts 2";
     assert!(!job(&scratch, options, CRASH).output().unwrap().status.success());
-    assert_eq!(code(&job(&scratch, options, "exit 3").output().unwrap()), 3);
+    let second = job(&scratch, options, "exit 3").output().unwrap();
+    assert!(code(&second) == 3 && err(&second).contains("found a crashed run"), "{second:?}");
     expect(&scratch, "--tick b --max-attempts 1", 0, "ran b");
     assert!(err(&expect(&scratch, options, 75, "")).contains("--max-attempts"));
     expect(&scratch, "--tick a --max-attempts 0", 64, "");

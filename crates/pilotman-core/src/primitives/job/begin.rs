@@ -81,6 +81,10 @@ impl Job {
 
     pub(super) async fn begin_with<T>(&self, claim: &mut JobClaim) -> Result<BeginOutcome<T>> {
         let begun = self.try_until_decided(claim).await;
+        if begun.is_ok() {
+            let engine = self.mutex.engine();
+            engine.outage_log.note_success(engine.clock.now(), self.mutex.name());
+        }
         match &begun {
             Ok(BeginOutcome::Skipped(_)) => self.metrics().count("skipped"),
             Err(error) if error.kind() == ErrorKind::TimedOut => self.metrics().count("missed"),

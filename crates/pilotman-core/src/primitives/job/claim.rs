@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::history::History;
-use super::retries::{END_TIMEOUTS, StartRetries};
+use super::retries::{END_TIMEOUTS, StartRetries, may_pass_after_start};
 use super::run::{Start, State};
 use super::status::read_history;
 use super::{Job, JobRun, JobStart, JobState, LastRun};
@@ -94,6 +94,11 @@ impl JobClaim {
         self.warning.take()
     }
 
+    /// Returns the last crashed run that this job has found.
+    pub fn found_crash(&self) -> Option<&LastRun> {
+        self.memory.crash.as_ref()
+    }
+
     fn warn(&mut self, warning: String) {
         if self.warning.as_ref() != Some(&warning) {
             tracing::warn!(lock.name = self.job.mutex.name(), lock.backend = self.job.mutex.engine().kind, "{warning}");
@@ -176,13 +181,17 @@ impl JobClaim {
         self.retries.note_grant();
         loop {
             let error = match self.try_start(guard).await {
-                Err(error) if error.is_outage() => error,
+                Err(error) if self.may_pass(&error) => error,
                 result => return result,
             };
             guard.ensure_held()?;
             let pause = self.pause_after(error)?;
             Sleep::new(self.job.mutex.engine().clock.clone(), pause).await;
         }
+    }
+
+    fn may_pass(&self, error: &Error) -> bool {
+        if self.starts.is_empty() { error.is_outage() } else { may_pass_after_start(error) }
     }
 
     async fn try_start(&mut self, guard: &Guard) -> Result<JobStart> {
@@ -290,9 +299,11 @@ impl JobClaim {
             self.loss = Some(error.clone());
         }
         self.had_unsettled = self.has_unsettled();
-        match self.retries.pause_after(&self.job, &error) {
+        let may_pass = self.may_pass(&error);
+        match self.retries.pause_after(&self.job, &error, may_pass) {
             Some(pause) => {
-                tracing::debug!(%error, "the job can't start yet; trying again");
+                let engine = self.job.mutex.engine();
+                engine.outage_log.note_error(engine.clock.now(), self.job.mutex.name(), "a job can't start", &error);
                 Ok(pause)
             }
             None if self.starts.is_empty() => Err(error),

@@ -69,12 +69,12 @@ impl StartRetries {
         self.has_given_up = true;
     }
 
-    /// Returns the pause before the next try, or `None` if `error` is final.
-    pub(super) fn pause_after(&mut self, job: &Job, error: &Error) -> Option<Duration> {
+    /// Returns the pause before the next try, or `None` if `error` is final. Unless it `may_pass`, only a loss isn't.
+    pub(super) fn pause_after(&mut self, job: &Job, error: &Error, may_pass: bool) -> Option<Duration> {
         let engine = job.mutex.engine();
         let now = engine.clock.now();
         let is_loss = error.loss().is_some_and(|reason| *reason != LossReason::HoldLimit);
-        if self.has_given_up || !(engine.adapter.has_outages && (is_loss || error.is_outage())) {
+        if self.has_given_up || !(engine.adapter.has_outages && (is_loss || may_pass)) {
             return None;
         }
         if is_loss {
@@ -120,39 +120,37 @@ fn may_have_won(error: &Error, has_unanswered: bool) -> bool {
     voters.count() >= votes.needed
 }
 
-/// Returns whether an error may pass, given that the server has accepted the run's start. In the middle of a failover,
-/// it gives the same answers as a wrong configuration, such as "read-only". Renewals go on after those too.
+/// Returns whether an error may pass, given that the server may have stored the run's start. In the middle of a
+/// failover, it gives the same answers as a wrong configuration, such as "read-only". Renewals go on after those too.
 pub(super) fn may_pass_after_start(error: &Error) -> bool {
     error.is_outage() || error.kind() == ErrorKind::Misconfigured
 }
 
-/// Repeats a request that records the end of a run, or its withdrawal, after each error that `may_pass`. It does so
-/// at least once, and until [`Job::retry_limit`] after the run has `ended`.
-pub(super) async fn record_end<F>(
-    job: &Job,
-    ended: Time,
-    may_pass: fn(&Error) -> bool,
-    request: impl Fn() -> F + Send,
-) -> Result<()>
+/// Repeats a request that records the end of a run, or its withdrawal. It does so at least once, and until
+/// [`Job::retry_limit`] after the run has `ended`.
+pub(super) async fn record_end<F>(job: &Job, ended: Time, request: impl Fn() -> F + Send) -> Result<()>
 where
     F: Future<Output = Result<()>> + Send,
 {
     let engine = job.mutex.engine();
     let clock = &engine.clock;
-    let least = job.mutex.record_timeout() * END_TIMEOUTS;
     let began = clock.now();
-    // The correction of a success can begin when the limit has passed.
-    let deadline = || ended.after(job.retry_limit(least)).max(began.after(least));
+    let least_end = began.after(job.mutex.record_timeout() * END_TIMEOUTS);
     let mut has_no_effect = true;
     let mut is_repeated = false;
-    while let Err(error) = request().await {
+    loop {
+        let sent = clock.now();
+        let Err(error) = request().await else { break };
         let now = clock.now();
         has_no_effect &= error.has_no_effect();
-        if !engine.adapter.has_outages || !may_pass(&error) || is_repeated && now >= deadline() {
+        // The lock can survive an outage that ends just before the limit, so the last request is sent after it.
+        let limit_end = ended.after(job.retry_limit(Duration::ZERO));
+        let is_over = is_repeated && now >= least_end && sent >= limit_end;
+        if is_over || !engine.adapter.has_outages || !may_pass_after_start(&error) {
             return Err(error.no_effect(has_no_effect));
         }
         engine.outage_log.note_error(now, job.mutex.name(), "a job can't record its end", &error);
-        let pause = pause(&error, now.since(began)).min(deadline().since(now));
+        let pause = pause(&error, now.since(began)).min(limit_end.max(least_end).since(now));
         Sleep::new(clock.clone(), pause.max(SHORTEST_PAUSE)).await;
         is_repeated = true;
     }

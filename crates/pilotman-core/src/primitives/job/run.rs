@@ -9,7 +9,7 @@ use crate::backend::{NewRecord, RecordVersion};
 use crate::clock::Time;
 use crate::error::with_causes;
 use crate::primitives::records::Records;
-use crate::{Error, Guard, Result};
+use crate::{Guard, Result};
 
 /// The least time for which the record of a run is kept, so that an operator can look it up.
 const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
@@ -112,11 +112,7 @@ impl JobRun {
     async fn record_end(mut self, state: State) -> Result<()> {
         self.note_end();
         let Some((start, ended)) = self.start.as_deref().zip(self.ended) else { return Ok(()) };
-        let may_pass = match state {
-            State::Withdrawn => Error::is_outage,
-            _ => retries::may_pass_after_start,
-        };
-        retries::record_end(&start.job, ended, may_pass, || self.try_record_end(&start.records, state)).await
+        retries::record_end(&start.job, ended, || self.try_record_end(&start.records, state)).await
     }
 
     async fn try_record_end(&self, records: &Records, state: State) -> Result<()> {

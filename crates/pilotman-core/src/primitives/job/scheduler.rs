@@ -13,6 +13,7 @@ use std::time::{Duration, SystemTime};
 use super::attempts::backoff;
 use super::claim::TickMemory;
 use super::history::History;
+use super::status::read_history;
 use super::{BeginOutcome, Job, JobClaim, JobError, JobOutcome, JobReturn, JobRun};
 use crate::backend::RecordKind;
 use crate::clock::{Clock, Sleep, Time};
@@ -246,10 +247,11 @@ impl Scheduler {
     /// Waits for a due time, and tries to start its run.
     pub(crate) async fn next<T>(&mut self) -> Result<Step<T>> {
         if let Some(due) = self.outlasted.take()
-            && let Err(error) = self.check_outlasted(due).await
+            && !self.has_run_elsewhere(due).await
         {
             self.current = Attempts::new(due);
-            return Ok(Step::Report(Err(error)));
+            self.job.metrics().count("missed");
+            return Ok(Step::Report(Err(self.job.missed(&Schedule::tick(due), "the run before it took too long"))));
         }
         let job = self.job.clone();
         let job = match either(pin!(job.interrupted()), pin!(self.wait_for_turn())).await {
@@ -285,16 +287,21 @@ impl Scheduler {
         begun
     }
 
-    /// Fails if `due` was missed. If this process was paused and lost its lock, another replica may have run it.
-    async fn check_outlasted(&self, due: SystemTime) -> Result<()> {
-        let tick = Schedule::tick(due);
-        let history = History::of(self.records()?.read().await?.as_ref());
-        let is_forgotten = self.job.clone().due_at(due)?.later_due_run(&history).is_some();
-        if history.run_of(&tick).is_some() || is_forgotten {
-            return Ok(());
+    /// Returns whether another replica has run `due`, as it can if this process was paused and lost its lock. If that
+    /// can't be found out, a false report of a miss is better than a silent one.
+    async fn has_run_elsewhere(&self, due: SystemTime) -> bool {
+        let read = async {
+            let history = History::of(self.records()?.read().await?.as_ref());
+            let is_forgotten = self.job.clone().due_at(due)?.later_due_run(&history).is_some();
+            Ok(is_forgotten || history.run_of(&Schedule::tick(due)).is_some())
+        };
+        match either(pin!(self.job.interrupted()), pin!(read)).await {
+            Either::Second(Ok(has_run)) => has_run,
+            Either::First(error) | Either::Second(Err(error)) => {
+                tracing::debug!(%error, "can't tell whether another replica has run a due time");
+                false
+            }
         }
-        self.job.metrics().count("missed");
-        Err(self.job.missed(&tick, "the run before it took too long"))
     }
 
     fn records(&self) -> Result<Records> {
@@ -357,8 +364,7 @@ impl Scheduler {
     async fn start_up(&mut self) -> Result<()> {
         self.job.mutex.fenced()?;
         let records = self.records()?;
-        let record = records.read().await?;
-        let history = History::of(record.as_ref());
+        let (record, history) = read_history(&self.job.mutex).await?;
         let now = self.clock.now();
         let limit = self.job.catch_up_limit(&self.schedule, &history, self.clock.wall_time());
         // Due times after the loop's start always count.
@@ -413,14 +419,19 @@ impl Scheduler {
                 self.current.skips += 1;
                 Ok(self.job.retry_failed.then(|| backoff(self.current.skips)))
             }
+            Err(error) if error.kind() == ErrorKind::Closed => Err(error.clone()),
             Err(error) if error.kind() == ErrorKind::TimedOut => {
                 self.log_failure(error);
                 Ok(None)
             }
             Err(error) => {
-                let pause = self.retries.pause_after(error).ok_or_else(|| error.clone())?;
+                let Some(pause) = self.retries.pause_after(error) else {
+                    // A service may look at the loop's result only when it shuts down.
+                    tracing::error!(lock.name = self.job.mutex.name(), error = %with_causes(error), "a job's loop ends");
+                    return Err(error.clone());
+                };
                 let log = if error.is_outage() { &self.job.mutex.engine().outage_log } else { &self.refusal_log };
-                log.note_error(self.clock.now(), self.job.mutex.name(), "a scheduled job can't start", error);
+                log.note_error(self.clock.now(), self.job.mutex.name(), "a job can't start", error);
                 Ok(Some(pause))
             }
         }

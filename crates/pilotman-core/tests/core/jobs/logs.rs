@@ -29,7 +29,7 @@ async fn logged(text: &str, work: impl Future + Send) -> Vec<String> {
 async fn outage_is_logged_rarely_and_once_for_all_jobs() {
     let [locks, _] = machines(|_, time| (MINUTE..MINUTE * 8).contains(&time).then_some(Fault::Rejected));
     let service = async { tokio::join!(serve(job(&locks, "a"), MINUTE * 9), serve(job(&locks, "b"), MINUTE * 9)) };
-    let warning = "a scheduled job can't start, and will try again";
+    let warning = "a job can't start, and will try again";
     assert_eq!(logged("again", service).await, [warning, warning, "the backend serves jobs again, after 7 minutes"]);
 }
 

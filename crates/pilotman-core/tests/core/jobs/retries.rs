@@ -150,11 +150,20 @@ async fn end_gets_a_lease_and_at_least_two_operation_timeouts() {
 #[tokio::test(start_paused = true)]
 async fn success_is_recorded_after_an_outage_that_the_lock_survives() {
     for fault in [Fault::RequestLost, Fault::Rejected, Fault::ReadOnly] {
-        let [flaky, healthy] = machines(move |number, time| (number >= END && time < 25 * SECOND).then_some(fault));
+        let [flaky, healthy] = machines(move |number, time| (number >= END && time < 30 * SECOND).then_some(fault));
         assert_runs(job(&flaky), &healthy, &format!("{fault:?}")).await;
         let last = job(&healthy).last_run().await.unwrap().unwrap();
         assert_eq!(last.duration, Some(Duration::ZERO), "the outage is no part of the run");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn stored_start_outlasts_a_read_only_server() {
+    let [flaky, healthy] = machines(|number, time| match number {
+        START => Some(Fault::Reset),
+        _ => (number > START && time < 10 * SECOND).then_some(Fault::ReadOnly),
+    });
+    assert_runs(job(&flaky), &healthy, "a failover").await;
 }
 
 #[tokio::test(start_paused = true)]

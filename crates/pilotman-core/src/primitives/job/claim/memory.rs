@@ -9,8 +9,8 @@ use crate::{JobState, LastRun};
 #[derive(Debug, Clone, Default)]
 pub(in crate::primitives::job) struct TickMemory {
     seen: Option<SeenRun>,
-    /// The tick and the attempt of the last crash that was logged.
-    logged_crash: Option<(Option<String>, u32)>,
+    /// The last crash that was logged.
+    pub(super) crash: Option<LastRun>,
 }
 
 #[derive(Debug, Clone)]
@@ -52,10 +52,11 @@ impl TickMemory {
 
     /// Logs `run` once, if it has crashed. Its own process could not.
     pub(super) fn log_crash(&mut self, name: &str, run: &LastRun) {
-        let crash = Some((run.tick.clone(), run.attempts));
-        if run.state == JobState::Crashed && self.logged_crash != crash {
+        let is_logged =
+            self.crash.as_ref().is_some_and(|crash| crash.tick == run.tick && crash.attempts == run.attempts);
+        if run.state == JobState::Crashed && !is_logged {
             tracing::warn!(lock.name = name, "found a crashed run: {run}");
-            self.logged_crash = crash;
+            self.crash = Some(run.clone());
         }
     }
 }

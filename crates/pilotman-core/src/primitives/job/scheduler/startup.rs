@@ -7,7 +7,7 @@ use crate::error::with_causes;
 use crate::primitives::job::history::History;
 use crate::primitives::records::Records;
 use crate::schedule::MAX_LEAD;
-use crate::{Job, Schedule};
+use crate::{Job, JobState, Schedule};
 
 impl Job {
     /// Returns how old a due time from before the loop's start may be, to be made up for.
@@ -34,8 +34,9 @@ impl Job {
             // If both schedules have that tick, its run on record decides.
             return Some(due == last_due);
         }
-        let last_run = history.run_of(&recorded.due);
-        let awaits_retry = last_run.is_some_and(|run| run.succeeded == Some(false) && self.retries_after(run.attempts));
+        let failed =
+            history.run_of(&recorded.due).filter(|run| matches!(run.state, JobState::Failed | JobState::Crashed));
+        let awaits_retry = failed.is_some_and(|run| self.retries_after(run.attempts));
         let unserved = if awaits_retry { last_due } else { old_schedule.next_after(last_due)? };
         let halfway = due + next.duration_since(due).ok()? / 2;
         Some(unserved < halfway)
