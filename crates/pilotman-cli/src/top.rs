@@ -110,7 +110,8 @@ impl Query {
             let message = "-s, -x, --permits and --physical require a name: pilotman top [OPTIONS] NAME...";
             return Err(Failure::usage(message));
         }
-        if !self.has_names() && !locks.capabilities().list {
+        let capabilities = locks.capabilities();
+        if !self.has_names() && !capabilities.list && !capabilities.may_list {
             return Err(Failure::usage(format!(
                 "the {kind} backend can't list its locks; name them: pilotman top NAME..."
             )));

@@ -179,6 +179,7 @@ fn is_met(need: &str, under_test: &UnderTest, capabilities: &Capabilities) -> bo
     match need {
         "lose" => Ctx::can_lose(under_test, capabilities),
         "detach" => capabilities.detach,
+        "list" => capabilities.list || capabilities.may_list,
         "no fencing" => capabilities.fencing == pilotman_core::Fencing::None,
         "no lease" => capabilities.lease.is_none(),
         claim => capabilities.claims().into_iter().any(|(name, claimed)| name == claim && claimed),

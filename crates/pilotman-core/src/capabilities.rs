@@ -105,7 +105,8 @@ pub struct Capabilities {
     pub frees_dead_holder_within: Duration,
     /// [`Backend::inspect`](crate::backend::Backend::inspect) returns holders.
     pub inspect: bool,
-    /// [`Backend::list`](crate::backend::Backend::list) lists locks.
+    /// [`Backend::list`](crate::backend::Backend::list) lists locks. This is false if that depends on the server's
+    /// settings, as on MySQL. The call then works where it can, and otherwise fails with `Unsupported`.
     pub list: bool,
     /// [`Backend::force_release`](crate::backend::Backend::force_release) breaks a hold.
     pub force_release: bool,
@@ -127,6 +128,9 @@ pub struct Capabilities {
     pub local: bool,
     /// A mutex is the write side of the reader-writer lock with the same physical name.
     pub mutex_is_writer: bool,
+    /// Listing works on some servers, although [`list`](Self::list) is false. Only a call can tell.
+    #[doc(hidden)]
+    pub may_list: bool,
     /// An attempt can block its thread while another process repairs a local backend's state.
     #[doc(hidden)]
     pub may_block: bool,

@@ -122,7 +122,8 @@ impl Backend for MySqlBackend {
         // connection only once a second.
         capabilities.frees_dead_holder_within = Duration::from_millis(1100);
         capabilities.inspect = true;
-        capabilities.list = true;
+        // By default, MariaDB and MySQL 5.7 don't record their locks, so `list` can't be claimed.
+        capabilities.may_list = true;
         capabilities.force_release = true;
         capabilities.force_release_ends_session = true;
         capabilities.records = true;

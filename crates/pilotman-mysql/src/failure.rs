@@ -316,7 +316,7 @@ pub(crate) fn is_certificate(error: &ClientError) -> bool {
 }
 
 /// Returns a server's message, escaped and shortened, because it may quote whole statements.
-fn sanitize(message: &str) -> String {
+pub(crate) fn sanitize(message: &str) -> String {
     printable(message, 200)
 }
 

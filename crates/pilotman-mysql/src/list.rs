@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use mysql_async::Error as ClientError;
 use pilotman_core::backend::Inspection;
 use pilotman_core::{Error, NameRule, Result};
 
@@ -16,7 +17,7 @@ const INSTRUMENT_ADVICE: &str = "start the server with --performance-schema=ON a
 /// The length of the hash that `names=dotnet` appends.
 const HASH_LENGTH: usize = 32;
 
-/// Returns the locks that are held or awaited.
+/// Returns the locks that are held or awaited. Fails with `Unsupported` if the server doesn't show them.
 pub(crate) async fn list(session: &mut MySqlSession) -> Result<Vec<Inspection>> {
     // MariaDB allows names that the column can't store: it keeps 64 characters, and shows one of four bytes as `????`.
     // If nobody holds such a text, it isn't the real name.
@@ -34,14 +35,16 @@ pub(crate) async fn list(session: &mut MySqlSession) -> Result<Vec<Inspection>> 
          WHERE l.OBJECT_TYPE='USER LEVEL LOCK' OR l.OBJECT_SCHEMA='performance_schema'"
     );
     let rows = match session.rows(&sql).await {
-        Err(error) if failure::lacks_permission(&error) => {
-            Err(failure::statement_error(error).with_advice(GRANT_ADVICE))
+        Err(ref error @ ClientError::Server(ref refusal)) if failure::lacks_permission(error) => {
+            let cause = failure::sanitize(&refusal.message);
+            let message = format!("the user lacks a permission: {cause} ({})", refusal.code);
+            Err(Error::unsupported(message).with_advice(GRANT_ADVICE))
         }
         Err(error) if failure::is_missing_table(&error) => Ok(Vec::new()),
         rows => rows.map_err(failure::statement_error),
     }?;
     if rows.iter().all(|row| is_on(row, 0)) {
-        let error = Error::misconfigured("the server doesn't record its locks, so it can't list them");
+        let error = Error::unsupported("the server doesn't record its locks, so it can't list them");
         return Err(error.with_advice(INSTRUMENT_ADVICE).no_effect(true));
     }
     let rows: Vec<_> = rows.iter().filter(|row| is_on(row, 0)).collect();

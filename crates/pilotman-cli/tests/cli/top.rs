@@ -16,7 +16,7 @@ use nix::sys::signal::Signal;
 use nix::sys::termios::{LocalFlags, tcgetattr};
 use pilotman_testkit::servers::postgres::Postgres;
 use pilotman_testkit::servers::redis::Node;
-use pilotman_testkit::servers::shared;
+use pilotman_testkit::servers::{mysql, shared};
 use serde_json::Value;
 
 /// A `pilotman top` process on a terminal, and the content of its screen.
@@ -303,6 +303,20 @@ fn backend_that_cannot_list_locks_requires_names() {
     assert!(text.contains(&name) && text.contains("nobody"), "{text}");
     screen.press("q");
     assert!(screen.finish().success());
+}
+
+/// MySQL doesn't claim the capability `list`, so the command has to ask the server.
+#[test]
+fn mariadb_that_shows_its_locks_needs_no_names() {
+    let server = shared("mariadb").unwrap();
+    let name = format!("cli-{}-listed", std::process::id());
+    let _holder = hold(server.url(), &name);
+    let (_, address) = server.url().split_once('@').unwrap();
+    let admin = format!("mysql://{}:{}@{address}", mysql::ADMIN, mysql::ADMIN_PASSWORD);
+    for arguments in [&["top", "--once"][..], &["list"]] {
+        let listed = command_for(&admin, arguments).output().unwrap();
+        assert!(code(&listed) == 0 && out(&listed).contains(&name), "{listed:?}");
+    }
 }
 
 #[test]

@@ -124,7 +124,7 @@ fn what_is_not_claimed_is_refused(ctx: &Ctx) {
     if !capabilities.inspect {
         assert_eq!(client.inspect(&Kind::Mutex, &name).unwrap_err().kind(), ErrorKind::Unsupported);
     }
-    if !capabilities.list {
+    if !capabilities.list && !capabilities.may_list {
         assert_eq!(client.list().unwrap_err().kind(), ErrorKind::Unsupported);
     }
     if !capabilities.force_release {

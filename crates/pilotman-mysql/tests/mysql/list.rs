@@ -11,8 +11,9 @@ fn admin(options: MySql) -> Locks {
 }
 
 async fn assert_refused(locks: &Locks, advice: &str) {
+    assert!(!locks.capabilities().list);
     let error = locks.list().await.unwrap_err();
-    assert!(error.kind() == ErrorKind::Misconfigured && error.advice().unwrap().contains(advice), "{error}");
+    assert!(error.kind() == ErrorKind::Unsupported && error.advice().unwrap().contains(advice), "{error}");
 }
 
 #[tokio::test]
