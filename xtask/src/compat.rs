@@ -43,8 +43,15 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     for step in if options.full { Step::value_variants() } else { &options.steps } {
         match step {
             Step::Programs => run_programs(&directory, &target)?,
-            Step::Scripts => run_scripts(&directory, &target)?,
-            Step::Binaries => beside_release::run(&target)?,
+            Step::Scripts => {
+                shell::run(shell::cargo().args(["build", "--package", "pilotman-cli"]))?;
+                run_scripts(&directory, &target)?;
+            }
+            Step::Binaries => {
+                beside_release::run(&target)?;
+                // Only this step builds the command with MongoDB and Oracle, whose URLs and names the scripts check.
+                run_scripts(&directory, &target)?;
+            }
             Step::Semver => semver::run(&target)?,
         }
     }
@@ -70,8 +77,8 @@ fn run_programs(directory: &Path, target: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Runs the scripts with the command that was built last.
 fn run_scripts(directory: &Path, target: &Path) -> Result<()> {
-    shell::run(shell::cargo().args(["build", "--package", "pilotman-cli"]))?;
     let mut tests = shell::cargo();
     tests.args(["test", "--quiet", "--target-dir"]).arg(target);
     tests.arg("--manifest-path").arg(directory.join("command/Cargo.toml"));

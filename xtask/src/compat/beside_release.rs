@@ -10,9 +10,6 @@ use pilotman_testkit::servers::SKIP_VARIABLE;
 use super::release::{self, RELEASES, Release};
 use crate::{shell, test};
 
-/// A released binary must include every tested backend. Oracle is the only one that isn't a default feature.
-const FEATURES: [&str; 2] = ["--features", "oracle"];
-
 /// Runs the tests that use two binaries, once for each release.
 ///
 /// # Errors
@@ -40,7 +37,7 @@ fn binary(release: &Release, directory: &Path, build: &Path) -> Result<PathBuf> 
     if !program.exists() {
         release.with_source(directory, |manifest| {
             let mut cargo = shell::cargo();
-            cargo.args(["build", "--locked", "--package", "pilotman-cli"]).args(FEATURES);
+            cargo.args(["build", "--locked", "--package", "pilotman-cli", "--features", release.features]);
             shell::run(cargo.arg("--manifest-path").arg(manifest).arg("--target-dir").arg(build))
         })?;
         fs::rename(build.join("debug/pilotman"), &program).context("cannot move the released binary into place")?;

@@ -12,16 +12,19 @@ use crate::{shell, workspace};
 pub(super) struct Release {
     pub(super) version: &'static str,
     commit: &'static str,
+    /// The features that add the backends which its command lacks by default.
+    pub(super) features: &'static str,
     /// Items that a later release changed, so that no version can match both. Only the later one is compared.
     pub(super) superseded: &'static [&'static str],
 }
 
-pub(super) const RELEASES: [Release; 4] = [
+pub(super) const RELEASES: [Release; 5] = [
     // 0.1.1 inserted a variant, which changed the results of `kind as u8`.
-    Release { version: "0.1.0", commit: "83581d7", superseded: &["ErrorKind"] },
-    Release { version: "0.1.1", commit: "3e254158", superseded: &[] },
-    Release { version: "0.1.2", commit: "94c24fb5", superseded: &[] },
-    Release { version: "0.1.3", commit: "7fe7e6a5", superseded: &[] },
+    Release { version: "0.1.0", commit: "83581d7", features: "oracle", superseded: &["ErrorKind"] },
+    Release { version: "0.1.1", commit: "3e254158", features: "oracle", superseded: &[] },
+    Release { version: "0.1.2", commit: "94c24fb5", features: "oracle", superseded: &[] },
+    Release { version: "0.1.3", commit: "7fe7e6a5", features: "oracle", superseded: &[] },
+    Release { version: "0.1.4", commit: "d62581a7", features: "mongodb,oracle", superseded: &[] },
 ];
 
 impl Release {

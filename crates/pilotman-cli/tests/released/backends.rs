@@ -17,15 +17,15 @@ fn on_server(server: &str, kind: &str, inspection: InspectionSupport, url: impl 
     check(kind, &url(&server), inspection);
 }
 
-/// Checks a store, unless the release is older than 0.1.2. The lease is long, as in [`with_long_lease`].
+/// Checks a store, unless the release lacks it. The lease is long, as in [`with_long_lease`].
 fn on_store(server: &str, kind: &str, url: impl FnOnce(&Shared) -> String) {
     if !is_released(kind) {
-        return skip("the release has no stores");
+        return skip("the release lacks this store");
     }
     on_server(server, kind, InspectionSupport::All, |server| {
         let url = url(server);
         crate::crowd::check(&url);
-        format!("{url}&lease=5m")
+        format!("{url}{}lease=5m", if url.contains('?') { '&' } else { '?' })
     });
 }
 
@@ -84,14 +84,15 @@ fn postgres() {
     on_server("postgres", "postgres", InspectionSupport::All, default_url);
 }
 
+/// An ordinary user can't list the locks of MariaDB or MySQL, although 0.1.4 claims so.
 #[test]
 fn mariadb() {
-    on_server("mariadb", "mysql", InspectionSupport::All, default_url);
+    on_server("mariadb", "mysql", InspectionSupport::OneLockAndJobs, default_url);
 }
 
 #[test]
 fn mysql() {
-    on_server("mysql", "mysql", InspectionSupport::All, default_url);
+    on_server("mysql", "mysql", InspectionSupport::OneLockAndJobs, default_url);
 }
 
 #[test]
@@ -123,6 +124,19 @@ fn s3() {
 }
 
 #[test]
+fn mongodb() {
+    on_store("mongodb", "mongodb", default_url);
+}
+
+#[test]
+fn etcd() {
+    if !is_released("etcd") {
+        return skip("the release lacks etcd");
+    }
+    on_server("etcd", "etcd", InspectionSupport::All, with_long_lease);
+}
+
+#[test]
 fn zookeeper() {
     on_server("zookeeper", "zookeeper", InspectionSupport::All, default_url);
 }
@@ -130,6 +144,12 @@ fn zookeeper() {
 #[test]
 fn azure() {
     on_server("azurite", "azure", InspectionSupport::All, default_url);
+}
+
+/// `backends` doesn't list Azure's store. It came with MongoDB, and has all of its capabilities.
+#[test]
+fn azure_store() {
+    on_store("azurite", "mongodb", |server| format!("{}&locking=etag&prefix=store/", server.url()));
 }
 
 #[test]

@@ -40,7 +40,9 @@ impl Capabilities {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InspectionSupport {
     All,
-    /// `status`, but not `list`.
+    /// `status` and `jobs`, but not `list`.
+    OneLockAndJobs,
+    /// `status`, but no listing.
     OneLock,
 }
 
@@ -74,8 +76,14 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
         if capabilities.has_ticks() {
             ticks::check(first, second, url, &name(&format!("tick-of-{}", first.name)));
         }
+        if capabilities.has("records") && released.has_option("run", "--schedule") {
+            schedules::check_shared(first, second, url, &name(&format!("schedule-of-{}", first.name)));
+        }
         if capabilities.has("detach") {
             jobs::check_lease_id(first, second, url, &name("lease-id"));
+        }
+        if capabilities.has("detach") && second.has_option("acquire", "--lease-id") {
+            jobs::check_renewal(first, second, url, &name("renewal"));
         }
         let supports_list = capabilities.has("list") && inspection == InspectionSupport::All;
         status_shows_the_hold(first, second, url, &name("status"), supports_list);
@@ -84,12 +92,13 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
         }
     }
     if capabilities.has("records") {
-        jobs::check_records(url, &name("ticks"), inspection == InspectionSupport::All);
+        jobs::check_records(url, &name("ticks"), inspection != InspectionSupport::OneLock);
     }
     if capabilities.has_ticks() {
         schedules::check(url, &name("schedule"));
+        ticks::check_attempts(url, &name("attempts"));
     }
-    jobs::check_long_lease(url, &name("lease"), ["redis", "kubernetes", "s3"].contains(&kind));
+    jobs::check_long_lease(url, &name("lease"), ["redis", "kubernetes", "mongodb", "s3"].contains(&kind));
     no_update_is_lost([&released, &current], url, &name("counter"));
     tokens::assert_rising(&tokens::collect_alternating([&released, &current], url, &[&name("token")], || ()));
     if capabilities.has("rw_lock") {

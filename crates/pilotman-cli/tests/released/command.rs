@@ -88,6 +88,12 @@ impl Version {
         }
     }
 
+    /// Returns whether this version has a subcommand with this option.
+    pub(crate) fn has_option(&self, subcommand: &str, option: &str) -> bool {
+        let help = self.run("memory://", &[subcommand, "--help"]).stdout;
+        help.lines().any(|line| line.trim_start().starts_with(&format!("{option} <")))
+    }
+
     /// Runs a subcommand that prints JSON.
     #[track_caller]
     pub(crate) fn json(&self, url: &str, arguments: &[&str]) -> Value {

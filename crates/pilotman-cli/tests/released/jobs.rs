@@ -58,8 +58,10 @@ fn record_serves_both(url: &str, name: &str, can_list: bool) {
     let found = json!([job["state"], job["last_run"]["tick"], job["last_success_ago_ms"].is_number()]);
     assert_eq!(found, json!(["failed", "a", has_success]));
 
-    // The release still sees a withdrawn start, and a success.
-    run(&released, url, "run --at-least 1h NAME false", name).expect(1);
+    // The release still sees a withdrawn start, and a success. Before 0.1.4, which added schedules, a withdrawn start
+    // cancelled the interval of the run before it.
+    let keeps_interval = released.has_option("run", "--schedule");
+    run(&released, url, "run --at-least 1h NAME false", name).expect(if keeps_interval { 75 } else { 1 });
     let holder = current.hold(url, &["--tick", "b", name]);
     run(&current, url, "run --tick b --retry-failed --skip-if-held NAME false", name).expect(0);
     holder.wait().expect(0);
@@ -97,4 +99,15 @@ pub(crate) fn check_lease_id(first: &Version, second: &Version, url: &str, name:
     release(second, &id, 76);
     acquire(first, 75);
     release(first, &next, 0);
+}
+
+/// Checks that `second` renews a hold of `first`, but doesn't bring it back once it has ended.
+pub(crate) fn check_renewal(first: &Version, second: &Version, url: &str, name: &str) {
+    let id = run(first, url, "acquire --for 1h NAME", name).expect(0);
+    let renew = format!("acquire --for 3h --lease-id {id} NAME");
+    run(second, url, &renew, name).expect(0);
+    let status = first.json(url, &["status", "--json", name]);
+    assert!(status["holders"][0]["remaining_ms"].as_f64() > Some(2.0 * 3600e3), "{status}");
+    run(first, url, &format!("release --lease-id {id} NAME"), name).expect(0);
+    run(second, url, &renew, name).expect(76);
 }

@@ -1,10 +1,10 @@
-//! Checks that a release with ticks, but without schedules, shares a job with the current version.
+//! Checks that a release with ticks shares a scheduled job with the current version.
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::json;
 
-use crate::command::both_versions;
+use crate::command::{Version, both_versions};
 use crate::jobs::run;
 
 /// Returns a daily schedule, and its tick. It was due half a day ago, so that no check crosses a due time.
@@ -13,6 +13,31 @@ fn daily() -> (String, String) {
     (format!("{} {} * * * UTC", time.minute(), time.hour()), time.strftime("%FT%H:%M:00Z").to_string())
 }
 
+/// Checks two versions with schedules: `first` runs a due time, and `second` reads, retires and repeats it.
+pub(crate) fn check_shared(first: &Version, second: &Version, url: &str, name: &str) {
+    let (schedule, tick) = daily();
+    let scheduled = |version: &Version, options: &[&str], program| {
+        version.run(url, &[&["run", "--schedule", &schedule], options, &[name, program]].concat())
+    };
+    let alert = |version| run(version, url, "jobs --check NAME", name);
+
+    scheduled(first, &[], "false").expect(1);
+    scheduled(second, &[], "true").expect(75);
+    scheduled(first, &["--retry-failed"], "false").expect(1);
+    alert(second).expect(1);
+    let [own, other] = [first, second].map(|version| version.json(url, &["jobs", "--json", name])[0].take());
+    let found = json!([other["schedule"], other["last_run"]["tick"], other["next_due"]]);
+    assert_eq!(found, json!([schedule, tick, own["next_due"]]));
+
+    run(second, url, "jobs --forget NAME", name).expect(0);
+    alert(first).expect(0);
+
+    scheduled(second, &["--retry-failed"], "true").expect(0);
+    scheduled(first, &["--retry-failed"], "false").expect(0);
+    scheduled(first, &["--force"], "false").expect(1);
+}
+
+/// Checks a release that may not know schedules.
 pub(crate) fn check(url: &str, name: &str) {
     due_time_runs_once(url, name);
     interval_covers_a_switch(url, &format!("{name}-switch"));

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::command::Version;
+use crate::command::{Version, both_versions};
 use crate::jobs::run;
 
 /// `first` starts each tick, and `second` reads and rewrites its record.
@@ -29,4 +29,34 @@ pub(crate) fn check(first: &Version, second: &Version, url: &str, name: &str) {
     // A second run is right only if the month has ended between the two calls.
     let [month, next] = [first, second].map(|version| job(version, "--once-per month", 0));
     assert!(!month.is_empty() && (next.is_empty() || next > month && next.len() == month.len()), "{month} {next}");
+}
+
+/// Checks that the release reads and replaces a record in which the current version has counted a tick's attempts.
+pub(crate) fn check_attempts(url: &str, name: &str) {
+    let [released, current] = both_versions();
+    let attempt = |version, rest: &str| run(version, url, &format!("run --tick b --retry-failed {rest}"), name);
+    let release_reads = |state: &str| {
+        let [old, new] = [&released, &current].map(|version| version.json(url, &["jobs", "--json", name])[0].take());
+        assert_eq!(json!([old["state"], old["last_run"]["tick"]]), json!([state, "b"]));
+        assert!(old["last_success_ago_ms"].is_number(), "{old}");
+        for field in ["owner", "duration_ms", "exit_status"] {
+            assert_eq!(old["last_run"][field], new["last_run"][field], "{field} of {old} and {new}");
+        }
+    };
+
+    run(&current, url, "run --tick a NAME true", name).expect(0);
+    attempt(&current, "--max-attempts 2 NAME false").expect(1);
+    attempt(&current, "--max-attempts 2 NAME false").expect(1);
+    // This refusal proves that the record has the count.
+    attempt(&current, "--max-attempts 2 NAME false").expect(75);
+    release_reads("failed");
+    run(&released, url, "run --tick a NAME false", name).expect(0);
+    run(&released, url, "run --tick b NAME false", name).expect(75);
+    attempt(&released, "NAME false").expect(1);
+
+    let holder = current.hold(url, &["--tick", "b", "--retry-failed", name]);
+    release_reads("running");
+    holder.wait().expect(0);
+    release_reads("succeeded");
+    attempt(&released, "NAME false").expect(0);
 }

@@ -3,14 +3,12 @@
 #[expect(dead_code, reason = "the tests don't call `main`")]
 #[path = "../../examples/everything.rs"]
 mod example;
-#[allow(dead_code, reason = "the tests of busy programs use the rest")]
-#[path = "../busy/server.rs"]
-mod server;
 
 use std::time::Duration;
 
 use pilotman::{BackendInfo, Locks};
-use server::{Server, with_options};
+
+use crate::server::{Server, with_options};
 
 /// Returns the options that the list adds to a backend's example URL, and the one for holds across steps.
 fn listed(backend: &BackendInfo) -> (&'static str, Option<&'static str>) {

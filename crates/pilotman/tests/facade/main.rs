@@ -26,5 +26,14 @@ mod registry;
 #[cfg(feature = "kubernetes")]
 #[path = "../../../../testing/compat/clients/kubernetes.rs"]
 mod released_kubernetes;
+#[cfg(feature = "mongodb")]
+#[path = "../../../../testing/compat/clients/mongodb.rs"]
+mod released_mongodb;
+#[cfg(all(target_os = "linux", feature = "redis", feature = "schedule"))]
+mod released_on_servers;
 #[cfg(all(unix, feature = "file", feature = "postgres", feature = "redis", feature = "schedule"))]
 mod replicas;
+#[cfg(all(target_os = "linux", feature = "redis"))]
+#[allow(dead_code, reason = "the tests of busy programs use the rest")]
+#[path = "../busy/server.rs"]
+mod server;

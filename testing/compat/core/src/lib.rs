@@ -9,4 +9,5 @@ pub mod locks;
 pub mod v0_1_1;
 pub mod v0_1_2;
 pub mod v0_1_3;
+pub mod v0_1_4;
 pub mod values;

@@ -24,3 +24,4 @@ mod schema;
 mod v0_1_1;
 mod v0_1_2;
 mod v0_1_3;
+mod v0_1_4;

@@ -5,3 +5,4 @@ mod figures;
 mod servers;
 mod silent;
 mod v0_1_1;
+mod v0_1_4;
