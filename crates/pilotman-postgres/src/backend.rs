@@ -14,6 +14,7 @@ use pilotman_session::{Sessions, delegate_records, delegate_to_sessions};
 
 use crate::connect::Connector;
 use crate::inspect::KilledHolders;
+use crate::inspect::batch::Questions;
 use crate::key::PostgresKey;
 use crate::locking::PostgresDriver;
 use crate::options::{Postgres, Scope};
@@ -30,6 +31,7 @@ use crate::{doctor, inspect};
 pub struct PostgresBackend {
     sessions: Sessions<PostgresDriver>,
     connector: Arc<Connector>,
+    inspections: Arc<Questions>,
 }
 
 impl PostgresBackend {
@@ -43,7 +45,11 @@ impl PostgresBackend {
         postgres.refuse_table()?;
         let options = postgres.sessions.clone();
         let connector = Arc::new(Connector::new(postgres));
-        Ok(Self { sessions: Sessions::new(PostgresDriver(connector.clone()), options)?, connector })
+        Ok(Self {
+            sessions: Sessions::new(PostgresDriver(connector.clone()), options)?,
+            connector,
+            inspections: Arc::default(),
+        })
     }
 
     /// Returns the number of open sessions.
@@ -179,9 +185,11 @@ impl Backend for PostgresBackend {
         Box::pin(async move {
             let locks = inspect::locks(target, |target| self.key(target))?;
             let physical = self.physical_name(target)?;
+            let inspections = self.inspections.clone();
+            let question = inspections.ask(locks);
             let found = self
                 .sessions
-                .visit(move |session| Box::pin(async move { inspect::find(session, &locks).await }))
+                .visit(move |session| Box::pin(async move { inspections.answer(session, &question).await }))
                 .await?;
             Ok(inspect::inspection(target, physical, &found))
         })

@@ -1,12 +1,14 @@
 //! Finds holders and waiters in `pg_locks` and `pg_stat_activity`.
 
+pub(crate) mod batch;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::time::{Duration, SystemTime};
 
 use pilotman_core::backend::{Holder, Inspection, printable};
 use pilotman_core::{Error, Name, NameRule, Primitive, Result, Target};
-use tokio_postgres::SimpleQueryRow;
+use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
 use crate::connect::MAX_APPLICATION_NAME;
 use crate::connect::client_name::{self, Client};
@@ -22,14 +24,14 @@ use crate::waiting::WaitQueue;
 const COLUMNS: &str = "l.pid, l.mode, l.granted, a.application_name, \
                        coalesce(pg_catalog.host(a.client_addr), \
                        case when a.client_port=-1 then 'the server''s host' end), \
-                       case when a.state='idle in transaction' then floor(extract(epoch from a.xact_start))::int8 end, \
-                       coalesce(o.in_session, 0)";
-/// Joins a lock with its session, and with that session's number of advisory locks.
-const JOINS: &str = "left join pg_catalog.pg_stat_activity a on a.pid=l.pid \
-                      left join (select pid, count(*) as in_session from pg_catalog.pg_locks \
-                      where locktype='advisory' and granted group by pid) o on o.pid=l.pid";
-/// Precedes each query with [`JOINS`]. Without it, the planner expects a single row and chooses a nested loop, which
-/// counts all locks again for each row.
+                       case when a.state='idle in transaction' then floor(extract(epoch from a.xact_start))::int8 end";
+/// Joins a lock with its session.
+const SESSION_JOIN: &str = "left join pg_catalog.pg_stat_activity a on a.pid=l.pid";
+/// Joins a lock with its session's number of advisory locks, `o.in_session`. That column or null follows [`COLUMNS`].
+const COUNT_JOIN: &str = "left join (select pid, count(*) as in_session from pg_catalog.pg_locks \
+                          where locktype='advisory' and granted group by pid) o on o.pid=l.pid";
+/// Precedes each query with a join. Without it, the planner expects a single row and chooses a nested loop, which
+/// reads the joined view again for each row.
 const AVOID_NESTED_LOOPS: &str = "set local enable_nestloop=off;";
 /// The `kind` of rows that represent a waiter. Such a row can be granted, because waiters hold helper locks that keep
 /// them in order.
@@ -59,16 +61,6 @@ impl Lock {
         // holders.
         let mode = if self.is_semaphore() { " and mode='ExclusiveLock'" } else { "" };
         format!("{}{mode}", self.first_key.pg_locks_condition(self.key_count))
-    }
-
-    /// Returns the condition for the rows of its waiters.
-    fn waiter_condition(&self) -> String {
-        // Sessions in a long wait share a helper lock, the mark.
-        let mark = WaitQueue::of(self.queue_key).mark.pg_locks_condition(1);
-        let queue_rows = self.queue_key.pg_locks_condition(1);
-        // A semaphore's waiters queue at a separate key, the gate. The first waiter holds the gate.
-        let is_gate = self.is_semaphore();
-        format!("({mark} and granted or {queue_rows} and (not granted or {is_gate} and mode='ExclusiveLock'))")
     }
 }
 
@@ -126,6 +118,7 @@ fn matches_application(application: &str, shown: &str) -> bool {
 }
 
 /// A row of `pg_locks`.
+#[derive(Clone)]
 pub(crate) struct LockRow {
     /// The kind of its [`Lock`], or [`WAITER`]. It is empty in [`list`], which knows only the keys.
     kind: &'static str,
@@ -206,22 +199,13 @@ impl LockRow {
     }
 }
 
-/// Returns the rows of these locks.
-pub(crate) async fn find(session: &mut PostgresSession, locks: &[Lock]) -> Result<Vec<LockRow>> {
-    let select = |kind: &str, rows: String| {
-        format!("select {COLUMNS}, '{kind}' from (select * from pg_catalog.pg_locks where {rows}) l {JOINS}")
-    };
-    let selects = locks
-        .iter()
-        .flat_map(|lock| [select(lock.kind, lock.holder_condition()), select(WAITER, lock.waiter_condition())]);
-    let sql = format!("{AVOID_NESTED_LOOPS}{}", selects.collect::<Vec<_>>().join(" union all "));
-    let messages = session.query(&sql).await.map_err(failure::statement_error)?;
-    let kind_of = |row: &SimpleQueryRow| {
-        let kind = row.try_get(7).ok().flatten().unwrap_or_default();
-        locks.iter().map(|lock| lock.kind).find(|known| *known == kind).unwrap_or(WAITER)
-    };
-    let application = &session.connector.postgres.application_name;
-    Ok(statements::rows(&messages).map(|row| LockRow::read(kind_of(row), row, application)).collect())
+/// Groups rows by their keys, which follow the columns of a [`LockRow`].
+fn rows_by_key(messages: &[SimpleQueryMessage], application: &str) -> BTreeMap<PostgresKey, Vec<LockRow>> {
+    let mut locks: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for row in statements::rows(messages) {
+        locks.entry(key_at(row, 7)).or_default().push(LockRow::read("", row, application));
+    }
+    locks
 }
 
 /// Counts the waiting sessions. One session may have several rows.
@@ -252,15 +236,11 @@ pub(crate) fn key_at(row: &SimpleQueryRow, index: usize) -> PostgresKey {
 /// Returns all advisory locks of the database.
 pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection>> {
     let sql = format!(
-        "{AVOID_NESTED_LOOPS}select {COLUMNS}, l.classid::int8, l.objid::int8, l.objsubid \
-         from (select * from pg_catalog.pg_locks where {THIS_DATABASE}) l {JOINS}"
+        "{AVOID_NESTED_LOOPS}select {COLUMNS}, null, l.classid::int8, l.objid::int8, l.objsubid \
+         from (select * from pg_catalog.pg_locks where {THIS_DATABASE}) l {SESSION_JOIN}"
     );
     let messages = session.query(&sql).await.map_err(failure::statement_error)?;
-    let mut locks: BTreeMap<PostgresKey, Vec<LockRow>> = BTreeMap::new();
-    for row in statements::rows(&messages) {
-        let key = key_at(row, 7);
-        locks.entry(key).or_default().push(LockRow::read("", row, &session.connector.postgres.application_name));
-    }
+    let mut locks = rows_by_key(&messages, &session.connector.postgres.application_name);
     // Hide the helper locks that keep tokens and long waits in order.
     locks.remove(&session.sequence_lock());
     let queues: Vec<_> = locks.keys().map(|key| (*key, WaitQueue::of(*key))).collect();
@@ -317,7 +297,7 @@ pub(crate) async fn end_holders(
     locks: &[Lock],
     shown: Option<Vec<Holder>>,
 ) -> Result<KilledHolders> {
-    let mut found = find(session, locks).await?;
+    let mut found = batch::find(session, locks).await?;
     found.retain(|found| found.is_holder() && shown.as_ref().is_none_or(|shown| found.holder().is_among(shown)));
     let processes: Vec<_> = found.iter().filter_map(|found| Some(found.process?.to_string())).collect();
     if processes.is_empty() && !found.is_empty() {
@@ -328,9 +308,10 @@ pub(crate) async fn end_holders(
     let mut killed = KilledHolders::default();
     for lock in locks {
         let sql = format!(
-            "{AVOID_NESTED_LOOPS}select {COLUMNS}, pg_catalog.pg_terminate_backend(l.pid) \
+            "{AVOID_NESTED_LOOPS}select {COLUMNS}, o.in_session, pg_catalog.pg_terminate_backend(l.pid) \
              from (select * from pg_catalog.pg_locks \
-             where granted and pid<>pg_catalog.pg_backend_pid() and {pid_filter} and {}) l {JOINS}",
+             where granted and pid<>pg_catalog.pg_backend_pid() and {pid_filter} and {}) l \
+             {SESSION_JOIN} {COUNT_JOIN}",
             lock.holder_condition()
         );
         let messages = session.query(&sql).await.map_err(|error| {
