@@ -4,6 +4,7 @@ use std::fmt;
 
 use pilotman_connect::tls_error;
 use pilotman_core::{Error, ErrorKind};
+use pilotman_session::ConnectionLimit;
 use tiberius::error::Error as DriverError;
 
 /// Errors of this class (severity) or above end the connection.
@@ -194,7 +195,8 @@ pub(crate) fn connect_error(host: &str, failure: Failure, had_session: bool) -> 
         976 | 978 | 979 | 983 => Error::unavailable(text("has only a secondary replica of the database"))
             .with_advice("connect to the primary, or through the listener of the availability group"),
         10928 | 10929 | 10936 | 17300 | 17809 | 17830 | 18458..=18460 => {
-            Error::unavailable(text("accepts no more sessions"))
+            Error::unavailable(format!("{host} accepts no more sessions"))
+                .with_source(ConnectionLimit(failure.to_string()))
                 .with_advice("allow more sessions on the server, or lower max-sessions")
         }
         // The remaining errors are temporary: the server is starting, stopping, paused or being upgraded; a database is
@@ -305,6 +307,7 @@ mod tests {
             let error = connect_error("db:1433", server_error(number), false);
             assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
             assert!(error.has_no_effect() && error.to_string().contains("db:1433"), "{error}");
+            assert_eq!(ConnectionLimit::is_cause_of(&error), matches!(number, 10928 | 10936), "{error}");
         }
         // An earlier session proves that the database exists, so error 4060 is temporary.
         assert_eq!(connect_error("db:1433", server_error(4060), true).kind(), ErrorKind::Unavailable);

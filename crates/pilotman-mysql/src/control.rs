@@ -14,6 +14,7 @@ use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_session::ConnectionLimit;
 
 use crate::connect::{Connector, Identity, ProcessList, SET_NO_ROW_LIMIT, Server};
 use crate::failure::{self, catch_panic};
@@ -149,7 +150,7 @@ pub(crate) async fn until_wait_is_broken(connector: &Arc<Connector>, server: &Se
                 return std::future::pending().await;
             }
             // Neither an unreadable password nor a full server suggests that the waiting session is broken.
-            Err(error) if error.kind() == ErrorKind::Misconfigured || failure::is_connection_limit(&error) => {
+            Err(error) if error.kind() == ErrorKind::Misconfigured || ConnectionLimit::is_cause_of(&error) => {
                 tracing::debug!(%error, "skipping a check of a wait");
             }
             Err(error) => {

@@ -1,12 +1,12 @@
 //! Converts server and network errors into pilotman errors.
 
-use std::error::Error as _;
-use std::{fmt, io};
+use std::io;
 
 use mysql_async::{DriverError, Error as ClientError, IoError, TlsError};
 use pilotman_connect::tls_error;
 use pilotman_core::backend::printable;
 use pilotman_core::{Error, ErrorKind};
+use pilotman_session::ConnectionLimit;
 
 const ACCESS_DENIED: u16 = 1045;
 const DATABASE_DENIED: u16 = 1044;
@@ -35,18 +35,6 @@ const UNUSABLE_TABLE_ERRORS: &[u16] = &[
 ];
 /// The error numbers for a table that is corrupt or marked as crashed.
 const CORRUPT_TABLE_ERRORS: &[u16] = &[126, 144, 145, 1034, 1194, 1195, 1712];
-
-/// The source of the error for a login that hit a connection limit. Contains the server's message and error number.
-#[derive(Debug)]
-struct ConnectionLimit(String);
-
-impl fmt::Display for ConnectionLimit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for ConnectionLimit {}
 
 /// Returns the server's error number.
 pub(crate) fn code(error: &ClientError) -> Option<u16> {
@@ -89,11 +77,6 @@ pub(crate) fn is_bad_name(error: &ClientError) -> bool {
 /// Returns whether the account has reached a limit, such as `MAX_QUERIES_PER_HOUR`. The statement has not run.
 pub(crate) fn is_account_limit(error: &ClientError) -> bool {
     code(error) == Some(ACCOUNT_LIMIT)
-}
-
-/// Returns whether a login failed because the server or the account has no connection to spare.
-pub(crate) fn is_connection_limit(error: &Error) -> bool {
-    error.source().is_some_and(<dyn std::error::Error>::is::<ConnectionLimit>)
 }
 
 /// Returns whether this error means that the session has ended.
@@ -408,9 +391,9 @@ mod tests {
         for code in [1040, 1203, 1226] {
             let error = login_error("db:3306", "app", server(code));
             assert!(error.to_string().contains(&format!("({code}); raise max_connections")), "{error}");
-            assert!(is_connection_limit(&error.with_advice("other advice")));
+            assert!(ConnectionLimit::is_cause_of(&error.with_advice("other advice")));
         }
-        assert!(!is_connection_limit(&login_error("db:3306", "app", server(1053))));
+        assert!(!ConnectionLimit::is_cause_of(&login_error("db:3306", "app", server(1053))));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use mysql_async::{Conn, OptsBuilder};
 use pilotman_core::Result;
 use pilotman_core::unstable::explain_refusal;
+use pilotman_session::ConnectionLimit;
 use pilotman_session::{Host, Source};
 
 use crate::connect::{Connector, IDLE_TIMEOUT_SECONDS, Server};
@@ -107,7 +108,7 @@ impl Connector {
                     }
                     // The server may have refused the login only because TLS failed.
                     return Err(match tls_error {
-                        Some(cause) if !failure::is_connection_limit(&error) => {
+                        Some(cause) if !ConnectionLimit::is_cause_of(&error) => {
                             failure::with_driver_source(error, cause)
                         }
                         _ => error,

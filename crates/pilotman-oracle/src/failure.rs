@@ -1,6 +1,7 @@
 //! Converts database and network failures to pilotman errors.
 
 use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_session::ConnectionLimit;
 
 use crate::driver::{Failure, SessionState};
 use crate::options::Oracle;
@@ -130,8 +131,13 @@ pub(crate) fn map_connect_error(oracle: &Oracle, failure: Failure) -> Error {
         }
         Some(1045) => Error::misconfigured(format!("the user {user:?} has no permission to log in"))
             .with_advice(format!("ask an administrator to run: GRANT CREATE SESSION TO {user}")),
-        Some(18 | 20 | 2391) => Error::unavailable("the database has no session left for this user")
-            .with_advice("raise SESSIONS, PROCESSES or SESSIONS_PER_USER at the database, or lower max-sessions"),
+        // The last three come from a listener that knows that the database is full.
+        Some(18 | 20 | 2391 | 12_516 | 12_519 | 12_520) => {
+            return Error::unavailable("the database has no session left for this user")
+                .with_source(ConnectionLimit(failure.to_string()))
+                .with_advice("raise SESSIONS, PROCESSES or SESSIONS_PER_USER at the database, or lower max-sessions")
+                .no_effect(true);
+        }
         Some(12_599 | 12_650 | 12_660 | 28_040) => {
             Error::misconfigured("the driver and the database support no common encryption or login method")
                 .with_advice("check SQLNET.ENCRYPTION_SERVER and SQLNET.ALLOWED_LOGON_VERSION_SERVER at the database")
@@ -226,6 +232,7 @@ mod tests {
             (12_154, ErrorKind::Misconfigured),
             (29_024, ErrorKind::Misconfigured),
             (12_514, ErrorKind::Unavailable),
+            (12_516, ErrorKind::Unavailable),
             (2391, ErrorKind::Unavailable),
             (1034, ErrorKind::Unavailable),
             (12_541, ErrorKind::Unavailable),
@@ -236,6 +243,7 @@ mod tests {
         ] {
             let error = map_connect_error(&oracle(), Failure::server(code, "any message"));
             assert_eq!(error.kind(), kind, "{code}: {error}");
+            assert_eq!(ConnectionLimit::is_cause_of(&error), matches!(code, 2391 | 12_516), "{error}");
             assert!(error.has_no_effect() && !error.to_string().contains("hunter2"));
         }
     }

@@ -5,6 +5,7 @@ use std::fmt::Display;
 
 use pilotman_connect::{tls_cause, tls_error};
 use pilotman_core::{Error, ErrorKind};
+use pilotman_session::ConnectionLimit;
 use tokio_postgres::error::SqlState;
 
 /// The text that identifies a failure of the check in `pooler.rs`. The server quotes it in its error message.
@@ -218,8 +219,13 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
         Error::misconfigured(with_cause(format!("the pooler at {host} refuses an option of the session")))
             .with_advice("leave it out, or add it to ignore_startup_parameters at the pooler")
     } else if code == SqlState::TOO_MANY_CONNECTIONS {
-        Error::unavailable(with_cause(format!("{host} has no connection left")))
+        Error::unavailable(format!("{host} has no connection left"))
+            .with_source(ConnectionLimit(format!("{message} ({})", code.code())))
             .with_advice("raise max_connections or the role's or database's connection limit, or lower max-sessions")
+    } else if is_pooler_error("no more connections allowed") {
+        Error::unavailable(format!("the pooler at {host} has no connection left"))
+            .with_source(ConnectionLimit(format!("{message} ({})", code.code())))
+            .with_advice("raise max_client_conn at the pooler, or lower max-sessions")
     } else if is_transient(&code) {
         Error::unavailable(with_cause(format!("{host} accepts no sessions at the moment")))
     } else {

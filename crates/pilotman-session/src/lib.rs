@@ -6,6 +6,7 @@
 //! - **Dedicated sessions.** `Sessions` opens its own sessions, and never uses an application's connection pool.
 //! - **Many holds on one session.** An attempt that doesn't wait runs on a session that already has holds. A wait runs
 //!   only on a session without holds, so a release never queues behind a wait.
+//! - **Few connections.** Other queries, such as records and listings, queue for two sessions without holds.
 //! - **One task for each session.** The task runs the session's statements in order. If a caller drops its future, the
 //!   statement still completes, and the engine then releases any lock that the statement acquired.
 //! - **Loss detection.** The driver watches the socket if it can. A heartbeat detects servers that stop answering. When
@@ -47,6 +48,7 @@
 // - `permits`: semaphores, for databases that have only plain locks
 // - `pool`: the session pool, on which `Sessions` runs attempts, waits and releases
 // - `driver`: the traits that a backend implements for its database
+// - `connection_limit`: how a driver says that the server is full
 // - `options`: limits, idle timeout and heartbeat
 // - `environment`, `callers`: the engine's clock and randomness, and the timeouts of a session's callers
 // - `statement_cache`: decides when a session prepares a statement
@@ -58,6 +60,7 @@ mod backend;
 mod callers;
 #[cfg(feature = "table")]
 mod client;
+mod connection_limit;
 mod driver;
 mod environment;
 pub mod fence;
@@ -82,6 +85,7 @@ pub mod table;
 mod tokens;
 mod url;
 
+pub use connection_limit::ConnectionLimit;
 pub use driver::{Attempted, Driver, Granted, Request, Session, Stop, allow_inline};
 pub use environment::EnvironmentCell;
 pub use object_name::ObjectNames;

@@ -9,7 +9,8 @@ pub struct SessionOptions {
     /// The maximum number of sessions that are open at the same time. Default: 64.
     pub max_sessions: usize,
     /// The maximum number of sessions that wait for locks at the same time. Further waits queue in this process and
-    /// poll. Default: 16.
+    /// poll. A lock stays on the session that has waited for it, and waits also poll while twice this many sessions
+    /// wait or have such locks. Default: 4.
     pub max_waiting: usize,
     /// How long a session without holds stays open. Default: 60 s.
     pub idle: Duration,
@@ -34,7 +35,7 @@ impl Default for SessionOptions {
     fn default() -> Self {
         Self {
             max_sessions: 64,
-            max_waiting: 16,
+            max_waiting: 4,
             idle: Duration::from_secs(60),
             warm: 1,
             heartbeat: Duration::from_secs(5),

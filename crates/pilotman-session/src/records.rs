@@ -4,7 +4,7 @@ use pilotman_core::Name;
 use pilotman_core::backend::{ListedJob, Record, RecordKey, RecordKind};
 use sha2::{Digest, Sha256};
 
-/// How many records are read at once. Each read takes a session, and a server has few to spare.
+/// How many records are read at once. The reads share a few sessions, so more would only queue.
 #[doc(hidden)]
 pub const RECORD_READ_LIMIT: usize = 4;
 

@@ -41,11 +41,11 @@ pub async fn acquires_share_the_replacement_of_a_hung_session<F: Fixture>(server
 /// Thirty concurrent acquires don't open a session each.
 pub async fn acquires_share_the_replacement_of_broken_sessions<F: Fixture>(server: &F) {
     let (proxy, backend, locks) = behind_proxy(server).await;
-    // A query reserves its session, so concurrent queries open more.
+    // A query reserves its session, so concurrent queries open another.
     proxy.delay(ms(20), ms(20));
-    until_async("three sessions are open", async || {
+    until_async("two sessions are open", async || {
         let checks = join_all((0..4).map(|_| locks.check())).await;
-        checks[0].is_ok() && F::open_sessions(&backend) >= 3
+        checks[0].is_ok() && F::open_sessions(&backend) >= 2
     })
     .await;
     proxy.pass().unwrap();

@@ -148,7 +148,7 @@ async fn doctor_notes_azure_and_availability_groups() {
         ("failover", Severity::Note, "are not replicated"),
         ("rights", Severity::Fine, "and end the holder's session"),
         ("connections", Severity::Warning, "40000"),
-        ("waiting", Severity::Note, "up to 16"),
+        ("waiting", Severity::Note, "up to 4"),
     ] {
         let finding = finding_about(&findings, about);
         assert!(

@@ -392,7 +392,7 @@ async fn only_permanent_refusals_of_a_pooler_are_misconfigurations() {
         ("SSL required", ErrorKind::Misconfigured, "sslmode=require"),
         ("unsupported options startup parameter: only '-c config=val'", ErrorKind::Misconfigured, "refuses an option"),
         ("the database system is starting up", ErrorKind::Unavailable, "at the moment"),
-        ("no more connections allowed (max_client_conn)", ErrorKind::Unavailable, "at the moment"),
+        ("no more connections allowed (max_client_conn)", ErrorKind::Unavailable, "has no connection left"),
     ] {
         let fields = format!("SFATAL\0C08P01\0M{message}\0\0");
         let port =

@@ -6,6 +6,7 @@
 mod bad_input;
 mod common;
 mod connecting;
+mod connections;
 mod doctor;
 mod dotnet;
 mod exclusion;

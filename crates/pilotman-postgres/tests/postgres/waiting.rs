@@ -101,8 +101,10 @@ async fn long_waits_are_served_in_order() {
 #[tokio::test(flavor = "multi_thread")]
 async fn reader_does_not_overtake_a_long_waiting_writer() {
     let server = Server::get();
+    // All trials wait on the server at the same time.
+    let sessions = session_options(|options| options.max_waiting = 6);
     // Use a separate application name, because other tests count locks by that name.
-    let [holder, writer, reader, other] = [(); 4].map(|()| locks(server.options("passes")));
+    let [holder, writer, reader, other] = [(); 4].map(|()| locks(server.options("passes").sessions(sessions.clone())));
     // The outcome depends on a race, so run several trials.
     let mut trials = Vec::new();
     for _ in 0..6 {

@@ -5,11 +5,13 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use pilotman_core::backend::{AttemptId, Environment};
+use pilotman_core::clock::Time;
 use pilotman_core::{LossReason, Name, Primitive};
 use tokio::sync::Notify;
 
 use crate::driver::Session;
-use crate::pool::session_handle::SessionHandle;
+use crate::pool::session_handle::{Purpose, SessionHandle};
+use crate::pool::shortage::Shortage;
 
 /// An attempt that might hold a lock.
 pub(crate) struct SentAttempt<S: Session> {
@@ -45,12 +47,19 @@ pub(crate) struct Registry<S: Session> {
     attempts: Mutex<Attempts<S>>,
     /// Notified when a session has finished a command and may be free, and when attempts have been abandoned.
     pub(crate) freed: Notify,
+    pub(crate) shortage: Shortage,
     min_idle: usize,
 }
 
 impl<S: Session> Registry<S> {
     pub(crate) fn new(min_idle: usize) -> Self {
-        Self { handles: Mutex::default(), attempts: Mutex::default(), freed: Notify::new(), min_idle }
+        Self {
+            handles: Mutex::default(),
+            attempts: Mutex::default(),
+            freed: Notify::new(),
+            shortage: Shortage::default(),
+            min_idle,
+        }
     }
 
     pub(crate) fn handles(&self) -> MutexGuard<'_, Vec<Arc<SessionHandle<S>>>> {
@@ -79,14 +88,16 @@ impl<S: Session> Registry<S> {
         }
     }
 
-    /// Reserves this session for closing, if it is idle and more than `min_idle` sessions are idle. Returns whether it
-    /// did.
-    pub(crate) fn reserve_surplus(&self, handle: &Arc<SessionHandle<S>>) -> bool {
+    /// Reserves this session for closing, if it is idle and the pool has more idle sessions than it keeps. Returns
+    /// whether it did.
+    pub(crate) fn reserve_surplus(&self, handle: &Arc<SessionHandle<S>>, now: Time) -> bool {
+        // A full server may not give a session back, and records need one without holds.
+        let kept = if self.shortage.lasts_at(now) { self.min_idle.min(1) } else { self.min_idle };
         let handles = self.handles();
         let idle = handles.iter().filter(|handle| handle.state().is_idle()).count();
         // The pool never hands out a reserved session. If the pool has already handed out this one, the session is busy
         // and `reserve` fails.
-        idle > self.min_idle && handle.state().reserve()
+        idle > kept && handle.state().reserve(Purpose::Close)
     }
 }
 

@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 use std::error::Error as _;
 use std::fmt;
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -11,28 +10,29 @@ use std::time::Duration;
 use pilotman_connect::catch_connect_panic;
 use pilotman_core::backend::{AttemptId, Budget, next_pause};
 use pilotman_core::clock::{Sleep, Time};
+use pilotman_core::unstable::Slots;
 use pilotman_core::{Error, ErrorKind, Primitive, Result};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
-use crate::SessionOptions;
 use crate::driver::{Driver, Request, Session};
 use crate::environment::EnvironmentCell;
 use crate::pool::connect_gate::ConnectGate;
 use crate::pool::registry::{Registry, SessionDropGuard};
 use crate::pool::session_handle::{Command, Placement, SessionHandle};
 use crate::pool::task::Task;
+use crate::{ConnectionLimit, SessionOptions};
 
 /// The poll interval of a waiter that has no session to wait on. Jitter can double it.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The most broken sessions that [`Pool::max_tries`] allows for, even if `max_sessions` is practically unlimited.
 const MAX_BROKEN_SESSIONS: usize = 1024;
-/// How long a visit waits for a session without holds before it uses one with holds, unless the operation timeout is
-/// short.
-const SHARE_SESSION_AFTER: Duration = Duration::from_millis(500);
-/// How long a visit waits for any session that it can use, unless the operation timeout is longer.
-const VISIT_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
+/// How many visits run at once. With two, one slow query doesn't hold up the others.
+const VISIT_TURNS: usize = 2;
+/// How many sessions visits occupy, including the visits whose callers have given up. The extra one lets a retry get
+/// past silent connections.
+const VISITED_SESSIONS: usize = VISIT_TURNS + 1;
 
 /// The most round trips that a login takes, with TLS and the settings of the session.
 const LOGIN_ROUND_TRIPS: u32 = 12;
@@ -53,11 +53,6 @@ impl fmt::Display for PoolFull {
 
 impl std::error::Error for PoolFull {}
 
-/// Returns whether the error only says that all sessions are in use.
-pub(crate) fn is_full_error(error: &Error) -> bool {
-    error.source().is_some_and(<dyn std::error::Error>::is::<PoolFull>)
-}
-
 /// The sessions of one backend.
 pub(crate) struct Pool<D: Driver> {
     pub(crate) driver: D,
@@ -66,6 +61,10 @@ pub(crate) struct Pool<D: Driver> {
     pub(crate) registry: Arc<Registry<D::Session>>,
     /// Limits how many sessions wait for locks at the same time.
     pub(crate) waiting: Semaphore,
+    /// Each caller that waits for a lock has a clone.
+    pub(crate) waiters: Arc<()>,
+    pub(crate) visit_turns: Slots,
+    pub(crate) visited_sessions: Arc<Semaphore>,
     pub(crate) connect_gate: ConnectGate,
     /// How long the server took to answer the latest attempt, in nanoseconds.
     round_trip: AtomicU64,
@@ -76,34 +75,13 @@ pub(crate) struct Pool<D: Driver> {
     runtime: OnceLock<Handle>,
 }
 
-/// A session that is reserved for one wait, or for one other query (`Sessions::visit`).
-pub(crate) struct Reserved<D: Driver> {
-    pool: Arc<Pool<D>>,
-    pub(crate) handle: HandleOf<D>,
-    owns_reservation: bool,
-}
-
-impl<D: Driver> Reserved<D> {
-    /// Transfers the reservation to the session's task, which clears the reservation after the command.
-    pub(crate) fn transfer_to_task(mut self) -> HandleOf<D> {
-        self.owns_reservation = false;
-        self.handle.clone()
-    }
-}
-
-impl<D: Driver> Drop for Reserved<D> {
-    fn drop(&mut self) {
-        if self.owns_reservation {
-            self.handle.state().unreserve();
-            self.pool.registry.freed.notify_waiters();
-        }
-    }
-}
-
 impl<D: Driver> Pool<D> {
     pub(crate) fn new(driver: D, options: SessionOptions) -> Self {
         Self {
             waiting: Semaphore::new(options.max_waiting.min(options.max_sessions).min(Semaphore::MAX_PERMITS)),
+            waiters: Arc::new(()),
+            visit_turns: Slots::new(VISIT_TURNS),
+            visited_sessions: Arc::new(Semaphore::new(VISITED_SESSIONS)),
             registry: Arc::new(Registry::new(options.warm)),
             driver,
             options,
@@ -132,6 +110,10 @@ impl<D: Driver> Pool<D> {
 
     pub(crate) fn sessions_with_holds(&self) -> Vec<HandleOf<D>> {
         self.registry.handles().iter().filter(|handle| handle.state().has_holds()).cloned().collect()
+    }
+
+    pub(crate) fn waiter_count(&self) -> usize {
+        Arc::strong_count(&self.waiters) - 1
     }
 
     pub(crate) fn closed_error(&self) -> Error {
@@ -177,13 +159,20 @@ impl<D: Driver> Pool<D> {
     }
 
     /// Completes when [`Self::has_room_for`] is true.
-    pub(crate) async fn until_room_for(&self, request: &RequestOf<D>) {
+    pub(crate) async fn until_room_for(&self, request: &RequestOf<D>) -> Result<()> {
         loop {
             let freed = self.registry.freed.notified();
             if self.has_room_for(request) {
-                return;
+                return Ok(());
             }
-            freed.await;
+            // Nothing announces that a full server may be asked again.
+            let is_server_full = self.room() > 0;
+            let pause = self.environment.sleep(RETRY_INTERVAL)?;
+            tokio::select! {
+                biased;
+                () = freed => {}
+                () = pause, if is_server_full => {}
+            }
         }
     }
 
@@ -209,18 +198,12 @@ impl<D: Driver> Pool<D> {
         self.options.max_sessions.min(MAX_BROKEN_SESSIONS) + 2
     }
 
-    /// Reserves a session without holds.
-    fn reserve_idle(self: &Arc<Self>) -> Option<Reserved<D>> {
-        let handle = self.registry.handles().iter().find(|handle| handle.state().reserve()).cloned()?;
-        Some(Reserved { pool: self.clone(), handle, owns_reservation: true })
-    }
-
     /// Opens a session, unless `find_existing` finds a suitable one once the caller has passed the [`ConnectGate`].
     /// Connecting continues if the caller stops waiting, so a session gets opened even if connecting takes longer than
     /// any caller's timeout.
     ///
     /// Returns what `find_existing` has found, or `None` after opening a session. If `max_sessions` are open already,
-    /// returns [`Self::full_error`].
+    /// or the server is full, the error satisfies [`Self::is_full_error`].
     pub(crate) async fn open<T: Send + 'static>(
         self: &Arc<Self>,
         find_existing: impl Fn(&Arc<Self>) -> Option<T> + Send + 'static,
@@ -237,17 +220,27 @@ impl<D: Driver> Pool<D> {
             if pool.closed.load(Ordering::Acquire) {
                 return Err(pool.closed_error());
             }
-            if pool.is_full() {
+            if pool.room() == 0 {
                 return Err(pool.full_error());
+            }
+            if let Some(refusal) = pool.standing_refusal() {
+                return Err(refusal);
             }
             // The next caller can't use this session if each hold needs its own. The first login runs alone, so that a
             // server that is down or refuses it gets one request.
             if !pool.driver.shares_sessions() && pool.has_open_session() {
                 permit.admit_next();
             }
-            let connected = catch_connect_panic(async { pool.driver.connect().await }).await;
-            let session = connected.inspect_err(|error| permit.record_failure(error))?;
-            pool.add(session).map(|()| None)
+            match catch_connect_panic(async { pool.driver.connect().await }).await {
+                Ok(session) => pool.add(session).map(|()| None),
+                Err(error) => {
+                    permit.record_failure(&error);
+                    if ConnectionLimit::is_cause_of(&error) {
+                        pool.begin_shortage(&error);
+                    }
+                    Err(error)
+                }
+            }
         });
         let opened = tokio::select! {
             biased;
@@ -257,8 +250,28 @@ impl<D: Driver> Pool<D> {
         opened.unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the task that opens a session was cancelled")))
     }
 
+    /// Makes the pool get by with the sessions that it has, if it has any, and closes those that it can spare.
+    fn begin_shortage(&self, error: &Error) {
+        let open_sessions = self.open_count();
+        if open_sessions == 0 {
+            return;
+        }
+        let now = self.environment.now();
+        if !self.registry.shortage.lasts_at(now) {
+            tracing::warn!(%error, "the server is full; going on with the sessions that are open");
+        }
+        self.registry.shortage.begin(now, open_sessions, error.clone());
+        let handles = self.registry.handles().clone();
+        for handle in handles {
+            if self.registry.reserve_surplus(&handle, now) {
+                let (reply, _) = oneshot::channel();
+                handle.send(Command::End { reply });
+            }
+        }
+    }
+
     /// Gives the caller time for the round trips of a login, which the drivers don't report.
-    async fn allow_for_login(&self) -> Infallible {
+    pub(crate) async fn allow_for_login(&self) -> Infallible {
         let round_trip = Duration::from_nanos(self.round_trip.load(Ordering::Relaxed));
         for _ in 0..LOGIN_ROUND_TRIPS {
             if let Ok(pause) = self.environment.sleep(round_trip) {
@@ -279,16 +292,28 @@ impl<D: Driver> Pool<D> {
         Budget::current().answered(sent);
     }
 
-    /// Returns whether the session limit is reached.
+    /// Returns whether no session can be opened now, because of `max_sessions` or the server's limit.
     pub(crate) fn is_full(&self) -> bool {
-        self.room() == 0
+        self.room() == 0 || self.standing_refusal().is_some()
     }
 
-    /// Returns how many more sessions may be opened.
-    fn room(&self) -> usize {
-        self.options
-            .max_sessions
-            .saturating_sub(self.registry.handles().iter().filter(|handle| !handle.is_over()).count())
+    /// Returns whether the error only says that the caller must do with the open sessions.
+    pub(crate) fn is_full_error(&self, error: &Error) -> bool {
+        error.source().is_some_and(<dyn std::error::Error>::is::<PoolFull>)
+            || ConnectionLimit::is_cause_of(error) && self.has_open_session()
+    }
+
+    fn standing_refusal(&self) -> Option<Error> {
+        self.registry.shortage.standing_refusal(self.environment.now(), self.open_count())
+    }
+
+    /// Returns how many more sessions `max_sessions` allows.
+    pub(crate) fn room(&self) -> usize {
+        self.options.max_sessions.saturating_sub(self.open_count())
+    }
+
+    fn open_count(&self) -> usize {
+        self.registry.handles().iter().filter(|handle| !handle.is_over()).count()
     }
 
     fn full_error(&self) -> Error {
@@ -315,55 +340,6 @@ impl<D: Driver> Pool<D> {
         }
         self.registry.freed.notify_waiters();
         Ok(())
-    }
-
-    /// Returns a session without holds, reserved for one wait or one `Sessions::visit` call. If all sessions are in
-    /// use, waits for one until `timeout` completes.
-    pub(crate) async fn reserve(self: &Arc<Self>, timeout: Sleep) -> Result<Reserved<D>> {
-        let mut timeout = pin!(timeout);
-        loop {
-            let freed = self.registry.freed.notified();
-            if let Some(reserved) = self.reserve_idle() {
-                return Ok(reserved);
-            }
-            match self.open(Self::reserve_idle).await {
-                Ok(Some(reserved)) => return Ok(reserved),
-                Ok(None) => {}
-                // Most sessions are busy only for a moment, so wait for one to become free.
-                Err(error) if is_full_error(&error) => tokio::select! {
-                    biased;
-                    () = freed => {}
-                    () = &mut timeout => return Err(error),
-                },
-                Err(error) => return Err(error),
-            }
-        }
-    }
-
-    /// Returns a session for `Sessions::visit`, and whether that session is free of holds. A session without holds is
-    /// preferred, because its failure loses no locks.
-    pub(crate) async fn session_to_visit(self: &Arc<Self>) -> Result<(HandleOf<D>, bool)> {
-        let timeout = self.environment.get()?.operation_timeout();
-        let deadline = self.environment.now().after(VISIT_SESSION_TIMEOUT.max(timeout));
-        // Skip a session that may be waiting for an upgrade: a visit would end the wait.
-        let is_available = |handle: &HandleOf<D>| {
-            let state = handle.state();
-            self.driver.shares_sessions() && !state.is_over() && !state.is_reserved() && !state.needs_own_session()
-        };
-        loop {
-            let error = match self.reserve(self.environment.sleep(SHARE_SESSION_AFTER.min(timeout / 4))?).await {
-                Ok(reserved) => return Ok((reserved.transfer_to_task(), true)),
-                Err(error) if is_full_error(&error) => error,
-                Err(error) => return Err(error),
-            };
-            let handles = self.registry.handles().clone();
-            if let Some(handle) = handles.into_iter().find(is_available) {
-                return Ok((handle, false));
-            }
-            if self.environment.now() >= deadline {
-                return Err(error);
-            }
-        }
     }
 
     /// Asks all sessions to end. Each returned receiver completes when its session has ended.

@@ -35,9 +35,10 @@ pub(crate) type Key<S> = <<S as Session>::Request as Request>::Key;
 pub(crate) struct State<S: Session> {
     /// The session has ended.
     is_over: bool,
-    /// Whether the session is set aside for a wait, for a backend's own query, or for closing. It stays set aside while
-    /// the wait or query runs.
-    reserved: bool,
+    /// What the session is set aside for. It stays set aside while the wait or visit runs.
+    reserved: Option<Purpose>,
+    /// Whether the session has had holds ever since a wait was granted.
+    has_won_wait: bool,
     /// The number of commands that were sent and haven't finished.
     pub(crate) unfinished_commands: usize,
     /// Ordered, so that losses are reported in a repeatable order.
@@ -48,6 +49,14 @@ pub(crate) struct State<S: Session> {
     pending: Vec<(AttemptId, S::Request)>,
     /// When the current command began.
     command_started_at: Option<Time>,
+}
+
+/// What a session without holds can be reserved for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Wait,
+    Visit,
+    Close,
 }
 
 /// A command for the session's task. If the session ends first, the task drops the reply channel.
@@ -70,7 +79,10 @@ pub(crate) enum Waited<C> {
 }
 
 /// A function that runs a backend's own query on the session, for example to list a lock's holders.
-pub(crate) type Visit<S> = Box<dyn for<'a> FnOnce(&'a mut S) -> BoxFuture<'a, ()> + Send>;
+pub(crate) type Visit<S> = Box<dyn for<'a> FnOnce(&'a mut S) -> BoxFuture<'a, VisitReply> + Send>;
+
+/// Sends the result of a [`Visit`] to its caller.
+pub(crate) type VisitReply = Box<dyn FnOnce() + Send>;
 
 /// How well a session suits a request; lower is better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -87,7 +99,8 @@ impl<S: Session> SessionHandle<S> {
     pub(crate) fn new(commands: mpsc::UnboundedSender<Command<S>>) -> Self {
         let state = State {
             is_over: false,
-            reserved: false,
+            reserved: None,
+            has_won_wait: false,
             unfinished_commands: 0,
             holds: BTreeMap::new(),
             keys: HashMap::new(),
@@ -143,7 +156,7 @@ impl<S: Session> SessionHandle<S> {
 impl<S: Session> State<S> {
     /// Returns how well the session suits an attempt that doesn't wait, or `None` if the session is unsuitable.
     pub(crate) fn placement(&self, request: &S::Request, shares_sessions: bool, now: Time) -> Option<Placement> {
-        if self.is_over || self.reserved || self.may_be_hung(now) {
+        if self.is_over || self.reserved.is_some() || self.may_be_hung(now) {
             return None;
         }
         let is_empty = self.holds.is_empty() && self.pending.is_empty();
@@ -201,27 +214,36 @@ impl<S: Session> State<S> {
     }
 
     /// Reserves the session if it is idle. Returns whether it did.
-    pub(crate) fn reserve(&mut self) -> bool {
+    pub(crate) fn reserve(&mut self, purpose: Purpose) -> bool {
         let free = self.is_idle();
-        self.reserved |= free;
+        if free {
+            self.reserved = Some(purpose);
+        }
         free
     }
 
     pub(crate) fn unreserve(&mut self) {
-        self.reserved = false;
+        self.reserved = None;
     }
 
     /// Returns whether the session has no holds, no commands and no reservation.
     pub(crate) fn is_idle(&self) -> bool {
-        !self.is_over && !self.reserved && self.unfinished_commands == 0 && self.holds.is_empty()
+        !self.is_over && self.reserved.is_none() && self.unfinished_commands == 0 && self.holds.is_empty()
     }
 
-    pub(crate) fn is_over(&self) -> bool {
-        self.is_over
+    /// Returns whether the session takes the commands of any caller. One that may be waiting for an upgrade doesn't:
+    /// a command would end the wait.
+    pub(crate) fn can_be_shared(&self) -> bool {
+        !self.is_over && self.reserved.is_none() && !self.needs_own_session()
     }
 
-    pub(crate) fn is_reserved(&self) -> bool {
-        self.reserved
+    pub(crate) fn is_visited(&self) -> bool {
+        !self.is_over && self.reserved == Some(Purpose::Visit)
+    }
+
+    /// Returns whether the session waits, or hasn't been free since its wait was granted.
+    pub(crate) fn is_taken_by_wait(&self) -> bool {
+        !self.is_over && (self.reserved == Some(Purpose::Wait) || self.has_won_wait)
     }
 
     pub(crate) fn has_holds(&self) -> bool {
@@ -247,12 +269,14 @@ impl<S: Session> State<S> {
     }
 
     pub(crate) fn add_hold(&mut self, id: AttemptId, request: S::Request, cookie: S::Cookie) {
+        self.has_won_wait |= self.reserved == Some(Purpose::Wait);
         self.keys.entry(request.key().clone()).or_default().push(id);
         self.holds.insert(id, Held { request, cookie });
     }
 
     pub(crate) fn remove_hold(&mut self, id: AttemptId) -> Option<Held<S>> {
         let held = self.holds.remove(&id)?;
+        self.has_won_wait &= self.has_holds();
         if let Some(ids) = self.keys.get_mut(held.request.key()) {
             ids.retain(|other| *other != id);
             if ids.is_empty() {

@@ -177,6 +177,10 @@ impl<D: Driver> Sessions<D> {
                     if self.0.choose(request, &tried).is_some() {
                         continue;
                     }
+                    if self.0.is_full_error(&error) && self.0.will_have_session_for(request, &tried) {
+                        freed.await;
+                        continue;
+                    }
                     if !attempt.waits || !self.0.is_full() || clock.now() >= deadline {
                         return Err(error);
                     }

@@ -7,7 +7,7 @@ use pilotman_core::backend::{Attempt, Grant, Outcome, next_pause};
 use pilotman_core::{ErrorKind, Result};
 
 use crate::driver::{Driver, Session};
-use crate::pool::selection::{RETRY_INTERVAL, RequestOf, is_full_error};
+use crate::pool::selection::{RETRY_INTERVAL, RequestOf};
 use crate::pool::session_handle::{Command, Waited};
 use crate::pool::sessions::{Sessions, is_session_failure, timeout_error};
 use crate::pool::task::session_ended_error;
@@ -33,6 +33,7 @@ impl<D: Driver> Sessions<D> {
         if !self.0.driver.shares_sessions() {
             return self.poll(attempt, request).await;
         }
+        let _waiter = self.0.waiters.clone();
         match self.try_before_wait(attempt, request).await? {
             Some(grant) => Ok(grant),
             None => self.wait(attempt, request).await,
@@ -80,13 +81,13 @@ impl<D: Driver> Sessions<D> {
                 Ok(Outcome::Granted(grant)) => return Ok(Some(grant)),
                 Ok(Outcome::Contended { .. }) => {}
                 // If each hold needs its own session, `try_acquire` has already waited for one.
-                Err(error) if is_full_error(&error) && self.0.driver.shares_sessions() => {}
+                Err(error) if self.0.is_full_error(&error) && self.0.driver.shares_sessions() => {}
                 Err(error) => return Err(error),
             }
             if has_room {
                 return Ok(None);
             }
-            self.0.until_room_for(request).await;
+            self.0.until_room_for(request).await?;
         }
     }
 
@@ -123,9 +124,9 @@ impl<D: Driver> Sessions<D> {
                     return Ok(grant);
                 }
             };
-            let handle = match self.0.reserve(self.0.pause()?).await {
-                // All sessions have holds, so none can run a wait. Poll instead.
-                Err(error) if is_full_error(&error) => match self.try_on_any_session(attempt, request).await? {
+            let handle = match self.0.session_for_wait().await {
+                Ok(Some(reserved)) => reserved.transfer_to_task(),
+                Ok(None) => match self.try_on_any_session(attempt, request).await? {
                     Some(grant) => return Ok(grant),
                     None => continue,
                 },
@@ -138,7 +139,7 @@ impl<D: Driver> Sessions<D> {
                     self.0.pause()?.await;
                     continue;
                 }
-                reserved => reserved?.transfer_to_task(),
+                Err(error) => return Err(error),
             };
             let send = |reply| _ = handle.send(Command::Wait { id, request: request.clone(), reply });
             let waited = self.send_attempt(&handle, attempt, send).await.unwrap_or_else(|| Err(session_ended_error()));

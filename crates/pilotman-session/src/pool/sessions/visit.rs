@@ -6,11 +6,13 @@ use tokio::sync::oneshot;
 
 use super::Sessions;
 use crate::driver::{Driver, Request, Session};
-use crate::pool::session_handle::Command;
+use crate::pool::session_handle::{Command, VisitReply};
 
 impl<D: Driver> Sessions<D> {
     /// Runs a function on a session, for example to query the holders of a lock. The function must leave the session
     /// unchanged. If a session's connection ended while it was idle, another session is used.
+    ///
+    /// Two visits run at a time. The others wait for as long as the server answers those.
     ///
     /// # Errors
     ///
@@ -28,9 +30,26 @@ impl<D: Driver> Sessions<D> {
         T: Send + 'static,
         F: for<'a> FnOnce(&'a mut D::Session) -> BoxFuture<'a, Result<T>> + Send + 'static,
     {
-        let mut visit = visit;
+        // The first login has its own time limit, and its failure concerns all callers at once.
+        if let Some(first_login) = self.ready() {
+            first_login.await?;
+        }
+        let mut turn = self.0.turn_to_visit().await?;
+        let visited = self.visit_in_turn(visit).await;
+        if !visited.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unavailable) {
+            turn.record(Some(self.0.environment.now()));
+        }
+        visited
+    }
+
+    async fn visit_in_turn<T, F>(&self, mut visit: F) -> Result<T>
+    where
+        T: Send + 'static,
+        F: for<'a> FnOnce(&'a mut D::Session) -> BoxFuture<'a, Result<T>> + Send + 'static,
+    {
         let mut skipped = 0;
         loop {
+            let permit = self.0.permit_to_visit().await?;
             let (handle, is_idle) = self.0.session_to_visit().await?;
             let ((reply, answer), _caller) = (oneshot::channel(), handle.callers.join());
             let budget = Budget::current();
@@ -41,7 +60,10 @@ impl<D: Driver> Sessions<D> {
                         Ok(()) => Ok(visit(session).await),
                         Err(error) => Err((visit, error)),
                     };
-                    drop(reply.send(answer));
+                    Box::new(move || {
+                        drop(permit);
+                        drop(reply.send(answer));
+                    }) as VisitReply
                 })
             }));
             let sent = handle.send(command);
@@ -94,7 +116,10 @@ impl<D: Driver> Sessions<D> {
         if let Some(lock) = lock.filter(|_| self.0.driver.shares_sessions()) {
             let ((reply, answer), unchecked) = (oneshot::channel(), visit.clone());
             let command = Command::Visit(Box::new(move |session: &mut D::Session| {
-                Box::pin(async move { drop(reply.send(unchecked(session, false).await)) })
+                Box::pin(async move {
+                    let answer = unchecked(session, false).await;
+                    Box::new(move || drop(reply.send(answer))) as VisitReply
+                })
             }));
             let holder = self.0.registry.handles().iter().find(|handle| handle.state().holds_only(&lock)).cloned();
             if let Some(holder) = holder {

@@ -15,10 +15,12 @@ use tokio::sync::{mpsc, oneshot};
 use self::watchdog::{EndReason, Step, Watchdog};
 use crate::driver::{Attempted, Request, Session};
 use crate::pool::registry::SessionDropGuard;
-use crate::pool::session_handle::{Command, SessionHandle};
+use crate::pool::session_handle::{Command, SessionHandle, Visit, VisitReply};
 
 /// The minimum for `idle`: the time after which a session without holds is pinged or ended.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
+/// The maximum for `idle` while the server is short of connections.
+const SHORTAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Task<S: Session> {
     session: S,
@@ -28,6 +30,8 @@ pub(crate) struct Task<S: Session> {
     handle: Arc<SessionHandle<S>>,
     watchdog: Watchdog<S>,
     idle: Duration,
+    /// Held back until the session counts as idle. Otherwise the next visit would open another one.
+    visit_reply: Option<VisitReply>,
 }
 
 type QueuedAttempt<S> =
@@ -44,7 +48,7 @@ impl<S: Session> Task<S> {
         idle: Duration,
     ) -> Self {
         let (handle, watchdog) = (drop_guard.handle.clone(), Watchdog::new(drop_guard, session.closed()));
-        Self { session, commands, backlog: VecDeque::new(), handle, watchdog, idle }
+        Self { session, commands, backlog: VecDeque::new(), handle, watchdog, idle, visit_reply: None }
     }
 
     pub(crate) async fn run(mut self) {
@@ -68,6 +72,9 @@ impl<S: Session> Task<S> {
         // Wake the callers that need a session. This session counts as idle only after `finish_command`.
         if let Some(registry) = self.watchdog.guard.registry.upgrade() {
             registry.freed.notify_waiters();
+        }
+        if let Some(reply) = self.visit_reply.take() {
+            reply();
         }
         // Each queued command may be slow, as on a locked token table. Let newer releases go first.
         if !was_release && self.backlog.back().is_some_and(can_be_overtaken) {
@@ -100,7 +107,7 @@ impl<S: Session> Task<S> {
         let pause = match has_holds {
             // Pinging after half a heartbeat, with a timeout of one heartbeat, detects a loss within two heartbeats.
             true => (self.watchdog.guard.heartbeat / 2).min(self.session.longest_silence().unwrap_or(Duration::MAX)),
-            false => self.idle.max(MIN_IDLE_TIMEOUT),
+            false => self.idle_timeout().max(MIN_IDLE_TIMEOUT),
         };
         let timer = Sleep::until(self.watchdog.clock(), self.watchdog.last_reply_at.after(pause));
         let command = tokio::select! {
@@ -113,9 +120,16 @@ impl<S: Session> Task<S> {
         Ok(())
     }
 
+    fn idle_timeout(&self) -> Duration {
+        let registry = self.watchdog.guard.registry.upgrade();
+        let is_shortage = registry.is_some_and(|registry| registry.shortage.lasts_at(self.watchdog.last_reply_at));
+        if is_shortage { self.idle.min(SHORTAGE_IDLE_TIMEOUT) } else { self.idle }
+    }
+
     async fn ping_or_end_surplus(&mut self, has_holds: bool) -> Step {
+        let now = self.watchdog.clock().now();
         let registry = &self.watchdog.guard.registry;
-        if !has_holds && registry.upgrade().is_none_or(|registry| registry.reserve_surplus(&self.handle)) {
+        if !has_holds && registry.upgrade().is_none_or(|registry| registry.reserve_surplus(&self.handle, now)) {
             return Err(EndReason::Requested);
         }
         self.watchdog.run(self.session.ping()).await?.map_err(|error| {
@@ -149,21 +163,26 @@ impl<S: Session> Task<S> {
                 });
             }
             Command::Upgrade { id, waits, reply } => self.upgrade(id, waits, reply).await?,
-            Command::Visit(visit) => {
-                let visited = visit(&mut self.session);
-                let visited = async {
-                    visited.await;
-                    Ok(())
-                };
-                let _ = self.watchdog.run(visited).await?;
-                self.handle.state().unreserve();
-            }
+            Command::Visit(visit) => self.visit(visit).await?,
             Command::End { .. } => {
                 // `end` answers it.
                 self.backlog.push_back(command);
                 return Err(EndReason::Requested);
             }
         }
+        Ok(())
+    }
+
+    async fn visit(&mut self, visit: Visit<S>) -> Step {
+        let query = visit(&mut self.session);
+        let visited = self.watchdog.run(async { Ok(query.await) }).await;
+        if matches!(visited, Err(EndReason::Unknown))
+            && let Some(registry) = self.watchdog.guard.registry.upgrade()
+        {
+            registry.shortage.note_slow_visit(self.watchdog.clock().now());
+        }
+        self.visit_reply = visited?.ok();
+        self.handle.state().unreserve();
         Ok(())
     }
 

@@ -1,0 +1,61 @@
+//! Remembers that the server is short of connections, so that the pool leaves the free ones to other clients.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use pilotman_core::Error;
+use pilotman_core::clock::Time;
+
+/// How long the pool doesn't try to grow after a refused login.
+const LOGIN_PAUSE: Duration = Duration::from_secs(1);
+/// How long a shortage lasts after a refused login. Meanwhile, new waiters poll, and idle sessions are closed early.
+const DURATION: Duration = Duration::from_secs(30);
+
+#[derive(Default)]
+pub(crate) struct Shortage {
+    latest: Mutex<Option<Refusal>>,
+    /// The [`Time`] until which visits count as slow.
+    slow_until: AtomicU64,
+}
+
+/// A login that the server refused because it is full.
+struct Refusal {
+    time: Time,
+    open_sessions: usize,
+    error: Error,
+}
+
+impl Shortage {
+    fn latest(&self) -> MutexGuard<'_, Option<Refusal>> {
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn begin(&self, now: Time, open_sessions: usize, error: Error) {
+        *self.latest() = Some(Refusal { time: now, open_sessions, error });
+    }
+
+    pub(crate) fn lasts_at(&self, now: Time) -> bool {
+        self.latest().as_ref().is_some_and(|refusal| now < refusal.time.after(DURATION))
+    }
+
+    /// Records that a visit has outlasted a heartbeat, which ends its session.
+    pub(crate) fn note_slow_visit(&self, now: Time) {
+        self.slow_until.store(now.after(DURATION).as_nanos(), Ordering::Relaxed);
+    }
+
+    /// Returns whether visits must stay off sessions with holds. A full server doesn't replace the session that a slow
+    /// visit has ended, so the retry would end the next one.
+    pub(crate) fn protects_holds_at(&self, now: Time) -> bool {
+        self.lasts_at(now) && now.as_nanos() < self.slow_until.load(Ordering::Relaxed)
+    }
+
+    /// Returns the server's refusal, if it is too early for another login. A session that has ended since then has
+    /// left room for its replacement.
+    pub(crate) fn standing_refusal(&self, now: Time, open_sessions: usize) -> Option<Error> {
+        let latest = self.latest();
+        let refusal = latest.as_ref()?;
+        let stands = now < refusal.time.after(LOGIN_PAUSE) && open_sessions >= refusal.open_sessions;
+        stands.then(|| refusal.error.clone())
+    }
+}
