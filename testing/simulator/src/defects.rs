@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use pilotman_core::backend::{
     Attempt, AttemptId, Backend, BoxFuture, Environment, Grant, Holding, Inspection, NewRecord, Outcome, Prepared,
@@ -56,6 +56,10 @@ pub enum Defect {
     JobIgnoresRecord,
     /// A job that can't reach the server is skipped.
     JobSkipsOnOutage,
+    /// A job tries to record its end for only 4 s, however long its lease is.
+    JobGivesUpItsEnd,
+    /// A job records a failure as a success, so nobody repeats it.
+    JobHidesFailure,
     /// A resignation leaves a record that no later leader can replace.
     ResignationBlocksSuccessors,
     /// A fence gate forgets the newest token.
@@ -80,7 +84,7 @@ pub enum Defect {
 
 impl Defect {
     /// All defects, each with the checker that must catch it.
-    pub const ALL: [(Self, Checker); 25] = [
+    pub const ALL: [(Self, Checker); 27] = [
         (Self::RenewalRecreatesHold, Checker::Overlap),
         (Self::DeadlineFromReply, Checker::Overlap),
         (Self::NoDriftMargin, Checker::Overlap),
@@ -96,6 +100,8 @@ impl Defect {
         (Self::NoTimerBehindWatch, Checker::Served),
         (Self::JobIgnoresRecord, Checker::Ticks),
         (Self::JobSkipsOnOutage, Checker::Ticks),
+        (Self::JobGivesUpItsEnd, Checker::Repeats),
+        (Self::JobHidesFailure, Checker::DueTimes),
         (Self::ResignationBlocksSuccessors, Checker::Leader),
         (Self::FenceForgets, Checker::Fence),
         (Self::SameNonce, Checker::Overlap),
@@ -125,7 +131,8 @@ pub(crate) fn inject(
     clock: Arc<dyn Clock>,
 ) -> (Arc<dyn Backend>, Arc<dyn Clock>) {
     let (tokens, recreated) = Default::default();
-    let backend = Arc::new(Defective { defect, inner, clock: clock.clone(), tokens, recreated });
+    let backend =
+        Arc::new(Defective { defect, inner, clock: clock.clone(), tokens, recreated, ends: Mutex::default() });
     (backend, if defect == Defect::LateTimers { Arc::new(LateClock(clock, ms(100))) } else { clock })
 }
 
@@ -145,6 +152,10 @@ impl Clock for LateClock {
     fn disarm(&self, alarm: Alarm) {
         self.0.disarm(Alarm { at: alarm.at.after(self.1), ..alarm });
     }
+
+    fn wall_time(&self) -> SystemTime {
+        self.0.wall_time()
+    }
 }
 
 #[derive(Debug)]
@@ -156,6 +167,8 @@ struct Defective {
     tokens: Mutex<BTreeMap<AttemptId, u64>>,
     /// The holds that replace those that were gone.
     recreated: Mutex<BTreeMap<AttemptId, Arc<Holding>>>,
+    /// When each run first tried to record its end, by its job and its token.
+    ends: Mutex<BTreeMap<(String, u64), Time>>,
 }
 
 impl Defective {
@@ -205,6 +218,14 @@ impl Defective {
             (Err(_), Defect::RenewalNotRetried) => Ok(Renewal::Gone(LossReason::Expired)),
             (answer, _) => answer,
         }
+    }
+
+    /// Returns how long a run has been trying to write this end.
+    fn time_spent_on_end(&self, key: &RecordKey, end: &NewRecord) -> Duration {
+        let now = self.clock.now();
+        let run = (key.name.as_str().to_owned(), end.version.token);
+        let first_try = *lock(&self.ends).entry(run).or_insert(now);
+        now.since(first_try)
     }
 
     fn store(&self) -> &dyn RecordStore {
@@ -349,7 +370,15 @@ impl RecordStore for Defective {
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
+        let is_end = key.kind == RecordKind::Job && record.version.revision > 0;
+        if self.defect == Defect::JobGivesUpItsEnd && is_end && self.time_spent_on_end(key, record) > ms(4000) {
+            // A job doesn't repeat a write that was rejected.
+            return Box::pin(async { Ok(false) });
+        }
         let mut record = record.clone();
+        if self.defect == Defect::JobHidesFailure && is_end {
+            record.value = record.value.replacen("failed ", "succeeded ", 1);
+        }
         if self.defect == Defect::ResignationBlocksSuccessors && record.value.is_empty() {
             record.version.token = u64::MAX;
         }

@@ -65,13 +65,13 @@ impl KnownFailure {
     /// Returns whether this is all that went wrong in a run. No entry covers two holders, a wrong token, a doubled
     /// tick, or a silent skip without a lost record.
     pub fn covers(&self, report: &Report) -> bool {
-        use Checker::{Fence, Overlap, Ticks, Tokens};
+        use Checker::{DueTimes, Fence, Overlap, Repeats, Ticks, Tokens};
         let is_skip_after_lost_record = || {
             report.history.entries.iter().any(|entry| matches!(entry.event, Event::Fault(Fault::RecordsLost, _)))
                 && report.violations.iter().all(|violation| violation.message.starts_with("every process skipped"))
         };
         self.seeds.contains(&report.run.seed)
-            && !matches!(self.checker, Overlap | Tokens | Fence)
+            && !matches!(self.checker, Overlap | Tokens | Fence | Repeats | DueTimes)
             && (self.checker != Ticks || is_skip_after_lost_record())
             && report.run.defect.is_none()
             && report.breakdown.is_none()

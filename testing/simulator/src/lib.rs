@@ -14,6 +14,7 @@
 //! | `network` | lost, late and repeated messages, and resets |
 //! | `services` | the simulated servers, and their backends |
 //! | `workload` | the programs that use the locks |
+//! | `schedules` | the program that runs a job's loop |
 //! | `crowd` | many processes on one lock of a store |
 //! | `defects` | deliberate defects, which test the checkers |
 //! | `known` | the seeds that are known to fail |
@@ -30,6 +31,7 @@ mod known;
 mod network;
 mod plan;
 mod process;
+mod schedules;
 mod services;
 mod simulation;
 mod workload;
@@ -60,6 +62,17 @@ pub fn is_store(seed: u64) -> bool {
 /// Returns whether this seed runs a crowd on a store. Few do, because one costs as much as a hundred other seeds.
 pub fn is_crowd(seed: u64) -> bool {
     is_store(seed) && seed % 1000 >= 990
+}
+
+/// Returns whether this seed runs jobs with a long lease, under outages of any length up to that lease.
+pub fn has_long_outages(seed: u64) -> bool {
+    seed % 20 == 7
+}
+
+/// Returns whether each process of this seed makes more calls at once than the engine has slots. Such seeds cost about
+/// as much as crowds.
+pub fn is_burst(seed: u64) -> bool {
+    seed % 100 == 86
 }
 
 thread_local! {

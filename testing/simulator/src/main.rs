@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
 
-use pilotman_simulator::{DEFAULT_SEEDS, Defect, Run, is_crowd, is_store};
+use pilotman_simulator::{DEFAULT_SEEDS, Defect, Run, has_long_outages, is_burst, is_crowd, is_store};
 
 const USAGE: &str = "\
 Usage: cargo xtask simulate [OPTIONS]
@@ -15,7 +15,7 @@ Usage: cargo xtask simulate [OPTIONS]
   --seeds COUNT   run this many seeds (default: those of the tests)
   --minutes M     run seeds for this long, from one that the time of day chooses
   --from N        begin with this seed
-  --only KIND     run only the seeds with `stores` but no crowd, or those with `crowds`
+  --only KIND     run only the seeds with `stores` but no crowd, or those with `crowds`, long `outages` or `bursts`
   --defect NAME   inject a deliberate defect";
 
 #[derive(Default)]
@@ -40,7 +40,9 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--from" => options.from = Some(number()?),
             "--only" if value == "stores" => options.only = Some(|seed| is_store(seed) && !is_crowd(seed)),
             "--only" if value == "crowds" => options.only = Some(is_crowd),
-            "--only" => return Err(format!("--only needs `stores` or `crowds`, not {value:?}")),
+            "--only" if value == "outages" => options.only = Some(has_long_outages),
+            "--only" if value == "bursts" => options.only = Some(is_burst),
+            "--only" => return Err(format!("--only needs `stores`, `crowds`, `outages` or `bursts`, not {value:?}")),
             "--defect" => {
                 let known: Vec<_> = Defect::ALL.iter().map(|(defect, _)| *defect).chain([Defect::None]).collect();
                 let defect = known.iter().find(|defect| format!("{defect:?}") == value);

@@ -6,16 +6,21 @@
 use std::time::Duration;
 
 use crate::crowd::Crowd;
+use crate::schedules::{LONGEST_WORK, PERIOD};
 use crate::world::{World, ms};
 
 /// In most runs, pauses, crashes and outages begin before this time.
 const FAULTS_END: Duration = ms(6000);
 /// The workers stop making calls at this time, until their last round.
 pub(crate) const WORK_END: Duration = ms(7000);
-/// The longest pause or outage.
-pub(crate) const MAX_FAULT_LENGTH: Duration = ms(4000);
+/// The default lease of the simulated servers.
+pub(crate) const LEASE: Duration = ms(3000);
+/// The callers of one process in a burst. The engine begins with 64 slots.
+pub(crate) const BURST_SIZE: usize = 80;
+/// The longest pause or outage, unless the lease is longer.
+const MAX_FAULT_LENGTH: Duration = ms(4000);
 /// The time between two ticks of a job. Even a start that faults delay leaves time for its interval to end.
-pub(crate) const TICK_PERIOD: Duration = ms(24_000);
+const TICK_PERIOD: Duration = ms(24_000);
 /// The processes begin a tick within this time.
 pub(crate) const TICK_SPREAD: Duration = ms(300);
 
@@ -33,6 +38,10 @@ pub(crate) enum Workload {
     Jobs,
     /// A job that names its ticks, and has no interval.
     NamedTicks,
+    /// Each process runs the loop of each job. Every second job has `retry_failed`.
+    Schedules,
+    /// Each process asks for [`BURST_SIZE`] mutexes at once.
+    Burst,
     Crowd,
 }
 
@@ -53,6 +62,8 @@ pub(crate) enum Disruption {
     Revoke,
     /// The server is down for a while, and may lose its data.
     Restart,
+    /// The server hangs or refuses connections for a while, and keeps its data.
+    Outage,
 }
 
 #[derive(Debug)]
@@ -62,6 +73,8 @@ pub(crate) struct Plan {
     /// deadlines and renewals rarely show in other runs.
     pub(crate) is_quiet: bool,
     pub(crate) crowd: Option<Crowd>,
+    /// The lease of all calls, unless their workload chooses one.
+    pub(crate) lease: Duration,
     pub(crate) processes: usize,
     pub(crate) workloads: Vec<Workload>,
     /// The tasks of each process that use the same lock.
@@ -83,6 +96,7 @@ pub(crate) struct Plan {
     pub(crate) jobs: Vec<(Duration, bool)>,
     /// The ticks of each job before the last round.
     pub(crate) ticks: u32,
+    pub(crate) tick_period: Duration,
     /// Pauses, crashes and outages begin before this time.
     pub(crate) faults_end: Duration,
     pub(crate) disruptions: Vec<(Duration, Disruption)>,
@@ -92,7 +106,9 @@ impl Plan {
     pub(crate) fn choose(world: &World, seed: u64) -> Self {
         match seed % 20 {
             _ if crate::is_crowd(seed) => Self::crowd(world),
-            1..=7 => Self::quiet(world),
+            _ if crate::is_burst(seed) => Self::burst(world),
+            _ if crate::has_long_outages(seed) => Self::long_outages(world, 4),
+            1..=6 => Self::quiet(world),
             11..=12 => Self::restarts(world),
             13..=14 => Self::many_ticks(world),
             15 => Self::single_waits(world),
@@ -105,6 +121,7 @@ impl Plan {
         Self {
             is_quiet: true,
             crowd: None,
+            lease: LEASE,
             processes: 2,
             workloads: vec![Workload::Mutexes],
             tasks: 1,
@@ -119,6 +136,7 @@ impl Plan {
             long_percent: 0,
             jobs: Vec::new(),
             ticks: 0,
+            tick_period: TICK_PERIOD,
             faults_end: FAULTS_END,
             // The effects of each fault have time to show before the next one begins.
             disruptions: vec![
@@ -175,6 +193,43 @@ impl Plan {
         }
     }
 
+    /// Jobs with a lease of a realistic length. Each due time meets one fault, around the start or the end of its work.
+    fn long_outages(world: &World, ticks: u32) -> Self {
+        use Disruption::{Block, Crash, Cut, Exit, Outage, Pause, Restart, Revoke};
+        use Workload::{NamedTicks, Schedules};
+        let disruption = |tick| {
+            let at = PERIOD * tick + world.any_up_to(LONGEST_WORK);
+            let other = world.pick(&[Pause, Block, Crash, Crash, Exit, Revoke, Restart, Restart]);
+            (at, world.pick(&[Outage, Cut, other]))
+        };
+        let percent = || world.pick(&[0, 0, 0, 2]);
+        Self {
+            lease: world.pick(&[ms(15_000), ms(30_000)]),
+            processes: world.pick(&[1, 2, 3, 3]),
+            workloads: vec![world.pick(&[Schedules, Schedules, Schedules, NamedTicks])],
+            lost_percent: percent(),
+            late_percent: percent(),
+            repeated_percent: percent(),
+            reset_percent: percent(),
+            jobs: (0..2).map(|_| (PERIOD, world.chance(30))).collect(),
+            ticks,
+            tick_period: PERIOD,
+            faults_end: PERIOD * (ticks + 1),
+            disruptions: (1..=ticks).map(disruption).collect(),
+            ..Self::mixed(world)
+        }
+    }
+
+    /// More callers than the engine has slots: plain acquires, or jobs that are due together.
+    fn burst(world: &World) -> Self {
+        let outages = Self { processes: 2, ..Self::long_outages(world, 1) };
+        if world.chance(50) {
+            return Self { workloads: vec![Workload::Burst], ..outages };
+        }
+        let jobs = (0..BURST_SIZE).map(|_| (PERIOD, world.chance(30))).collect();
+        Self { workloads: vec![Workload::Schedules], jobs, ..outages }
+    }
+
     fn single_waits(world: &World) -> Self {
         Self {
             processes: 2,
@@ -197,6 +252,7 @@ impl Plan {
         Self {
             is_quiet: false,
             crowd: None,
+            lease: LEASE,
             processes: world.pick(&[2, 2, 3, 4]),
             workloads,
             tasks: world.pick(&[1, 1, 2, 3]),
@@ -210,14 +266,20 @@ impl Plan {
             long_percent: world.pick(&[0, 20, 70]),
             jobs: (0..4).map(|_| (world.up_to(FAULTS_END), world.chance(75))).collect(),
             ticks: 1,
+            tick_period: TICK_PERIOD,
             faults_end: FAULTS_END,
             disruptions: (0..world.below(6)).map(|_| (world.up_to(FAULTS_END), world.pick(&kinds))).collect(),
         }
     }
 
+    /// Returns the length of the longest pause or outage.
+    pub(crate) fn longest_fault(&self) -> Duration {
+        self.lease.max(MAX_FAULT_LENGTH)
+    }
+
     /// Returns the time by which all faults have ended.
     pub(crate) fn healed(&self) -> Duration {
-        self.faults_end + MAX_FAULT_LENGTH
+        self.faults_end + self.longest_fault()
     }
 
     /// Returns how long a few requests in a row take without a fault.

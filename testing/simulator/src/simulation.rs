@@ -5,18 +5,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::random::SeededRandom;
-use pilotman_core::{Labels, Locks};
+use pilotman_core::{Labels, LockOptions, Locks};
 
 use crate::defects::{self, Defect};
 use crate::history::{Event, Fault, Guarantees};
 use crate::network::Network;
-use crate::plan::{Disruption, MAX_FAULT_LENGTH, Plan};
+use crate::plan::{Disruption, LEASE, Plan};
 use crate::process::Process;
 use crate::services::{self, Service};
 use crate::workload::{Program, Resource, fenced_resource};
 use crate::world::{ProcessClock, Timer, World, ms};
 
-const INSPECTION_INTERVAL: Duration = ms(500);
+const INSPECTIONS_PER_LEASE: u32 = 6;
 const BLIP_LENGTH: Duration = ms(370);
 /// The time that the holder of a quiet run has to get the lock.
 const HEAD_START: Duration = ms(500);
@@ -78,7 +78,7 @@ impl Simulation {
         let stagger = if plan.is_quiet { HEAD_START } else { Duration::ZERO };
         (0..plan.processes as u32).for_each(|index| simulation.after(stagger * index, Chore::Start));
         plan.disruptions.iter().for_each(|(at, disruption)| simulation.after(*at, Chore::Disrupt(*disruption)));
-        simulation.after(INSPECTION_INTERVAL, Chore::Inspect);
+        simulation.after(plan.lease / INSPECTIONS_PER_LEASE, Chore::Inspect);
         simulation
     }
 
@@ -177,6 +177,11 @@ impl Simulation {
             // A store counts processes by their descriptions, and all of these have the same process id.
             builder = builder.labels(Labels::of([("p", index.to_string())]).expect("the label is valid"));
         }
+        if self.plan.lease != LEASE {
+            let mut options = LockOptions::default();
+            options.lease = self.guarantees().lease;
+            builder = builder.options(options);
+        }
         let program = Program {
             world: world.clone(),
             plan: self.plan.clone(),
@@ -200,8 +205,9 @@ impl Simulation {
 
     fn disrupt(&mut self, index: usize, disruption: Disruption) {
         let (world, member) = (self.world.clone(), &mut self.members[index]);
-        let shorter = if self.plan.is_quiet { MAX_FAULT_LENGTH } else { world.up_to(MAX_FAULT_LENGTH) };
-        let length = world.pick(&[MAX_FAULT_LENGTH, shorter]);
+        let longest = self.plan.longest_fault();
+        let shorter = if self.plan.is_quiet { longest } else { world.up_to(longest) };
+        let length = world.pick(&[longest, shorter]);
         world.note(Some(index), format_args!("{disruption:?}"));
         match disruption {
             Disruption::Pause | Disruption::Block => {
@@ -223,10 +229,11 @@ impl Simulation {
             Disruption::Exit => {}
             Disruption::Cut => self.network.cut(Some(index), length, world.chance(30)),
             Disruption::Blip => self.network.cut(Some(index), BLIP_LENGTH, world.chance(30)),
+            Disruption::Outage => self.network.cut(None, shorter, world.chance(50)),
             Disruption::Revoke => self.service.revoke(index),
             Disruption::Restart => {
                 self.service.restart();
-                self.network.cut(None, world.any_up_to(MAX_FAULT_LENGTH), true);
+                self.network.cut(None, world.any_up_to(longest), true);
             }
         }
     }
@@ -251,7 +258,7 @@ impl Simulation {
         }
         let end = self.finished_at.map_or(self.last_round + LAST_ROUND_LIMIT, |at| at + self.guarantees().cleanup);
         if now <= end {
-            self.after(INSPECTION_INTERVAL, Chore::Inspect);
+            self.after(self.plan.lease / INSPECTIONS_PER_LEASE, Chore::Inspect);
         }
     }
 }

@@ -7,13 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::Duration;
 
-use futures_util::FutureExt;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::{Fence, FenceGate, Guard, Held, HoldState, Lock, Locks, LossReason, Primitive, Result, Term};
 
 use crate::history::{Answer, Event, Mode};
-use crate::plan::{Plan, TICK_PERIOD, TICK_SPREAD, WORK_END, Workload};
+use crate::plan::{BURST_SIZE, Plan, TICK_SPREAD, WORK_END, Workload};
 use crate::world::{Timer, World, lock, ms};
 
 const PERMITS: u32 = 2;
@@ -27,22 +28,22 @@ const LONG_HOLD: Duration = ms(6000);
 pub(crate) type Resource = Arc<dyn Fn(&Fence) -> bool + Send + Sync>;
 
 /// One call in the history. Dropping it records that the call was cancelled, or that its hold has ended.
-struct Call {
+pub(crate) struct Call {
     world: Arc<World>,
     process: Option<usize>,
-    id: u64,
+    pub(crate) id: u64,
     on_drop: Option<Event>,
     /// Tells a loss from a release, for work that is dropped in either case.
     held: Option<Held>,
 }
 
 impl Call {
-    fn answer(&mut self, answer: Answer) {
+    pub(crate) fn answer(&mut self, answer: Answer) {
         self.on_drop = matches!(answer, Answer::Acquired(_)).then_some(Event::Released(self.id));
         self.world.record(self.process, Event::Answered(self.id, answer));
     }
 
-    fn acquired(&mut self, held: Held) {
+    pub(crate) fn acquired(&mut self, held: Held) {
         self.answer(Answer::Acquired(held.token()));
         self.held = Some(held);
     }
@@ -105,6 +106,19 @@ pub(crate) fn fenced_resource(forgets: bool) -> Resource {
     })
 }
 
+/// Spreads `count` futures over a few tasks, because a simulated process has fewer tasks than the engine has slots.
+fn share_tasks<F>(count: usize, future: impl Fn(usize) -> F) -> Vec<BoxFuture<'static, ()>>
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    const TASKS: usize = 32;
+    let task = |first| {
+        let futures: FuturesUnordered<_> = (first..count).step_by(TASKS).map(&future).collect();
+        futures.collect::<()>().boxed()
+    };
+    (0..count.min(TASKS)).map(task).collect()
+}
+
 impl Program {
     pub(crate) fn tasks(&self) -> Vec<BoxFuture<'static, ()>> {
         let mut tasks: Vec<BoxFuture<'static, ()>> = Vec::new();
@@ -120,6 +134,10 @@ impl Program {
                         .into_iter()
                         .for_each(|name| tasks.push(Box::pin(self.clone().wait_once(name))));
                 }
+                Workload::Schedules => {
+                    tasks.extend(share_tasks(self.plan.jobs.len(), |job| self.clone().follow_schedule(job)))
+                }
+                Workload::Burst => tasks.extend(share_tasks(BURST_SIZE, |caller| self.clone().join_burst(caller))),
                 Workload::Crowd => tasks.push(Box::pin(self.clone().join_crowd())),
                 Workload::Private => tasks.push(Box::pin(self.clone().work(workload))),
                 _ => (0..self.plan.tasks).for_each(|_| tasks.push(Box::pin(self.clone().work(workload)))),
@@ -138,7 +156,7 @@ impl Program {
         Sleep::new(self.clock.clone(), time)
     }
 
-    fn sleep_until(&self, time: Duration) -> Sleep {
+    pub(crate) fn sleep_until(&self, time: Duration) -> Sleep {
         Sleep::until(self.clock.clone(), Time::ZERO.after(time))
     }
 
@@ -151,7 +169,7 @@ impl Program {
         self.plan.is_quiet && self.process == 0 && self.is_working()
     }
 
-    fn call(&self, lock: &str, mode: Mode, limit: Option<Duration>) -> Call {
+    pub(crate) fn call(&self, lock: &str, mode: Mode, limit: Option<Duration>) -> Call {
         let (id, process) = (self.world.new_id(), Some(self.process));
         self.world.record(process, Event::Called { call: id, lock: lock.to_owned(), mode, limit });
         if let Some(lease) = self.locks.default_options().lease {
@@ -245,6 +263,22 @@ impl Program {
         self.sleep(self.world.any_up_to(ms(100))).await;
         let limit = ms(1000) + self.world.up_to(ms(3000));
         self.acquire_and_hold(&self.locks.lock(name, Primitive::Mutex), Mode::Exclusive, Some(limit)).await;
+    }
+
+    /// Some callers leave the line for a slot, or leave with one. The last round shows whether the line still moves.
+    async fn join_burst(self, caller: usize) {
+        let mutex = self.locks.mutex(format!("burst-{caller}"));
+        self.sleep_until(self.plan.tick_period).await;
+        let limit = self.world.pick(&[None, None, Some(self.plan.lease)]);
+        let is_dropped = self.world.chance(self.plan.dropped_percent);
+        let patience = self.world.any_up_to(ms(1000));
+        tokio::select! {
+            biased;
+            () = self.sleep(patience), if is_dropped => {}
+            () = self.acquire_and_hold(&mutex, Mode::Exclusive, limit) => {}
+        }
+        self.sleep_until(self.last_round).await;
+        self.acquire_and_hold(&mutex, Mode::Exclusive, None).await;
     }
 
     pub(crate) async fn acquire_and_hold(&self, lock: &Lock, mode: Mode, limit: Option<Duration>) {
@@ -352,7 +386,7 @@ impl Program {
         let (name, (first_tick, skips_if_held)) = (format!("job-{index}"), self.plan.jobs[index]);
         let job = self.locks.mutex(&name).job();
         let job = if skips_if_held { job.skip_if_held() } else { job };
-        let times = (0..self.plan.ticks).map(|tick| first_tick + TICK_PERIOD * tick).chain([self.last_round]);
+        let times = (0..self.plan.ticks).map(|tick| first_tick + self.plan.tick_period * tick).chain([self.last_round]);
         for (tick, due) in (0..).zip(times) {
             if self.world.now() > due {
                 continue;
@@ -370,7 +404,7 @@ impl Program {
                 }
                 // A machine that is so late that the next tick may have run.
                 Some(1) if tick + 2 < u64::from(self.plan.ticks) => {
-                    self.sleep(TICK_PERIOD + self.world.any_up_to(ms(2000))).await
+                    self.sleep(self.plan.tick_period + self.world.any_up_to(ms(2000))).await
                 }
                 _ => {}
             }
@@ -389,7 +423,7 @@ impl Program {
     }
 }
 
-struct OnDrop<F: FnMut()>(F);
+pub(crate) struct OnDrop<F: FnMut()>(pub(crate) F);
 
 impl<F: FnMut()> Drop for OnDrop<F> {
     fn drop(&mut self) {

@@ -6,7 +6,7 @@ use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use pilotman_core::clock::{Alarm, Clock, Time};
 use pilotman_core::random::{Random, SeededRandom};
@@ -17,9 +17,16 @@ use crate::history::{Claim, Entry, Event, Fault};
 const STEP: u64 = 1000;
 /// A step that reads the clock this often is in an endless loop.
 const MAX_CLOCK_READS: u64 = 100_000;
+/// The most by which a wall clock is behind, in nanoseconds.
+const MAX_WALL_LAG: u64 = 20_000_000;
 const MILLION: u64 = 1_000_000;
 
 pub(crate) type Action = Box<dyn FnOnce() + Send>;
+
+/// Returns the date at which each run starts. It is a full hour.
+pub(crate) fn wall_time_at_start() -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000)
+}
 
 pub(crate) const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -227,6 +234,12 @@ impl Clock for ProcessClock {
     fn disarm(&self, alarm: Alarm) {
         let timer = lock(&self.world.timers).remove(&(self.true_time(alarm.at), alarm.id));
         drop(timer);
+    }
+
+    /// A time service keeps the wall clock from drifting, but not exact.
+    fn wall_time(&self) -> SystemTime {
+        let lag = Duration::from_nanos(self.offset % MAX_WALL_LAG);
+        wall_time_at_start() + self.world.now().saturating_sub(lag)
     }
 }
 

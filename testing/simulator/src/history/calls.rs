@@ -32,9 +32,29 @@ pub(super) struct Call<'a> {
     pub(super) excludes_until: Duration,
     /// Until when the server may have a hold or a queue entry for this call.
     pub(super) occupies_until: Duration,
+    /// The due time, for an attempt of a job's loop.
+    pub(super) due: Option<Duration>,
+    pub(super) has_succeeded: bool,
+    pub(super) conclusion: Option<Conclusion>,
+}
+
+/// What a job's loop has reported after a run.
+#[derive(Clone, Copy)]
+pub(super) struct Conclusion {
+    pub(super) at: Duration,
+    pub(super) is_lost: bool,
 }
 
 impl Call<'_> {
+    /// Returns the beginning of the call, without its wait for a due time.
+    pub(super) fn active_from(&self) -> Duration {
+        self.begun.max(self.due.unwrap_or_default())
+    }
+
+    pub(super) fn is_job(&self) -> bool {
+        matches!(self.mode, Mode::Job { .. } | Mode::Scheduled { .. })
+    }
+
     pub(super) fn is_acquired(&self) -> bool {
         matches!(self.answer, Some(Answer::Acquired(_)))
     }
@@ -57,7 +77,7 @@ impl Call<'_> {
     }
 
     pub(super) fn is_exclusive(&self) -> bool {
-        matches!(self.mode, Mode::Exclusive | Mode::Leader | Mode::Job { .. })
+        matches!(self.mode, Mode::Exclusive | Mode::Leader) || self.is_job()
     }
 }
 
@@ -124,10 +144,16 @@ impl<'a> Calls<'a> {
                     is_lost: false,
                     excludes_until: NEVER,
                     occupies_until: NEVER,
+                    due: None,
+                    has_succeeded: false,
+                    conclusion: None,
                 });
             }
             Event::Lease(id, lease) => self.get_mut(*id).lease = Some(*lease),
             Event::Combined(id) => self.get_mut(*id).is_combined = true,
+            Event::Due(id, due) => self.get_mut(*id).due = Some(*due),
+            Event::Succeeded(id) => self.get_mut(*id).has_succeeded = true,
+            &Event::Concluded { call, is_lost } => self.get_mut(call).conclusion = Some(Conclusion { at, is_lost }),
             Event::Claims(lock, claims) => self.server.add(at, lock, claims),
             Event::RoundTrip(time) => self.round_trips.extend(process.map(|process| (process, *time))),
             Event::Closed(_) => self.exits.extend(process.map(|process| (process, at))),
@@ -195,6 +221,14 @@ impl<'a> Calls<'a> {
         self.faults_of(process).filter(move |fault| fault.from <= to && fault.to >= from)
     }
 
+    pub(super) fn are_records_lost(&self, from: Duration, to: Duration) -> bool {
+        self.faults.iter().any(|fault| fault.kind == Fault::RecordsLost && fault.from <= to && fault.to >= from)
+    }
+
+    pub(super) fn has_exited(&self, process: usize, by: Duration) -> bool {
+        self.exits.get(&process).is_some_and(|exit| *exit <= by)
+    }
+
     /// Returns the events of `process` from `from` to `to`.
     pub(super) fn events(&self, process: usize, from: Duration, to: Duration) -> impl Iterator<Item = &Event> {
         let entries = &self.history.entries;
@@ -212,7 +246,7 @@ impl<'a> Calls<'a> {
     /// Returns how long one bad reply may hold up this call.
     pub(super) fn repair(&self, call: &Call<'_>) -> Duration {
         match call.mode {
-            Mode::Leader | Mode::Job { .. } => self.guarantees.repair.max(RECORD_REPAIR),
+            Mode::Leader | Mode::Job { .. } | Mode::Scheduled { .. } => self.guarantees.repair.max(RECORD_REPAIR),
             _ => self.guarantees.repair,
         }
     }
@@ -269,7 +303,7 @@ impl<'a> Calls<'a> {
         }
         let Some(healed) = healed else { return released };
         let is_left = call.lease.is_some_and(|lease| call.is_lost || healed - call.ended + repair >= lease)
-            || self.exits.get(&call.process).is_some_and(|exit| *exit <= released);
+            || self.has_exited(call.process, released);
         if is_left { healed.saturating_add(linger) } else { released }
     }
 }

@@ -13,7 +13,7 @@ pub(super) fn contention(calls: &Calls<'_>) -> Vec<String> {
         let from = oldest_valid_refusal(calls, call);
         !calls.occupying(call.lock, from, call.answered).any(|other| is_rival(calls, call, other, from))
     };
-    let contended = calls.all().filter(|call| call.is_contended() && !matches!(call.mode, Mode::Job { .. }));
+    let contended = calls.all().filter(|call| call.is_contended() && !call.is_job());
     contended.filter(has_no_rival).map(|call| format!("{call} found the lock taken, but had no rival")).collect()
 }
 

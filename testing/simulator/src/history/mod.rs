@@ -7,6 +7,7 @@ mod calls;
 mod contention;
 mod progress;
 mod safety;
+mod schedules;
 mod server;
 mod ticks;
 
@@ -80,6 +81,17 @@ pub enum Event {
     Released(u64),
     /// The holder has learned of its loss.
     Lost(u64),
+    /// A call of a job's loop is about to be answered, and was an attempt at this due time.
+    Due(u64, Duration),
+    /// The work of such a call has succeeded.
+    Succeeded(u64),
+    /// The loop has reported the outcome of a run, after its attempts to record the end and to release the lock.
+    Concluded {
+        /// The call of the run.
+        call: u64,
+        /// Whether the outcome is that the lock was lost.
+        is_lost: bool,
+    },
     /// A resource has accepted a write with the fence of this call.
     WriteAccepted(u64),
     /// A resource has refused a write with the fence of this call.
@@ -132,6 +144,13 @@ pub enum Mode {
         tick: u64,
         /// The job's interval.
         at_least: Duration,
+    },
+    /// An attempt of a job's loop, including the wait for its due time.
+    Scheduled {
+        /// The job is due at each multiple of this time.
+        period: Duration,
+        /// Whether the job has `retry_failed`.
+        retries_failed: bool,
     },
 }
 
@@ -192,6 +211,11 @@ pub enum Checker {
     Ticks,
     /// An error costs a tick only if the faults outlast its winner's retries.
     Retries,
+    /// Work that has succeeded never runs again, unless its lock or the record was lost, or its process was stopped.
+    /// Other work runs again only with `retry_failed`.
+    Repeats,
+    /// A job's loop runs each due time, and with `retry_failed` until it succeeds.
+    DueTimes,
 }
 
 /// A guarantee that a history breaks.
@@ -211,7 +235,7 @@ impl History {
     /// If an event refers to a call that has not begun, or a call belongs to no process.
     pub fn check(&self) -> Vec<Violation> {
         type Check = fn(&Calls<'_>) -> Vec<String>;
-        let checks: [(Checker, Check); 11] = [
+        let checks: [(Checker, Check); 13] = [
             (Checker::Overlap, safety::overlap),
             (Checker::Tokens, safety::tokens),
             (Checker::Fence, safety::fence),
@@ -223,6 +247,8 @@ impl History {
             (Checker::Leftovers, progress::leftovers),
             (Checker::Ticks, ticks::ticks),
             (Checker::Retries, ticks::retries),
+            (Checker::Repeats, schedules::repeats),
+            (Checker::DueTimes, schedules::due_times),
         ];
         let calls = Calls::new(self);
         let run = |(checker, check): (Checker, Check)| {

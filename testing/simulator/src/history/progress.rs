@@ -54,7 +54,7 @@ fn may_fail(calls: &Calls<'_>, call: &Call<'_>, error: &str) -> bool {
         && matches!(call.mode, Mode::Read | Mode::Permit(_))
         && call.limit.is_some()
         && error.contains("too many processes");
-    let needs_session_now = call.limit.is_some() || matches!(call.mode, Mode::Job { .. });
+    let needs_session_now = call.limit.is_some() || call.is_job();
     let pool_before = calls
         .events(call.process, Duration::ZERO, call.begun)
         .filter(|event| matches!(event, Event::PoolFull(_)))
@@ -65,7 +65,7 @@ fn may_fail(calls: &Calls<'_>, call: &Call<'_>, error: &str) -> bool {
         other.id != call.id
             && calls.server.had_claim(call.lock, other.process, call.begun, call.answered) != Some(false)
     });
-    let affected_from = call.begun.saturating_sub(if may_be_refused { linger } else { repair });
+    let affected_from = call.active_from().saturating_sub(if may_be_refused { linger } else { repair });
     is_too_short
         || is_crowded_out
         || (needs_session_now && is_pool_full)

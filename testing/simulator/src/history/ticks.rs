@@ -9,8 +9,10 @@ use super::calls::{Call, Calls};
 use super::safety::{drift, holds};
 use super::{Answer, Fault, Mode};
 
-/// How long after its first error a job that may have won keeps trying.
-const RETRY_PERIOD: Duration = Duration::from_secs(5);
+/// After its first error, a job that may have won keeps trying for its lease, and at least for this time.
+const SHORTEST_RETRY_PERIOD: Duration = Duration::from_secs(5);
+/// Sessions have no lease.
+const SESSION_RETRY_PERIOD: Duration = Duration::from_secs(30);
 
 /// Finds the ticks that ran twice, or that ran nowhere although no process got an error.
 pub(super) fn ticks(calls: &Calls<'_>) -> Vec<String> {
@@ -41,8 +43,7 @@ fn doubled_ticks(calls: &Calls<'_>, job: &[Call<'_>]) -> Vec<String> {
         let (first, second) = (runs[0], runs[1]);
         let Mode::Job { at_least, .. } = second.mode else { return None };
         let (from, to) = (first.begun.min(second.begun), second.answered);
-        let is_record_lost =
-            calls.faults.iter().any(|fault| fault.kind == Fault::RecordsLost && fault.from <= to && fault.to >= from);
+        let is_record_lost = calls.are_records_lost(from, to);
         let was_revoked = |run: &&Call<'_>| {
             let mut faults = calls.faults_during(run.process, run.begun, run.answered);
             faults.any(|fault| fault.kind == Fault::Revoked && fault.from >= run.begun)
@@ -92,8 +93,9 @@ fn is_stopped_winner(calls: &Calls<'_>, call: &Call<'_>) -> bool {
     let faults = || calls.faults_during(call.process, call.begun, call.answered);
     let is_stopped = call.answer == Some(&Answer::Cancelled)
         || faults().any(|fault| matches!(fault.kind, Fault::Paused | Fault::RecordsLost));
+    let period = call.lease.unwrap_or(SESSION_RETRY_PERIOD).max(SHORTEST_RETRY_PERIOD);
     let is_outlasted = faults().next().is_some_and(|first| {
-        let retries_end = first.from.max(call.begun) + RETRY_PERIOD - drift(RETRY_PERIOD);
+        let retries_end = first.from.max(call.begun) + period - drift(period);
         call.answered >= retries_end && faults().any(|fault| fault.to + calls.repair(call) >= retries_end)
     });
     // The last request of a process can arrive after its end.

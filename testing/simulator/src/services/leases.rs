@@ -16,14 +16,12 @@ use pilotman_core::{
 };
 
 use super::table::{Claim, Table};
-use super::{LEASE_REPAIR, Service};
+use super::{Service, repair_time};
 use crate::history::{Fault, Guarantees};
 use crate::network::Link;
-use crate::plan::Plan;
+use crate::plan::{LEASE, Plan};
 use crate::world::{Mailbox, World, lock, ms};
 
-/// The default and longest lease.
-const LEASE: Duration = ms(3000);
 /// The first lease of a hold that is handed off to a waiter, which may be dead. A place in the queue lasts as long.
 const SHORT_LEASE: Duration = ms(1500);
 /// How often a waiter confirms its place in the queue: after a third of its time, as on Redis.
@@ -31,6 +29,7 @@ const CONFIRM_INTERVAL: Duration = ms(500);
 
 #[derive(Debug, Clone, Copy)]
 struct Settings {
+    longest_lease: Duration,
     waiting: Waiting,
     fencing: Fencing,
     /// Whether requests run in the caller's own task.
@@ -116,6 +115,7 @@ pub(super) struct LeaseService {
 impl LeaseService {
     pub(super) fn new(world: &Arc<World>, plan: &Plan) -> Self {
         let settings = Settings {
+            longest_lease: plan.lease,
             waiting: world.pick(&[Waiting::Queue, Waiting::Watch, Waiting::Poll]),
             fencing: world.pick(&[Fencing::Always, Fencing::OnRequest]),
             is_direct: world.chance(50),
@@ -135,15 +135,16 @@ impl LeaseService {
 
 impl Service for LeaseService {
     fn guarantees(&self) -> Guarantees {
-        let linger = LEASE + SHORT_LEASE;
+        let lease = self.settings.longest_lease;
+        let linger = lease + SHORT_LEASE;
         Guarantees {
-            lease: Some(LEASE),
-            loss_notice: LEASE / 3 + ms(20) + self.cleanup / 4,
+            lease: Some(lease),
+            loss_notice: lease / 3 + ms(20) + self.cleanup / 4,
             linger,
             cleanup: self.cleanup,
             recovery: linger + self.cleanup,
             reaction: ms(2),
-            repair: LEASE_REPAIR,
+            repair: repair_time(lease),
             is_overloaded: false,
         }
     }
@@ -278,7 +279,7 @@ impl Backend for LeaseBackend {
         (capabilities.mutex, capabilities.rw_lock, capabilities.semaphore) = (true, true, true);
         (capabilities.loss, capabilities.inspect, capabilities.records) = (true, true, true);
         (capabilities.fencing, capabilities.waiting) = (self.settings.fencing, self.settings.waiting);
-        capabilities.lease = Some(LeaseBounds::new(ms(2000), LEASE, Some(LEASE)));
+        capabilities.lease = Some(LeaseBounds::new(ms(2000), self.settings.longest_lease, Some(LEASE)));
         capabilities.bounds_attempts = true;
         capabilities
     }

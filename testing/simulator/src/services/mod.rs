@@ -9,7 +9,7 @@ mod table;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::Backend;
+use pilotman_core::backend::{Backend, operation_limit};
 
 use crate::Defect;
 use crate::history::Guarantees;
@@ -17,8 +17,11 @@ use crate::network::Link;
 use crate::plan::Plan;
 use crate::world::{World, ms};
 
-/// With a lease of 3 s, a request times out after 0.5 s. The engine pauses for up to 1 s before it repeats one.
-const LEASE_REPAIR: Duration = ms(1550);
+/// Returns how long a bad reply holds up a process: the request times out, and the engine pauses for up to 1 s before
+/// it repeats it.
+fn repair_time(lease: Duration) -> Duration {
+    operation_limit(Some(lease)) + ms(1050)
+}
 
 /// A simulated server, and the backend through which processes use it.
 pub(crate) trait Service {

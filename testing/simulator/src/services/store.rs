@@ -8,7 +8,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use pilotman_core::backend::Backend;
 use pilotman_core::{Error, Name, Result};
@@ -16,13 +16,13 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use self::protocol::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
-use super::{LEASE_REPAIR, Service};
+use super::{Service, repair_time};
 use crate::Defect;
 use crate::crowd::{LONGEST_ROUND_TRIP, ROUND_TRIPS_PER_PROCESS};
 use crate::history::{Claim, Event, Fault, Guarantees};
 use crate::network::Link;
-use crate::plan::Plan;
-use crate::world::{Mailbox, World, lock, ms};
+use crate::plan::{LEASE, Plan};
+use crate::world::{Mailbox, World, lock, ms, wall_time_at_start};
 
 /// The source of `pilotman-store`, with the switches of `build.rs`.
 #[allow(dead_code, unreachable_pub, unused_imports, unused_parens, clippy::all, clippy::future_not_send)]
@@ -30,8 +30,6 @@ mod protocol {
     include!(concat!(env!("OUT_DIR"), "/protocol.rs"));
 }
 
-/// The default lease. Only crowds have a longer one.
-const LEASE: Duration = ms(3000);
 const LONGEST_POLL: Duration = ms(400);
 /// Tokens rise over lost data only if the store's clock has ticked, and no late message has an older time.
 const RESTORE_TIME: Duration = ms(3500);
@@ -66,8 +64,7 @@ struct Server {
 impl Server {
     fn time(&self) -> SystemTime {
         let now = self.world.now();
-        UNIX_EPOCH + Duration::from_secs(1_800_000_000) + now
-            - Duration::from_nanos((now.as_nanos() % self.resolution.as_nanos()) as u64)
+        wall_time_at_start() + now - Duration::from_nanos((now.as_nanos() % self.resolution.as_nanos()) as u64)
     }
 
     fn write(&mut self, key: &str, body: Version) {
@@ -144,6 +141,7 @@ pub(super) struct StoreService {
     commit: Duration,
     cleanup: Duration,
     lease: Duration,
+    repair: Duration,
     is_overloaded: bool,
 }
 
@@ -170,13 +168,23 @@ impl StoreService {
         } else {
             world.pick(&[Duration::ZERO, ms(120), ms(120)])
         };
-        let (lease, round_trip) = (plan.crowd.as_ref().map_or(LEASE, |crowd| crowd.lease), plan.latency * 2 + commit);
+        let (lease, round_trip) =
+            (plan.crowd.as_ref().map_or(plan.lease, |crowd| crowd.lease), plan.latency * 2 + commit);
         let is_overloaded = plan.crowd.is_some() && round_trip > LONGEST_ROUND_TRIP
             || round_trip * ROUND_TRIPS_PER_PROCESS * plan.processes as u32 > lease;
         // A change can lose a few races. In a crowd, a release has as much time as a renewal.
         let cleanup = if plan.crowd.is_some() { lease * 2 / 3 } else { plan.cleanup() * 2 + commit * 8 };
         let server = Arc::new(Mutex::new(server));
-        Self { world: world.clone(), server, watches, commit, cleanup, lease, is_overloaded }
+        Self {
+            world: world.clone(),
+            server,
+            watches,
+            commit,
+            cleanup,
+            lease,
+            repair: repair_time(plan.lease),
+            is_overloaded,
+        }
     }
 }
 
@@ -191,7 +199,7 @@ impl Service for StoreService {
             cleanup: self.cleanup,
             recovery: linger + self.cleanup + ms(3000),
             reaction: ms(2),
-            repair: LEASE_REPAIR,
+            repair: self.repair,
             is_overloaded: self.is_overloaded,
         }
     }

@@ -286,6 +286,16 @@ fn faults_excuse_a_missed_tick_only_if_they_outlast_the_retries() {
 }
 
 #[test]
+fn retries_last_for_a_long_lease_and_for_30_s_on_sessions() {
+    let gives_up_after =
+        |time: u64| [skipped_for_winner(1100 + time, down()), fault(1, Fault::Unreachable, 1005, time)];
+    for guarantees in [Guarantees { lease: Some(ms(30_000)), ..GUARANTEES }, SESSIONS] {
+        expect_with(guarantees, Some(Checker::Retries), &gives_up_after(29_000));
+        expect_with(guarantees, None, &gives_up_after(30_000));
+    }
+}
+
+#[test]
 fn only_the_winners_crash_or_pause_excuses_a_missed_tick() {
     let missed = [skipped_for_winner(1500, down()), message(1, 1005)].concat();
     for (kind, answer) in [(Fault::Crashed, Answer::Cancelled), (Fault::Paused, down()), (Fault::RecordsLost, down())] {
@@ -306,4 +316,76 @@ fn earlier_tick_excuses_a_skip_only_if_it_may_have_run() {
     {
         expect(expected, &[run.clone(), call(2, earlier, None, (0, 5500), answer), message(2, 5400), skipped(6000)]);
     }
+}
+
+const PERIOD: u64 = 60_000;
+const ONCE: Mode = Mode::Scheduled { period: ms(PERIOD), retries_failed: false };
+const RETRIED: Mode = Mode::Scheduled { period: ms(PERIOD), retries_failed: true };
+
+/// A loop's attempt at the first due time, which is answered this long after it.
+fn attempt(process: usize, mode: Mode, after: u64, answer: Answer) -> Events {
+    let due = event(process, PERIOD + after, Event::Due(process as u64, ms(PERIOD)));
+    [due, call(process, mode, None, (0, PERIOD + after), answer)].concat()
+}
+
+/// Such an attempt whose work takes 100 ms.
+fn work(process: usize, mode: Mode, after: u64) -> Events {
+    let released = event(process, PERIOD + after + 100, Event::Released(process as u64));
+    [attempt(process, mode, after, Answer::Acquired(None)), released].concat()
+}
+
+fn success(process: usize, mode: Mode, after: u64) -> Events {
+    [event(process, PERIOD + after + 100, Event::Succeeded(process as u64)), work(process, mode, after)].concat()
+}
+
+fn concluded(is_lost: bool) -> Events {
+    event(0, PERIOD + 5000, Event::Concluded { call: 0, is_lost })
+}
+
+#[test]
+fn success_is_repeated_only_after_a_loss_or_a_stop() {
+    let repeats = Some(Checker::Repeats);
+    let twice = [success(0, RETRIED, 10), success(1, RETRIED, 9000)].concat();
+    let outage = fault(0, Fault::Unreachable, PERIOD + 50, 8000);
+    expect(repeats, &[twice.clone(), concluded(false), outage.clone()]);
+    expect(None, &[twice.clone(), concluded(true), outage]);
+    expect(repeats, &[twice.clone(), concluded(true)]);
+    expect(None, &[twice.clone(), fault(0, Fault::Crashed, PERIOD + 200, 0)]);
+    for kind in [Fault::Revoked, Fault::Paused, Fault::RecordsLost] {
+        expect(None, &[twice.clone(), concluded(false), fault(0, kind, PERIOD + 200, 0)]);
+        expect(repeats, &[twice.clone(), concluded(false), fault(0, kind, PERIOD - 200, 0)]);
+    }
+    for kind in [Fault::Revoked, Fault::Paused, Fault::Crashed] {
+        expect(repeats, &[twice.clone(), concluded(false), fault(0, kind, PERIOD + 5001, 0)]);
+    }
+    expect(repeats, &[twice, concluded(false), fault(1, Fault::Revoked, PERIOD + 200, 0)]);
+}
+
+#[test]
+fn failure_is_repeated_only_with_retry_failed() {
+    let twice = |mode| [work(0, mode, 10), concluded(false), success(1, mode, 9000)].concat();
+    expect(None, &[twice(RETRIED)]);
+    expect(Some(Checker::Repeats), &[twice(ONCE)]);
+    expect(Some(Checker::Repeats), &[twice(ONCE), fault(0, Fault::Revoked, PERIOD + 50, 0)]);
+    expect(None, &[twice(ONCE), fault(0, Fault::Revoked, PERIOD + 5, 0)]);
+}
+
+#[test]
+fn loop_serves_each_due_time() {
+    let due_times = Some(Checker::DueTimes);
+    expect(None, &[work(0, ONCE, 10)]);
+    expect(due_times, &[work(0, RETRIED, 10)]);
+    expect(due_times, &[attempt(0, ONCE, 10, down()), fault(0, Fault::Unreachable, PERIOD, 30_000)]);
+    expect(due_times, &[call(0, ONCE, None, (0, PERIOD + 9000), Answer::Cancelled)]);
+    let skipped_for_crash = |mode, is_hold| {
+        [
+            attempt(0, mode, 50, Answer::Contended),
+            attempt(1, mode, 20, Answer::Cancelled),
+            claim(1, is_hold, PERIOD + 5, PERIOD + 20),
+            fault(1, Fault::Crashed, PERIOD + 20, 0),
+        ]
+    };
+    expect(None, &skipped_for_crash(ONCE, true));
+    expect(due_times, &skipped_for_crash(ONCE, false));
+    expect(due_times, &skipped_for_crash(RETRIED, true));
 }

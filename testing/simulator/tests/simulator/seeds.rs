@@ -46,7 +46,9 @@ fn known_failure_covers_neither_two_holders_nor_a_silent_skip() {
     assert!(!covers(Checker::Served, 2, &[Checker::Served]));
     assert!(!covers(Checker::Served, 1, &[]));
     assert!(!covers(Checker::Served, 1, &[Checker::Served, Checker::Losses]));
-    for checker in [Checker::Overlap, Checker::Tokens, Checker::Fence, Checker::Ticks] {
+    for checker in
+        [Checker::Overlap, Checker::Tokens, Checker::Fence, Checker::Ticks, Checker::Repeats, Checker::DueTimes]
+    {
         assert!(!covers(checker, 1, &[checker]));
     }
 }
