@@ -4,6 +4,7 @@
 //! - [`servers`]: the servers that tests can start, and those that `cargo xtask test` has started.
 //! - [`process`]: a child process that tests can freeze and kill, and that never outlives them.
 //! - [`proxy`]: a TCP proxy that drops, delays, throttles, rewrites and cuts traffic.
+//! - `outage`: servers that restart, hang or lose their data during a job (Unix only).
 //! - [`certificates`]: a certificate authority for tests.
 //! - [`client`]: the settings of the `Locks` under test.
 //! - [`harness`]: skipping a test, and running one in a child process.
@@ -23,6 +24,8 @@ pub mod findings;
 pub mod harness;
 pub mod needs;
 pub mod net;
+#[cfg(unix)]
+pub mod outage;
 #[cfg(unix)]
 pub mod plain_lock;
 pub mod process;

@@ -40,6 +40,8 @@ mod inspection;
 mod job_check;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod job_list;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
+mod job_outages;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod job_steps;
 #[cfg(unix)]

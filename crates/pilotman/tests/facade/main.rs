@@ -9,6 +9,10 @@ mod corrected_clock;
 mod everything;
 #[cfg(all(unix, feature = "redis"))]
 mod exit;
+#[cfg(all(target_os = "linux", feature = "redis", feature = "schedule"))]
+mod job_outages;
+#[cfg(all(target_os = "linux", feature = "postgres", feature = "redis", feature = "schedule"))]
+mod job_rights;
 #[cfg(all(target_os = "linux", feature = "file", feature = "redis"))]
 mod leave_free;
 #[cfg(feature = "memory")]

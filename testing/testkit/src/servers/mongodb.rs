@@ -102,15 +102,8 @@ impl Mongod {
     ///
     /// Fails if the server refuses, or doesn't become the primary.
     pub fn initiate(&mut self, ports: &[u16]) -> io::Result<()> {
-        let member = |(index, port): (i32, &u16)| {
-            let fields = [number("_id", index), text("host", &format!("127.0.0.1:{port}"))];
-            element(DOCUMENT, &index.to_string(), &document(&fields))
-        };
-        let members = document(&Vec::from_iter((0..).zip(ports).map(member)));
         let timing = [number("electionTimeoutMillis", ELECTION_TIMEOUT_MS), number("heartbeatIntervalMillis", 500)];
-        let settings = element(DOCUMENT, "settings", &document(&timing));
-        let configuration = document(&[text("_id", SET_NAME), element(ARRAY, "members", &members), settings]);
-        send(self.port, element(DOCUMENT, "replSetInitiate", &configuration))?;
+        form_set(self.port, ports, &timing)?;
         let port = self.port;
         self.process.wait_ready(STARTUP_TIMEOUT, || is_primary(port))
     }
@@ -129,6 +122,64 @@ impl Mongod {
     pub fn process(&mut self) -> &mut Process {
         &mut self.process
     }
+}
+
+/// Three members with the default settings, so a failover takes about ten seconds.
+#[derive(Debug)]
+pub struct ReplicaSet(Vec<Mongod>);
+
+impl ReplicaSet {
+    /// Starts the members, and waits until one is the primary and the others can replace it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a server doesn't start, or the set doesn't form.
+    pub fn start() -> io::Result<Self> {
+        let mut members = (0..3).map(|_| Mongod::start(&MEMBER)).collect::<io::Result<Vec<_>>>()?;
+        let ports: Vec<_> = members.iter().map(Mongod::port).collect();
+        form_set(ports[0], &ports, &[])?;
+        let count = |has_role: fn(u16) -> bool| ports.iter().filter(|port| has_role(**port)).count();
+        members[0].process.wait_ready(STARTUP_TIMEOUT, || count(is_primary) == 1 && count(is_secondary) == 2)?;
+        Ok(Self(members))
+    }
+
+    /// Returns a URL that lists all members.
+    pub fn url(&self) -> String {
+        let hosts: Vec<_> = self.0.iter().map(|member| format!("127.0.0.1:{}", member.port)).collect();
+        format!("mongodb://{}/{DATABASE}?replicaSet={SET_NAME}", hosts.join(","))
+    }
+
+    /// Returns whether a member takes itself for the primary.
+    pub fn has_primary(&self) -> bool {
+        self.0.iter().any(|member| is_primary(member.port))
+    }
+
+    /// Kills the primary, which thus can't hand over to another member.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no primary.
+    pub fn kill_primary(&mut self) -> io::Result<()> {
+        let primary = self.0.iter().position(|member| is_primary(member.port));
+        let primary = primary.ok_or_else(|| io::Error::other("the replica set has no primary"))?;
+        self.0.remove(primary).process.kill().map(drop)
+    }
+}
+
+/// Tells the server on `port` to form a replica set of the members on `ports`.
+fn form_set(port: u16, ports: &[u16], settings: &[Vec<u8>]) -> io::Result<()> {
+    let member = |(index, port): (i32, &u16)| {
+        let fields = [number("_id", index), text("host", &format!("127.0.0.1:{port}"))];
+        element(DOCUMENT, &index.to_string(), &document(&fields))
+    };
+    let members = document(&Vec::from_iter((0..).zip(ports).map(member)));
+    let settings = element(DOCUMENT, "settings", &document(settings));
+    let configuration = document(&[text("_id", SET_NAME), element(ARRAY, "members", &members), settings]);
+    send(port, element(DOCUMENT, "replSetInitiate", &configuration)).map(drop)
+}
+
+fn is_secondary(port: u16) -> bool {
+    hello(port).is_ok_and(|reply| contains(&reply, &element(BOOLEAN, "secondary", &[1])))
 }
 
 /// Returns whether the server on this port answers, and takes itself for the primary.
