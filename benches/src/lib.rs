@@ -10,6 +10,7 @@ mod burst;
 mod comparison;
 mod counts;
 mod figure;
+mod jobs;
 mod rows;
 mod scale;
 mod service;

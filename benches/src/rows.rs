@@ -8,7 +8,7 @@ use crate::backends::{azure, etcd, kubernetes, local, mariadb, mongodb, postgres
 use crate::figure::Figure;
 use crate::service::{self, FAR};
 use crate::workload::Workload::{Contention, Pair, Tasks};
-use crate::{Options, Result, burst, counts, scale};
+use crate::{Options, Result, burst, counts, jobs, scale};
 
 pub(crate) struct Row {
     pub(crate) name: &'static str,
@@ -61,6 +61,9 @@ const ROWS: &[Row] = &[
     row("tasks-postgres", POSTGRES, |o| Box::pin(postgres::advisory(o, Tasks(16)))),
     row("burst-redis-warm", REDIS, |o| Box::pin(burst::compare(o, false))),
     row("burst-redis-cold", REDIS, |o| Box::pin(burst::compare(o, true))),
+    row("jobs-redis", REDIS, |o| Box::pin(jobs::on_redis(o))),
+    row("jobs-postgres", POSTGRES, |o| Box::pin(jobs::on_sessions(o))),
+    row("jobs-sqlx", POSTGRES, |o| Box::pin(jobs::on_sqlx(o))),
     Row { tools: counts::TOOLS, ..row("counts-redis-one", REDIS, |o| Box::pin(counts::on_redis(o, 1))) },
     Row { tools: counts::TOOLS, ..row("counts-redis-many", REDIS, |o| Box::pin(counts::on_redis(o, 64))) },
     row("contention-file", None, |o| Box::pin(local::file(o, Contention(16)))),
