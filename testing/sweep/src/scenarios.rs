@@ -32,6 +32,7 @@ pub(crate) const SCENARIOS: &[Scenario] = &[
     Scenario { name: "job", phases: &[Acquire, End], run: job },
     Scenario { name: "tick", phases: &[Acquire, End], run: tick },
     Scenario { name: "takeover", phases: &[Acquire, Handoff], run: takeover },
+    Scenario { name: "watch", phases: &[Acquire, Handoff], run: watch },
     Scenario { name: "attempt", phases: &[Login, Acquire, End], run: attempt },
 ];
 
@@ -59,11 +60,7 @@ fn wait(case: &mut Case<'_>) -> io::Result<()> {
 fn wait_with(case: &mut Case<'_>, arguments: &str) -> io::Result<()> {
     let rival = case.start("rival", "run -n")?;
     case.wait_for_event(rival, "job-started")?;
-    let subject = case.start_subject(arguments)?;
-    case.wait_for_event(subject, "waiting")?;
-    case.pause(QUEUE_TIME)?;
-    case.wait_up_to(TARGET_TIMEOUT, |case| !case.trace.lock().awaits_target())?;
-    case.verdict.require(case[subject].output.starts() == 0, "two holders");
+    let subject = start_waiter(case, arguments)?;
 
     case.enter(Handoff);
     case[rival].finish_job()?;
@@ -72,6 +69,16 @@ fn wait_with(case: &mut Case<'_>, arguments: &str) -> io::Result<()> {
     case.verdict.require_run(&rival);
     case.verdict.judge_run(&subject);
     require_free(case, "run")
+}
+
+/// Starts the subject behind a holder, and lets it wait until the exchange to break has begun.
+fn start_waiter(case: &mut Case<'_>, arguments: &str) -> io::Result<ClientId> {
+    let subject = case.start_subject(arguments)?;
+    case.wait_for_event(subject, "waiting")?;
+    case.pause(QUEUE_TIME)?;
+    case.wait_up_to(TARGET_TIMEOUT, |case| !case.trace.lock().awaits_target())?;
+    case.verdict.require(case[subject].output.starts() == 0, "two holders");
+    Ok(subject)
 }
 
 fn job(case: &mut Case<'_>) -> io::Result<()> {
@@ -86,6 +93,19 @@ fn tick(case: &mut Case<'_>) -> io::Result<()> {
 /// The holder records no start, like a winner that dies. So the subject must not skip, whichever of its reads fails.
 fn takeover(case: &mut Case<'_>) -> io::Result<()> {
     wait_with(case, "run --skip-if-held --tick a -w 30s")
+}
+
+/// The holder runs the subject's tick. A failed read must not look like a crash, for which the subject would repeat it.
+fn watch(case: &mut Case<'_>) -> io::Result<()> {
+    let rival = case.start("rival", "run --tick a")?;
+    case.wait_for_event(rival, "job-started")?;
+    let subject = start_waiter(case, "run --retry-failed --tick a -w 30s")?;
+
+    case.enter(Handoff);
+    let rival = case.finish(rival)?;
+    let subject = case.finish(subject)?;
+    case.verdict.judge_tick(&subject, &rival);
+    require_free(case, "run --tick b")
 }
 
 fn two_machines(case: &mut Case<'_>, tick: &str, next: &str) -> io::Result<()> {
