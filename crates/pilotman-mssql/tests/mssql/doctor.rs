@@ -79,7 +79,7 @@ async fn findings_appear_and_vanish() {
     assert!(
         finding_about(&locks.diagnose().await.unwrap(), "waiting")
             .what
-            .contains("worker thread of the server, up to 16")
+            .contains("worker thread of the server, up to 4")
     );
     for (about, healthy_text, change, (severity, changed_text)) in FINDINGS {
         for is_changed in [false, true, false] {
