@@ -10,6 +10,9 @@ use crate::exchange::Phase::{self, Acquire, End, Handoff, Login, Work};
 /// The time for a waiter to join the server's queue, or to poll.
 const QUEUE_TIME: Duration = Duration::from_millis(500);
 
+/// The time for which a job with a tick only reads its record, in case the holder records a start. Then it queues.
+const START_GRACE: Duration = Duration::from_secs(2);
+
 /// How much longer than in the healthy run a phase lasts, if its target has not begun.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -54,13 +57,13 @@ fn attempt(case: &mut Case<'_>) -> io::Result<()> {
 }
 
 fn wait(case: &mut Case<'_>) -> io::Result<()> {
-    wait_with(case, "run -w 30s")
+    wait_with(case, "run -w 30s", QUEUE_TIME)
 }
 
-fn wait_with(case: &mut Case<'_>, arguments: &str) -> io::Result<()> {
+fn wait_with(case: &mut Case<'_>, arguments: &str, wait_time: Duration) -> io::Result<()> {
     let rival = case.start("rival", "run -n")?;
     case.wait_for_event(rival, "job-started")?;
-    let subject = start_waiter(case, arguments)?;
+    let subject = start_waiter(case, arguments, wait_time)?;
 
     case.enter(Handoff);
     case[rival].finish_job()?;
@@ -71,11 +74,11 @@ fn wait_with(case: &mut Case<'_>, arguments: &str) -> io::Result<()> {
     require_free(case, "run")
 }
 
-/// Starts the subject behind a holder, and lets it wait until the exchange to break has begun.
-fn start_waiter(case: &mut Case<'_>, arguments: &str) -> io::Result<ClientId> {
+/// Starts the subject behind a holder, and lets it wait for `wait_time` and until its target has begun.
+fn start_waiter(case: &mut Case<'_>, arguments: &str, wait_time: Duration) -> io::Result<ClientId> {
     let subject = case.start_subject(arguments)?;
     case.wait_for_event(subject, "waiting")?;
-    case.pause(QUEUE_TIME)?;
+    case.pause(wait_time)?;
     case.wait_up_to(TARGET_TIMEOUT, |case| !case.trace.lock().awaits_target())?;
     case.verdict.require(case[subject].output.starts() == 0, "two holders");
     Ok(subject)
@@ -92,14 +95,14 @@ fn tick(case: &mut Case<'_>) -> io::Result<()> {
 
 /// The holder records no start, like a winner that dies. So the subject must not skip, whichever of its reads fails.
 fn takeover(case: &mut Case<'_>) -> io::Result<()> {
-    wait_with(case, "run --skip-if-held --tick a -w 30s")
+    wait_with(case, "run --skip-if-held --tick a -w 30s", START_GRACE + QUEUE_TIME)
 }
 
 /// The holder runs the subject's tick. A failed read must not look like a crash, for which the subject would repeat it.
 fn watch(case: &mut Case<'_>) -> io::Result<()> {
     let rival = case.start("rival", "run --tick a")?;
     case.wait_for_event(rival, "job-started")?;
-    let subject = start_waiter(case, "run --retry-failed --tick a -w 30s")?;
+    let subject = start_waiter(case, "run --retry-failed --tick a -w 30s", QUEUE_TIME)?;
 
     case.enter(Handoff);
     let rival = case.finish(rival)?;
