@@ -43,6 +43,7 @@ enum ModeFormat {
     Permit(u32),
     Leader,
     Job { tick: u64, at_least: Duration },
+    Scheduled { period: Duration, retries_failed: bool },
 }
 
 #[derive(Serialize, Deserialize)]
