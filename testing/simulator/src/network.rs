@@ -74,7 +74,9 @@ impl Link {
 
     /// Decides whether a message has a fault that happens to `percent` of them. Returns a time of up to `longest`.
     fn message_fault(&self, percent: u64, longest: Duration) -> Option<Duration> {
-        (self.world.now() + MAX_DELAY < self.network.plan.healed() && self.world.chance(percent)).then(|| {
+        let plan = &self.network.plan;
+        let now = self.world.now();
+        (now + MAX_DELAY < plan.healed() && !plan.is_calm(now) && self.world.chance(percent)).then(|| {
             let length = self.world.up_to(longest / self.world.pick(&[1, 5]));
             self.world.fault(Some(self.process), Fault::Message, length);
             length

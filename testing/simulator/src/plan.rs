@@ -277,6 +277,13 @@ impl Plan {
         self.lease.max(MAX_FAULT_LENGTH)
     }
 
+    /// Returns whether messages are spared at this time, so that the loop of a job can catch up. Otherwise each attempt
+    /// could lose its lock, until the pause between attempts reaches beyond the next due time.
+    pub(crate) fn is_calm(&self, time: Duration) -> bool {
+        let seconds_since_due = time.as_secs() % PERIOD.as_secs();
+        self.workloads.contains(&Workload::Schedules) && seconds_since_due >= PERIOD.as_secs() / 4
+    }
+
     /// Returns the time by which all faults have ended.
     pub(crate) fn healed(&self) -> Duration {
         self.faults_end + self.longest_fault()

@@ -101,4 +101,8 @@ fn seeds_that_found_faults_pass() {
     assert_clean([123_354, 174_414, 227_532, 284_711].map(Run::new));
     // The polls of two waits always overlapped, so neither showed the holder.
     assert_clean([Run::new(172_359)]);
+    // A job gave up recording its success after 4 s, although its lock survived the outage.
+    assert_clean([47, 107, 1047].map(Run::new));
+    // Its last write was sent into the outage, and timed out when the server was back.
+    assert_clean([Run::new(7927)]);
 }
