@@ -108,7 +108,7 @@ impl Plan {
             _ if crate::is_crowd(seed) => Self::crowd(world),
             _ if crate::is_burst(seed) => Self::burst(world),
             _ if crate::has_long_outages(seed) => Self::long_outages(world, 4),
-            1..=6 => Self::quiet(world),
+            1..=6 | 8 => Self::quiet(world),
             11..=12 => Self::restarts(world),
             13..=14 => Self::many_ticks(world),
             15 => Self::single_waits(world),
