@@ -48,16 +48,16 @@ fn due_time_runs_once(url: &str, name: &str) {
     let scheduled = || current.run(url, &["run", "--schedule", &schedule, name, "printenv", "PILOTMAN_TICK"]).expect(0);
     let released_runs =
         |tick: &str| run(&released, url, &format!("run --tick {tick} NAME echo ran"), name).expect(0) == "ran\n";
-    let release_reads_the_run = || {
+    let release_reads_the_run = |state: &str| {
         let job = released.json(url, &["jobs", "--json", "--max-age", "1h", name])[0].take();
-        assert_eq!(json!([job["state"], job["last_run"]["tick"]]), json!(["succeeded", tick]));
+        assert_eq!(json!([job["state"], job["last_run"]["tick"]]), json!([state, tick]));
         assert!(!released_runs(&tick), "the release has repeated the due time");
     };
 
     assert_eq!(scheduled().trim(), tick);
-    release_reads_the_run();
+    release_reads_the_run("succeeded");
     run(&current, url, "jobs --forget NAME", name).expect(0);
-    release_reads_the_run();
+    release_reads_the_run(if released.has_option("jobs", "--forget") { "retired" } else { "succeeded" });
 
     // The release erases what it doesn't know, but keeps the ticks.
     assert!(released_runs("backfill"));

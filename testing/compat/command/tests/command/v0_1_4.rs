@@ -72,6 +72,7 @@ fn check_alerts_for_a_failed_job_until_it_is_forgotten() {
     assert_eq!(run(&scratch, "jobs -q --forget bad").expect(0), "");
     let jobs = document("array of schedule", &run(&scratch, "jobs --check --json").expect(0));
     assert_eq!(json!([jobs[0]["name"], jobs[1]]), json!(["good", null]));
+    assert_eq!(document("array of job", &run(&scratch, "jobs --json bad").expect(0))[0]["state"], "retired");
 }
 
 #[test]
