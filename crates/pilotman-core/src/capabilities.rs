@@ -150,6 +150,10 @@ pub struct Capabilities {
     /// Replaces the default operation timeout, for a server that can be slow. A lock gets a third of its lease at most.
     #[doc(hidden)]
     pub default_timeout: Option<Duration>,
+    /// How long the servers take at most to replace a leader that hangs, with their default settings. Waits and jobs
+    /// outlast that, as long as [a member answers](crate::backend::Backend::any_member_answers).
+    #[doc(hidden)]
+    pub failover: Option<Duration>,
     /// How often to make an attempt during a queued wait, if the backend can't notice that the wait has fallen silent.
     #[doc(hidden)]
     pub wait_probe_interval: Option<Duration>,

@@ -118,6 +118,7 @@ impl<S: Store> Backend for StoreBackend<S> {
         can.fencing = Fencing::Always;
         can.fencing_scope = "Tokens follow the store's clock, so they also increase over a deleted or restored record.";
         can.default_timeout = S::DEFAULT_TIMEOUT;
+        can.failover = S::FAILOVER;
         (can.waiting, can.bounds_attempts, can.queues_single_attempts) = (Waiting::Queue, true, true);
         can.lease = Some(LeaseBounds::new(SHORTEST_LEASE, LONGEST_LEASE, Some(S::DEFAULT_LEASE)));
         let longest_pause = S::POLL.map_or(Duration::ZERO, |(_, longest)| longest);
@@ -146,6 +147,10 @@ impl<S: Store> Backend for StoreBackend<S> {
 
     fn ready_to_read(&self) -> Option<BoxFuture<'_, Result<()>>> {
         if self.requests.is_ready() { None } else { Some(Box::pin(self.requests.ready())) }
+    }
+
+    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.store().any_member_answers())
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {

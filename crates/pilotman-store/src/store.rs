@@ -49,6 +49,10 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     #[doc(hidden)]
     const DEFAULT_TIMEOUT: Option<Duration> = None;
 
+    /// How long the servers take at most to replace a leader that hangs, with their default settings.
+    #[doc(hidden)]
+    const FAILOVER: Option<Duration> = None;
+
     /// Whether the store implements [`delete`](Self::delete).
     const DELETES: bool = false;
 
@@ -115,6 +119,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     #[doc(hidden)]
     fn delete_batch(&self, _: &[(String, Self::Version)]) -> impl Future<Output = Result<Option<Vec<bool>>>> + Send {
         async { Ok(None) }
+    }
+
+    /// Returns whether any member of the cluster answers, even without a leader. Needs a [`FAILOVER`](Self::FAILOVER).
+    #[doc(hidden)]
+    fn any_member_answers(&self) -> impl Future<Output = bool> + Send {
+        async { false }
     }
 
     /// Returns how many requests may run at once. Others wait their turn before their time limit starts.

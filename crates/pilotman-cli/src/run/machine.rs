@@ -236,8 +236,11 @@ impl<'a> Round<'a> {
                 Err(Stop::Failed(failure)) => failure,
                 result => return result,
             };
-            let claim = self.claim.as_mut().zip(failure.cause.clone());
-            let pause = claim.and_then(|(claim, error)| claim.pause_after(error).ok());
+            let Some((claim, error)) = self.claim.as_mut().zip(failure.cause.clone()) else {
+                return Err(failure.into());
+            };
+            let decided = main_loop.within(self.wait.end(), claim.pause_after(error));
+            let pause = interruptible(main_loop, decided).await?.and_then(Result::ok);
             let Some(pause) = pause.filter(|pause| now().after(*pause) < self.wait.end()) else {
                 return Err(failure.into());
             };

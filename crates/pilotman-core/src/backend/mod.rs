@@ -273,6 +273,13 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         self.ready()
     }
 
+    /// Returns whether any member of the cluster answers, even without a leader. The engine asks before it gives up
+    /// in an outage, if the backend has a [`failover`](Capabilities::failover). It drops the future after a second.
+    #[doc(hidden)]
+    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
+        Box::pin(std::future::ready(false))
+    }
+
     /// Tries once to acquire the lock. It does not wait for holders.
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>>;
 

@@ -73,6 +73,7 @@ use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, LossReason, Nam
 
 mod acquire;
 mod contention;
+mod failover;
 mod hold;
 mod lock_queue;
 pub(crate) mod queue;
@@ -122,6 +123,7 @@ pub(crate) struct Engine {
     pub(crate) pace: Arc<Pace>,
     /// Shared by all jobs, which would otherwise each log the same outage.
     pub(crate) outage_log: OutageLog,
+    member_check: Arc<tokio::sync::Mutex<failover::MemberCheck>>,
     closed: AtomicBool,
     /// Notified when `closed` is set.
     closing: Notify,
@@ -168,6 +170,7 @@ impl Engine {
             enqueued: Mutex::default(),
             unanswered: AtomicU64::new(0),
             outage_log: OutageLog::default(),
+            member_check: Arc::default(),
             closed: AtomicBool::new(false),
             closing: Notify::new(),
             has_given_up: AtomicBool::new(false),

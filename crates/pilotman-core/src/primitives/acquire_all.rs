@@ -16,7 +16,6 @@ use std::time::Duration;
 use super::all::MultiGuard;
 use super::guard::Guard;
 use super::lock::Lock;
-use crate::backend::SHORT_OUTAGE;
 use crate::clock::{Sleep, Time};
 use crate::engine::{Engine, Entry, Ownership, Wait};
 use crate::select::within;
@@ -359,7 +358,7 @@ impl AcquireAll {
                 .with_lock(lock.name())
                 .with_backend(self.engine.kind)
                 .may_have_taken_effect();
-            if clock.now().since(began) >= SHORT_OUTAGE && !lock.should_retry(&error) {
+            if !lock.should_retry(&error) && !self.engine.outlasts(&error, began).await {
                 return Err(error);
             }
             Sleep::new(clock.clone(), CONFIRMATION_INTERVAL).await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::JobClaim;
-use crate::backend::{OPERATION_LIMIT, SHORT_OUTAGE};
+use crate::backend::OPERATION_LIMIT;
 use crate::clock::{Sleep, Time};
 use crate::engine::Engine;
 use crate::error::Cause;
@@ -56,6 +56,9 @@ impl Acquisition {
         on_refusal: impl Future<Output = ()>,
         on_outage: impl Fn(&Error),
     ) -> Result<Option<T>> {
+        // A job's claim begins again by itself during a failover.
+        let awaits_failover = self.waits && claim.is_none();
+        let mut failing_since = None;
         loop {
             let error = match acquire(Duration::ZERO).await {
                 Ok(None) if self.waits => {
@@ -67,9 +70,14 @@ impl Acquisition {
                     self.outage.replace(Some(error));
                     break;
                 }
-                Err(error) if self.engine.clock.now() < self.end && self.outlasts(&error) => error,
+                Err(error) if self.engine.clock.now() < self.end => error,
                 result => return result,
             };
+            let since = *failing_since.get_or_insert(self.engine.clock.now());
+            let goes_on = self.outlasts(&error) || awaits_failover && self.engine.is_failing_over(&error, since).await;
+            if !goes_on {
+                return Err(error);
+            }
             if self.outage.borrow().is_none() {
                 on_outage(&error);
                 self.outage.replace(Some(error));
@@ -128,8 +136,14 @@ impl Acquisition {
                     self.outage.replace(Some(error.clone()));
                 }
             }
-            if clock.now() >= end || clock.now().since(last_refusal) >= SHORT_OUTAGE && !self.retries_unreachable {
+            if clock.now() >= end {
                 return outage.map_or(Ok(None), Err);
+            }
+            if let Some(error) = outage
+                && !self.retries_unreachable
+                && !self.engine.outlasts(&error, last_refusal).await
+            {
+                return Err(error);
             }
             self.pause(pause).await;
             pause = (pause * 2).min(RETRY_INTERVAL);

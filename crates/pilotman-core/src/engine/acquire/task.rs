@@ -80,11 +80,21 @@ enum Round {
     Suspected,
 }
 
+/// What the acquire task knows about the latest outage.
+#[derive(Default)]
+struct Outage {
+    /// When its first error came.
+    began: Option<Time>,
+    /// Until when the wait goes on even if no server answers.
+    retry_until: Time,
+}
+
 impl AcquireTask {
     /// The rare paths are boxed, because each waiting lock keeps one of these futures.
     async fn run(mut self, mut slot: Option<AttemptSlot>) {
         let clock = self.lock_queue.engine.clock.clone();
-        let (mut retry_until, mut resumed) = (Time::ZERO, None);
+        let mut outage = Outage::default();
+        let mut resumed = None;
         loop {
             if !self.lock_queue.queue().needs_task() {
                 self.ended = true;
@@ -100,7 +110,7 @@ impl AcquireTask {
             let since = self.lock_queue.queue().first_waiter().map_or(round_began, |waiter| waiter.since);
             slot = slot.or_else(|| self.lock_queue.try_admit(since, round_began));
             if slot.is_none() && self.lock_queue.engine.admission.is_some() {
-                slot = Box::pin(self.wait_for_slot(since, &mut retry_until)).await;
+                slot = Box::pin(self.wait_for_slot(since, &mut outage)).await;
                 continue;
             }
             // Unless the round ends in a grant, the `AttemptGuard` abandons the attempt. That removes whatever the
@@ -121,13 +131,12 @@ impl AcquireTask {
                 Ok(Round::Suspected) => {
                     attempt.begin_request(true);
                     drop(attempt);
-                    Box::pin(self.poll(Duration::ZERO, &mut retry_until)).await;
+                    Box::pin(self.poll(Duration::ZERO, &mut outage)).await;
                 }
-                Err(error) if self.outlasts(&error, &mut retry_until) => {
+                Err(error) if Box::pin(self.outlasts(&error, &mut outage)).await => {
                     let is_rejected = resumed.is_some_and(|resumed| clock.now().since(resumed) < REJECTED_WITHIN);
                     attempt.abandon_in_background(&error);
-                    Box::pin(self.poll(if is_rejected { SHORT_OUTAGE } else { Duration::ZERO }, &mut retry_until))
-                        .await;
+                    Box::pin(self.poll(if is_rejected { SHORT_OUTAGE } else { Duration::ZERO }, &mut outage)).await;
                     resumed = Some(clock.now());
                 }
                 Err(error) => Box::pin(self.fail(attempt, &error, round_began)).await,
@@ -136,28 +145,39 @@ impl AcquireTask {
     }
 
     /// Waits in the first waiter's place. Returns `None` if the waiters have left or failed, or the server is silent.
-    async fn wait_for_slot(&self, since: Time, retry_until: &mut Time) -> Option<AttemptSlot> {
-        self.while_needed(self.lock_queue.admit(since, Wait::Forever, false)).await?.unwrap_or_else(|error| {
-            if !self.outlasts(&error, retry_until) {
-                self.lock_queue.fail_all_waiters(&error);
-            }
-            None
-        })
+    async fn wait_for_slot(&self, since: Time, outage: &mut Outage) -> Option<AttemptSlot> {
+        let error = match self.while_needed(self.lock_queue.admit(since, Wait::Forever, false)).await? {
+            Ok(slot) => return slot,
+            Err(error) => error,
+        };
+        if !self.outlasts(&error, outage).await {
+            self.lock_queue.fail_all_waiters(&error);
+        }
+        None
     }
 
-    /// Records an error, and returns whether the wait goes on. A wait that has seen a rival survives a short outage.
-    /// Outages include a wait that the server cancelled or rejected, a killed session and a server shutdown.
-    fn outlasts(&self, error: &Error, retry_until: &mut Time) -> bool {
-        let (lock_queue, now) = (&self.lock_queue, self.lock_queue.engine.clock.now());
+    /// Records an error, and returns whether the wait goes on. Every wait survives a failover, and one that has seen a
+    /// rival also survives a short outage. Outages include a wait that the server cancelled or rejected, a killed
+    /// session and a server shutdown.
+    async fn outlasts(&self, error: &Error, outage: &mut Outage) -> bool {
+        let lock_queue = &self.lock_queue;
+        let now = lock_queue.engine.clock.now();
         let waits_since = lock_queue.queue().first_waiter().map_or(now, |waiter| waiter.since);
-        if lock_queue.note_outage(error.clone(), waits_since) {
-            *retry_until = now.after(SHORT_OUTAGE);
+        let has_seen_rival = lock_queue.note_outage(error.clone(), waits_since);
+        if has_seen_rival {
+            outage.retry_until = now.after(SHORT_OUTAGE);
         }
-        lock_queue.should_retry(error) || error.is_outage() && now < *retry_until
+        let began = match outage.began {
+            Some(began) if began >= waits_since && !has_seen_rival => began,
+            _ => now,
+        };
+        outage.began = Some(began);
+        let is_short = error.is_outage() && now < outage.retry_until;
+        is_short || lock_queue.should_retry(error) || lock_queue.engine.is_failing_over(error, began).await
     }
 
     /// Makes attempts for at least `period`, and until they show a rival, so that the wait can resume.
-    async fn poll(&self, period: Duration, retry_until: &mut Time) {
+    async fn poll(&self, period: Duration, outage: &mut Outage) {
         let (lock_queue, clock) = (&self.lock_queue, &self.lock_queue.engine.clock);
         let (began, mut pause) = (clock.now(), self.min_poll_interval());
         // A failed probe doesn't end the wait, and can hold the lock while it fails. So one probe after another could
@@ -182,7 +202,7 @@ impl AcquireTask {
                 }
                 // A grant that no waiter took is dropped, which releases it.
                 Ok(_) => return,
-                Err(error) if self.outlasts(&error, retry_until) => may_probe = true,
+                Err(error) if self.outlasts(&error, outage).await => may_probe = true,
                 Err(error) => return lock_queue.fail_all_waiters(&error),
             }
         }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backend::{Attempt, AttemptId, BoxFuture, Holding, Released, SHORT_OUTAGE};
+use crate::backend::{Attempt, AttemptId, BoxFuture, Holding, Released};
 use crate::clock::Sleep;
 use crate::engine::release::releaser::Delay;
 use crate::engine::{LockQueue, Ownership};
@@ -119,12 +119,14 @@ impl LockQueue {
         Arc::new(Holding { attempt: Attempt { id, spec: self.spec.clone(), waits: false }, state: None })
     }
 
-    /// Repeats a request for [`SHORT_OUTAGE`]. Also returns whether a failed one may have taken effect.
+    /// Repeats a request during a short outage or a failover. Also returns whether a failed one may have taken effect.
     async fn repeat_in_outage<'a, T: Send>(
         &self,
         request: impl Fn() -> BoxFuture<'a, Result<T>> + Send,
     ) -> (Result<T>, bool) {
-        let (engine, mut deadline, mut is_uncertain) = (&self.engine, None, false);
+        let engine = &self.engine;
+        let mut failing_since = None;
+        let mut is_uncertain = false;
         loop {
             let ready = if let Some(ready) = engine.backend.ready() { ready.await } else { Ok(()) };
             let error = match ready {
@@ -135,8 +137,8 @@ impl LockQueue {
                 Err(error) => error.no_effect(true),
             };
             is_uncertain |= !error.has_no_effect();
-            let now = engine.clock.now();
-            if !error.is_outage() || now >= *deadline.get_or_insert(now.after(SHORT_OUTAGE)) {
+            let since = *failing_since.get_or_insert(engine.clock.now());
+            if !engine.outlasts(&error, since).await {
                 return (Err(error), is_uncertain);
             }
             Sleep::new(engine.clock.clone(), RETRY_INTERVAL).await;

@@ -117,7 +117,7 @@ impl Job {
                 },
                 Err(error) => (error, None),
             };
-            let pause = match claim.pause_after(error) {
+            let pause = match claim.pause_after(error).await {
                 Ok(pause) => pause,
                 Err(error) => break (Err(error), guard),
             };

@@ -185,7 +185,7 @@ impl JobClaim {
                 result => return result,
             };
             guard.ensure_held()?;
-            let pause = self.pause_after(error)?;
+            let pause = self.pause_after(error).await?;
             Sleep::new(self.job.mutex.engine().clock.clone(), pause).await;
         }
     }
@@ -294,13 +294,13 @@ impl JobClaim {
     }
 
     /// Returns the pause before the next attempt, or the error if it is final.
-    pub fn pause_after(&mut self, error: Error) -> Result<Duration> {
+    pub async fn pause_after(&mut self, error: Error) -> Result<Duration> {
         if error.kind() == ErrorKind::Lost {
             self.loss = Some(error.clone());
         }
         self.had_unsettled = self.has_unsettled();
         let may_pass = self.may_pass(&error);
-        match self.retries.pause_after(&self.job, &error, may_pass) {
+        match self.retries.pause_after(&self.job, &error, may_pass).await {
             Some(pause) => {
                 let engine = self.job.mutex.engine();
                 engine.outage_log.note_error(engine.clock.now(), self.job.mutex.name(), "a job can't start", &error);

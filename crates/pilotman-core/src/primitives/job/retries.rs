@@ -39,6 +39,8 @@ pub(super) struct StartRetries {
     first_loss: Option<Time>,
     /// The engine's count before the first attempt. An error tells only of the last request of its call.
     unanswered: u64,
+    /// The time of the first error of any kind.
+    failing_since: Option<Time>,
     has_failed: bool,
     has_won: bool,
     has_given_up: bool,
@@ -50,6 +52,7 @@ impl StartRetries {
             first_error: None,
             first_loss: None,
             unanswered: job.mutex.engine().unanswered(),
+            failing_since: None,
             has_failed: false,
             has_won: false,
             has_given_up: false,
@@ -61,6 +64,7 @@ impl StartRetries {
             self.has_won = true;
             // An error before the grant must not use up the time for recording the start.
             self.first_error = None;
+            self.failing_since = None;
         }
     }
 
@@ -70,11 +74,26 @@ impl StartRetries {
     }
 
     /// Returns the pause before the next try, or `None` if `error` is final. Unless it `may_pass`, only a loss isn't.
-    pub(super) fn pause_after(&mut self, job: &Job, error: &Error, may_pass: bool) -> Option<Duration> {
+    pub(super) async fn pause_after(&mut self, job: &Job, error: &Error, may_pass: bool) -> Option<Duration> {
+        if self.has_given_up {
+            return None;
+        }
+        let engine = job.mutex.engine();
+        let now = engine.clock.now();
+        let since = *self.failing_since.get_or_insert(now);
+        if let Some(pause) = self.pause_within_limit(job, error, may_pass) {
+            return Some(pause);
+        }
+        // A failover would make all machines give up together, even at their first login.
+        let awaits_leader = !job.is_interrupted() && engine.is_failing_over(error, since).await;
+        awaits_leader.then(|| pause(error, now.since(since)))
+    }
+
+    fn pause_within_limit(&mut self, job: &Job, error: &Error, may_pass: bool) -> Option<Duration> {
         let engine = job.mutex.engine();
         let now = engine.clock.now();
         let is_loss = error.loss().is_some_and(|reason| *reason != LossReason::HoldLimit);
-        if self.has_given_up || !(engine.adapter.has_outages && (is_loss || may_pass)) {
+        if !(engine.adapter.has_outages && (is_loss || may_pass)) {
             return None;
         }
         if is_loss {

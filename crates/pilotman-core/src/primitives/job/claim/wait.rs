@@ -113,7 +113,7 @@ impl JobClaim {
                 }
                 Err(error) => {
                     let since = *failing_since.get_or_insert(clock.now());
-                    if !self.outlasts(&error, since) {
+                    if !self.outlasts(&error, since).await {
                         return Err(error);
                     }
                     pause = pause.min(OUTAGE_PAUSE);
@@ -124,9 +124,9 @@ impl JobClaim {
     }
 
     /// Returns whether the watch goes on after an error. The rule is that of a wait in the queue.
-    fn outlasts(&self, error: &Error, failing_since: Time) -> bool {
-        let is_short = self.clock().now().since(failing_since) < SHORT_OUTAGE;
-        error.is_outage() && is_short || self.job.mutex.should_retry(error)
+    async fn outlasts(&self, error: &Error, failing_since: Time) -> bool {
+        let mutex = &self.job.mutex;
+        mutex.should_retry(error) || mutex.engine().outlasts(error, failing_since).await
     }
 
     /// Reads the record until it gives a reason to skip, or shows a new start that can be watched.

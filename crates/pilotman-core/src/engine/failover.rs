@@ -1,0 +1,59 @@
+//! Tells a cluster that is replacing its leader from one that is down.
+//!
+//! Requests fail in the same way in both cases. But a failover ends by itself, and all clients meet it together, so
+//! giving up would fail every waiter and leave a job's tick to nobody.
+
+use std::time::Duration;
+
+use super::Engine;
+use crate::Error;
+use crate::backend::SHORT_OUTAGE;
+use crate::clock::Time;
+use crate::select::within;
+
+/// How long the members get to answer. They need no leader for that, so silence means that they are down.
+const ANSWER_LIMIT: Duration = Duration::from_secs(1);
+
+/// Whether a member answered when the members were last asked.
+#[derive(Default)]
+pub(super) struct MemberCheck {
+    has_answer: bool,
+    valid_until: Time,
+}
+
+impl Engine {
+    /// Returns whether `error` belongs to a short outage or a failover, which the caller first met at `since`.
+    pub(crate) async fn outlasts(&self, error: &Error, since: Time) -> bool {
+        let is_short = error.is_outage() && self.clock.now() < since.after(SHORT_OUTAGE);
+        is_short || self.is_failing_over(error, since).await
+    }
+
+    /// Returns whether a normal failover explains `error`, in an outage that the caller first met at `since`.
+    pub(crate) async fn is_failing_over(&self, error: &Error, since: Time) -> bool {
+        let Some(failover) = self.capabilities.failover else { return false };
+        if !error.is_outage() || self.clock.now() >= since.after(failover) {
+            return false;
+        }
+        // Boxed, because this rare path is a part of every wait's future.
+        Box::pin(self.any_member_answers()).await
+    }
+
+    /// Asks the members, once for all callers that meet the outage together.
+    async fn any_member_answers(&self) -> bool {
+        let backend = self.backend.clone();
+        let clock = self.clock.clone();
+        let last_check = self.member_check.clone();
+        let ask = async move {
+            let mut check = last_check.lock().await;
+            if clock.now() >= check.valid_until {
+                let has_answer = within(&clock, ANSWER_LIMIT, backend.any_member_answers()).await == Some(true);
+                // Silence ends waits, so it counts only for the callers that are asking now.
+                let validity = if has_answer { SHORT_OUTAGE } else { ANSWER_LIMIT };
+                *check = MemberCheck { has_answer, valid_until: clock.now().after(validity) };
+            }
+            Ok(check.has_answer)
+        };
+        // Without the I/O runtime, no later request could succeed either.
+        self.on_io(ask).await.unwrap_or(false)
+    }
+}
