@@ -208,6 +208,28 @@ impl EtcdCluster {
         }
     }
 
+    /// Makes the leader step down in favour of `member`, and waits until that one leads.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `member` is killed, frozen or cut off, or if the leader refuses.
+    pub fn move_leader(&self, member: usize) -> io::Result<()> {
+        let status = self.run(&["endpoint", "status"])?;
+        let address = format!("{}, ", hosts(&[self.members[member].port]));
+        let id = status.lines().find_map(|line| line.strip_prefix(&address)?.split(", ").next());
+        let id = id.ok_or_else(|| io::Error::other(format!("member {member} has no status:\n{status}")))?;
+        self.run(&["move-leader", id]).map(drop)
+    }
+
+    /// Returns a member's log.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file can't be read.
+    pub fn log(&self, member: usize) -> io::Result<String> {
+        fs::read_to_string(&self.members[member].launcher.log)
+    }
+
     fn healthy(&self) -> Vec<usize> {
         let is_healthy =
             |member: &Member| member.state == State::Running && !member.peer.as_ref().is_some_and(Peer::is_cut_off);
