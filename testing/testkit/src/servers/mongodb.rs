@@ -2,7 +2,7 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +21,8 @@ pub const MEMBER: [&str; 2] = ["--replSet", SET_NAME];
 
 const SET_NAME: &str = "rs";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// A frozen server accepts a connection and never answers.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(3);
 /// A fifth of the default, so that a failover is quick.
 const ELECTION_TIMEOUT_MS: i32 = 2000;
 
@@ -55,6 +57,8 @@ pub struct Mongod {
     // Drop order matters: the process must exit before its directory is removed.
     process: Process,
     port: u16,
+    program: PathBuf,
+    directory: PathBuf,
     _temp_dir: Option<Arc<TempDir>>,
 }
 
@@ -81,18 +85,19 @@ impl Mongod {
     }
 
     fn launch(program: &Path, directory: &Path, extra: &[&str], temp_dir: Option<Arc<TempDir>>) -> io::Result<Self> {
-        let (process, port) = port::start_on_free(|port| {
-            let mut command = Command::new(program);
-            command.args(["--bind_ip", "127.0.0.1", "--port", &port.to_string(), "--nounixsocket", "--quiet"]);
-            command.args(["--wiredTigerCacheSizeGB", "0.25", "--dbpath"]).arg(directory).args(extra);
-            for parameter in ["diagnosticDataCollectionEnabled=false", "enableTestCommands=1"] {
-                command.args(["--setParameter", parameter]);
-            }
-            let mut process = Process::spawn("mongod", command, &directory.join("mongod.log"))?;
-            process.wait_ready(STARTUP_TIMEOUT, || hello(port).is_ok())?;
-            Ok(process)
-        })?;
-        Ok(Self { process, port, _temp_dir: temp_dir })
+        let (process, port) = port::start_on_free(|port| spawn(program, directory, port, extra))?;
+        Ok(Self { process, port, program: program.to_owned(), directory: directory.to_owned(), _temp_dir: temp_dir })
+    }
+
+    /// Kills the server if it runs, and starts it on the same port and data, with these further arguments.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server doesn't start.
+    pub fn restart(&mut self, arguments: &[&str]) -> io::Result<()> {
+        self.process.kill()?;
+        self.process = spawn(&self.program, &self.directory, self.port, arguments)?;
+        Ok(())
     }
 
     /// Forms a replica set of the [members](MEMBER) on these ports, and waits until this server is its primary. A port
@@ -135,12 +140,23 @@ impl ReplicaSet {
     ///
     /// Fails if a server doesn't start, or the set doesn't form.
     pub fn start() -> io::Result<Self> {
-        let mut members = (0..3).map(|_| Mongod::start(&MEMBER)).collect::<io::Result<Vec<_>>>()?;
+        let members = (0..3).map(|_| Mongod::start(&MEMBER)).collect::<io::Result<Vec<_>>>()?;
         let ports: Vec<_> = members.iter().map(Mongod::port).collect();
         form_set(ports[0], &ports, &[])?;
+        let mut set = Self(members);
+        set.wait_healthy()?;
+        Ok(set)
+    }
+
+    /// Waits until one member is the primary and the two others are secondaries.
+    ///
+    /// # Errors
+    ///
+    /// Fails if that takes more than a minute.
+    pub fn wait_healthy(&mut self) -> io::Result<()> {
+        let ports: Vec<_> = self.0.iter().map(Mongod::port).collect();
         let count = |has_role: fn(u16) -> bool| ports.iter().filter(|port| has_role(**port)).count();
-        members[0].process.wait_ready(STARTUP_TIMEOUT, || count(is_primary) == 1 && count(is_secondary) == 2)?;
-        Ok(Self(members))
+        self.0[0].process.wait_ready(STARTUP_TIMEOUT, || count(is_primary) == 1 && count(is_secondary) == 2)
     }
 
     /// Returns a URL that lists all members.
@@ -154,16 +170,60 @@ impl ReplicaSet {
         self.0.iter().any(|member| is_primary(member.port))
     }
 
+    /// Returns the index of the primary.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no primary.
+    pub fn primary(&self) -> io::Result<usize> {
+        let primary = self.0.iter().position(|member| is_primary(member.port));
+        primary.ok_or_else(|| io::Error::other("the replica set has no primary"))
+    }
+
+    /// Returns a member's process, to kill, freeze or thaw it.
+    pub fn process(&mut self, index: usize) -> &mut Process {
+        self.0[index].process()
+    }
+
+    /// Kills a member if it runs, and starts it again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server doesn't start.
+    pub fn restart(&mut self, index: usize) -> io::Result<()> {
+        self.0[index].restart(&MEMBER)
+    }
+
+    /// Makes the primary hand over, like `rs.stepDown(10)`. It can't be elected for the next ten seconds.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no primary, or no secondary catches up.
+    pub fn step_down(&self) -> io::Result<()> {
+        send(self.0[self.primary()?].port, number("replSetStepDown", 10), STARTUP_TIMEOUT).map(drop)
+    }
+
     /// Kills the primary, which thus can't hand over to another member.
     ///
     /// # Errors
     ///
     /// Fails if there is no primary.
     pub fn kill_primary(&mut self) -> io::Result<()> {
-        let primary = self.0.iter().position(|member| is_primary(member.port));
-        let primary = primary.ok_or_else(|| io::Error::other("the replica set has no primary"))?;
-        self.0.remove(primary).process.kill().map(drop)
+        let primary = self.primary()?;
+        self.process(primary).kill().map(drop)
     }
+}
+
+fn spawn(program: &Path, directory: &Path, port: u16, extra: &[&str]) -> io::Result<Process> {
+    let mut command = Command::new(program);
+    command.args(["--bind_ip", "127.0.0.1", "--port", &port.to_string(), "--nounixsocket", "--quiet"]);
+    command.args(["--wiredTigerCacheSizeGB", "0.25", "--dbpath"]).arg(directory).args(extra);
+    for parameter in ["diagnosticDataCollectionEnabled=false", "enableTestCommands=1"] {
+        command.args(["--setParameter", parameter]);
+    }
+    let mut process = Process::spawn("mongod", command, &directory.join("mongod.log"))?;
+    process.wait_ready(STARTUP_TIMEOUT, || hello(port).is_ok())?;
+    Ok(process)
 }
 
 /// Tells the server on `port` to form a replica set of the members on `ports`.
@@ -175,7 +235,7 @@ fn form_set(port: u16, ports: &[u16], settings: &[Vec<u8>]) -> io::Result<()> {
     let members = document(&Vec::from_iter((0..).zip(ports).map(member)));
     let settings = element(DOCUMENT, "settings", &document(settings));
     let configuration = document(&[text("_id", SET_NAME), element(ARRAY, "members", &members), settings]);
-    send(port, element(DOCUMENT, "replSetInitiate", &configuration)).map(drop)
+    send(port, element(DOCUMENT, "replSetInitiate", &configuration), STARTUP_TIMEOUT).map(drop)
 }
 
 fn is_secondary(port: u16) -> bool {
@@ -188,17 +248,17 @@ pub fn is_primary(port: u16) -> bool {
 }
 
 fn hello(port: u16) -> io::Result<Vec<u8>> {
-    send(port, number("hello", 1))
+    send(port, number("hello", 1), HELLO_TIMEOUT)
 }
 
 /// Sends a command to the database `admin`, and returns the reply if it reports success.
-fn send(port: u16, command: Vec<u8>) -> io::Result<Vec<u8>> {
+fn send(port: u16, command: Vec<u8>, timeout: Duration) -> io::Result<Vec<u8>> {
     const OP_MSG: usize = 2013;
     let body = document(&[command, text("$db", "admin")]);
     // The length, two ids, the operation and its flags. The zero after them introduces the body.
     let header = [21 + body.len(), 1, 0, OP_MSG, 0].map(length).concat();
     let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
-    stream.set_read_timeout(Some(STARTUP_TIMEOUT))?;
+    stream.set_read_timeout(Some(timeout))?;
     stream.write_all(&[header, vec![0], body].concat())?;
     let (mut size, mut reply) = ([0; 4], Vec::new());
     stream.read_exact(&mut size)?;
