@@ -98,6 +98,9 @@ async fn queue_position_survives_a_reconnect() {
     let guard = ours.mutex("m").acquire().await.unwrap();
     let first = waiter(&cut_off.mutex("m"));
     queued(&node, "m", 1).await;
+    let waiters = "pilotman:waiters:mutex:{m}";
+    let entry = node.cli(&["HKEYS", waiters]).unwrap().items()[0].text().unwrap().to_owned();
+    let entry_expiry = || node.cli(&["HGET", waiters, &entry]).unwrap();
     let second = waiter(&other.mutex("m"));
     queued(&node, "m", 2).await;
     for how in [Cut::Close, Cut::Reset] {
@@ -105,6 +108,9 @@ async fn queue_position_survives_a_reconnect() {
         proxy.cut(how);
         eventually("it connects again", LONG, || proxy.connections() > before).await;
         listening(&node, 3).await;
+        // The next cut must not hit the login. A failed login is an outage, which may cost a waiter its place.
+        let expiry = entry_expiry();
+        eventually("the waiter uses its new connection", LONG, || entry_expiry() != expiry).await;
     }
     assert_eq!(guard.release().await.unwrap(), Release::Released);
     let first = granted("the first one is still the first", SHORT_TIMEOUT, first).await;
