@@ -32,6 +32,7 @@ mod connect;
 mod connector;
 mod dispatch;
 mod existing;
+mod failover;
 mod health;
 mod router;
 mod sentinel;

@@ -13,6 +13,7 @@ use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, Loss
 
 use crate::acquire::{grant, waiting};
 use crate::admin::{doctor, inspect, prune};
+use crate::connection::members;
 use crate::failure;
 use crate::holding::session_manager::SessionManager;
 use crate::holding::{observe, renewal};
@@ -103,6 +104,7 @@ impl Backend for ZooKeeperBackend {
         // Add a margin: heartbeats reach the ensemble's leader with a delay, and the leader checks for expired sessions
         // only once per tick.
         capabilities.frees_dead_holder_within = timeout + Duration::from_secs(4);
+        capabilities.failover = Some(members::FAILOVER);
         capabilities.inspect = true;
         capabilities.list = true;
         capabilities.force_release = true;
@@ -127,6 +129,10 @@ impl Backend for ZooKeeperBackend {
 
     fn physical_name(&self, target: &Target) -> Result<String> {
         Ok(self.lock(target)?.path.clone())
+    }
+
+    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
+        Box::pin(members::any_answers(&self.sessions.zookeeper))
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {

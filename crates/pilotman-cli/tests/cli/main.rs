@@ -30,6 +30,8 @@ mod elections;
 mod etcd;
 #[cfg(unix)]
 mod exit_status;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis", feature = "zookeeper"))]
+mod failover;
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
 mod guardian;
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]

@@ -1,5 +1,6 @@
 //! Tests that the record of a scheduled job says what really happened.
 
+mod failover;
 mod flaky;
 #[cfg(feature = "schedule")]
 mod logs;

@@ -111,6 +111,16 @@ impl Cluster {
         }
     }
 
+    pub(super) fn primaries(&self) -> Vec<ConnectionAddr> {
+        lock(&self.primaries).clone()
+    }
+
+    pub(super) async fn answers_ping(&self, server: ConnectionAddr) -> bool {
+        let ConnectionAddr::Tcp(host, port) = server else { return false };
+        let routing = RoutingInfo::SingleNode(SingleNodeRoutingInfo::ByAddress { host, port });
+        self.commands.route(&redis::cmd("PING"), routing).await.is_ok()
+    }
+
     fn lane(&self, slot: u16, cmd: &Cmd) -> Arc<Semaphore> {
         let is_renewal = [&scripts::MUTEX_RENEW, &scripts::SHARED_RENEW, &dotnet::RENEW]
             .iter()
@@ -192,8 +202,7 @@ impl Node {
         let probe = slot_probe(&self.spec, slot);
         let open = with_timeout(&self.spec, PROBE_TIMEOUT.saturating_add(self.spec.connect_timeout), async {
             sleep(PROBE_TIMEOUT).await;
-            let primaries = lock(&old.primaries).clone();
-            let new = self.open_cluster(primaries).await?;
+            let new = self.open_cluster(old.primaries()).await?;
             new.send(slot, &probe).await.map_err(failed)?;
             Ok(new)
         });

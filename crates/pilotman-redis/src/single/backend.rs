@@ -216,6 +216,7 @@ impl Backend for RedisBackend {
         capabilities.bounds_attempts = true;
         capabilities.cross_process = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(250);
+        capabilities.failover = self.node.failover();
         capabilities.inspect = true;
         capabilities.list = !self.node.spec.is_clustered();
         capabilities.force_release = true;
@@ -254,6 +255,10 @@ impl Backend for RedisBackend {
             return None;
         }
         Some(Box::pin(async { self.node.live().await.map(drop) }))
+    }
+
+    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.node.any_member_answers())
     }
 
     fn direct(&self) -> Option<&dyn DirectBackend> {

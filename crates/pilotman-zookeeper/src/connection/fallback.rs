@@ -11,7 +11,6 @@ use pilotman_core::clock::Clock;
 use tokio::net::TcpStream;
 
 use crate::connection::four_letter;
-use crate::connection::tls::{self, CertificateRules};
 use crate::options::Tls;
 use crate::options::host::Host;
 
@@ -48,15 +47,7 @@ async fn serving_address(
     addresses: &[SocketAddr],
 ) -> Option<SocketAddr> {
     let probe = |address: SocketAddr| async move {
-        let stream = TcpStream::connect(address).await?;
-        let answer = match tls {
-            Some(tls) => {
-                let stream = tls::handshake(tls, CertificateRules::Tunnel, host, stream).await;
-                four_letter::exchange(stream.map_err(io::Error::other)?, "srvr").await
-            }
-            None => four_letter::exchange(stream, "srvr").await,
-        };
-        match four_letter::value(&answer?, "Mode") {
+        match four_letter::value(&four_letter::status(host, tls, address).await?, "Mode") {
             None | Some("read-only") => Err(io::Error::other("the member serves no clients")),
             Some(_) => Ok(address),
         }

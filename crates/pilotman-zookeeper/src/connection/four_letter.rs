@@ -1,13 +1,17 @@
 //! Sends ZooKeeper's four-letter admin commands, such as `srvr` and `conf`.
 
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use pilotman_core::backend::{OPERATION_LIMIT, within};
 use pilotman_core::clock::Clock;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use crate::connection::tcp;
+use crate::connection::tls::{self, CertificateRules};
+use crate::options::Tls;
 use crate::options::host::Host;
 
 const MAX_RESPONSE_BYTES: u64 = 64 * 1024;
@@ -17,6 +21,14 @@ pub(crate) async fn query(clock: &Arc<dyn Clock>, host: &Host, command: &str) ->
     let response = async { exchange(tcp::connect(host).await?, command).await };
     let answer = within(clock, OPERATION_LIMIT, response).await?.ok()?;
     (!answer.is_empty() && !answer.contains("not in the whitelist")).then_some(answer)
+}
+
+/// Sends `srvr` to one address of a host. Servers allow that command by default, and answer it without a leader.
+pub(crate) async fn status(host: &Host, tls: Option<&Tls>, address: SocketAddr) -> io::Result<String> {
+    let stream = TcpStream::connect(address).await?;
+    let Some(tls) = tls else { return exchange(stream, "srvr").await };
+    let stream = tls::handshake(tls, CertificateRules::Tunnel, host, stream).await.map_err(io::Error::other)?;
+    exchange(stream, "srvr").await
 }
 
 /// Sends a command on a new connection, and returns the response.

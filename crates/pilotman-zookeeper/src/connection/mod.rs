@@ -2,6 +2,7 @@
 
 pub(crate) mod fallback;
 pub(crate) mod four_letter;
+pub(crate) mod members;
 pub(crate) mod multi_read;
 pub(crate) mod sasl;
 pub(crate) mod tasks;

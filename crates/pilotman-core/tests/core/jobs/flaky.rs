@@ -32,7 +32,19 @@ pub(super) const FAULTS: [Fault; 4] = [Fault::Rejected, Fault::RequestLost, Faul
 /// Chooses the fault of a request, by its number and its time.
 type Plan = Box<dyn Fn(usize, Duration) -> Option<Fault> + Send + Sync>;
 
+/// The failover time of a [`cluster`].
+pub(super) const FAILOVER: Duration = Duration::from_secs(20);
+
+/// What the members of a [`cluster`] do while its requests fail.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Members {
+    Answer,
+    Refuse,
+}
+
 struct Flaky {
+    /// `None` for a single server.
+    members: Option<Members>,
     inner: MemoryBackend,
     plan: Plan,
     requests: AtomicUsize,
@@ -72,6 +84,7 @@ impl Backend for Flaky {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.inner.capabilities();
         capabilities.waiting = Waiting::Poll;
+        capabilities.failover = self.members.map(|_| FAILOVER);
         capabilities
     }
 
@@ -85,6 +98,10 @@ impl Backend for Flaky {
 
     fn physical_name(&self, target: &Target) -> Result<String> {
         self.inner.physical_name(target)
+    }
+
+    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { self.members == Some(Members::Answer) })
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
@@ -146,12 +163,24 @@ impl RecordStore for Flaky {
 
 /// Returns a client whose requests fail as planned, and a healthy client of the same server.
 pub(super) fn machines(plan: impl Fn(usize, Duration) -> Option<Fault> + Send + Sync + 'static) -> [Locks; 2] {
+    clients(None, Box::new(plan))
+}
+
+/// Like [`machines`], for a backend that has a failover time.
+pub(super) fn cluster(
+    members: Members,
+    plan: impl Fn(usize, Duration) -> Option<Fault> + Send + Sync + 'static,
+) -> [Locks; 2] {
+    clients(Some(members), Box::new(plan))
+}
+
+fn clients(members: Option<Members>, plan: Plan) -> [Locks; 2] {
     static SERVERS: AtomicUsize = AtomicUsize::new(0);
     let (server, began) = (format!("flaky {}", SERVERS.fetch_add(1, Ordering::SeqCst)), Instant::now());
-    let plans: [Plan; 2] = [Box::new(plan), Box::new(|_, _| None)];
+    let plans: [Plan; 2] = [plan, Box::new(|_, _| None)];
     plans.map(|plan| {
         let inner = MemoryBackend::shared(&server);
-        let backend = Flaky { inner, plan, requests: 0.into(), began, refuses_until: began.into() };
+        let backend = Flaky { members, inner, plan, requests: 0.into(), began, refuses_until: began.into() };
         Locks::builder(backend).clock(Arc::new(PausedClock(began))).runtime(tokio::runtime::Handle::current()).build()
     })
 }
