@@ -7,7 +7,7 @@ use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, Result};
 
 use crate::contender::{Contender, Look};
-use crate::lock::{Change, Lock, MAX_TIMEOUTS};
+use crate::lock::{Change, Lock, MAX_TIMEOUTS, Start};
 use crate::queue::GRACE_MS;
 use crate::record::Stamp;
 use crate::{Object, Store, locked};
@@ -106,7 +106,15 @@ impl<S: Store> Contender<'_, S> {
             lock.requests.environment().events.asking(self.attempt.id);
         }
         let kind = if self.waits { Change::Wait } else { Change::Attempt };
-        let look = lock.apply(kind, pushed, |draft| self.decide(draft)).await;
+        // A peek saves time only if the lock is free. Otherwise a get must follow.
+        let expects_free_lock = !self.has_looked && !lock.may_have_a_crowd();
+        self.has_looked = true;
+        let start = match pushed {
+            Some(object) => Start::Pushed(object),
+            None if expects_free_lock && lock.requests.store.can_peek() => Start::Peek,
+            None => Start::LastSeen,
+        };
+        let look = lock.apply(kind, start, |draft| self.decide(draft)).await;
         if let Ok(Look::Granted(_)) = look {
             locked(&lock.writers).insert(self.attempt.id, true);
         }

@@ -25,6 +25,7 @@ pub(crate) struct Contender<'a, S: Store> {
     /// The lock's token at the last look, and since when it has had that.
     last_token: Option<(u64, Time)>,
     has_lost_a_turn: bool,
+    pub(crate) has_looked: bool,
     /// The holds at the last look.
     last_holds: Vec<Entry>,
     /// Holds that were deleted with their record. Their holders work until they notice that.
@@ -81,6 +82,7 @@ impl<'a, S: Store> Contender<'a, S> {
             began: lock.requests.now(),
             last_token: None,
             has_lost_a_turn: false,
+            has_looked: false,
             last_holds: Vec::new(),
             deleted_holds: Vec::new(),
             queued: Time::ZERO,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use pilotman_core::backend::{AttemptId, Budget, Released, Renewal};
 use pilotman_core::{Error, LossReason, Result};
 
-use crate::lock::{Change, Decision, Lock};
+use crate::lock::{Change, Decision, Lock, Start};
 use crate::record::{Entry, Stamp, millis};
 use crate::{Store, locked};
 
@@ -29,7 +29,7 @@ impl<S: Store> Lock<S> {
 
     pub(crate) async fn renew(&self, ids: &[AttemptId]) -> Result<Vec<Renewal>> {
         self.settle(ids);
-        let renewed = self.apply(Change::Renewal, None, |draft| {
+        let renewed = self.apply(Change::Renewal, Start::LastSeen, |draft| {
             let mut renew = |id: &AttemptId| {
                 // A release must not wait for the races of a renewal that nobody needs any more.
                 let hold = draft.record.hold(&id.to_string()).filter(|_| !locked(&self.releasing).contains(id))?;

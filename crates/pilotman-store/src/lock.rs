@@ -66,6 +66,16 @@ pub(crate) enum Change {
     Other,
 }
 
+/// What a change starts from.
+pub(crate) enum Start<V> {
+    /// The last state seen, and then a get.
+    LastSeen,
+    /// The same, with a peek before the first get.
+    Peek,
+    /// What a watch has just delivered.
+    Pushed(Object<V>),
+}
+
 /// One version of a record.
 pub(crate) struct View<V> {
     pub(crate) record: Record,
@@ -83,7 +93,7 @@ pub(crate) struct Draft<'a, V> {
     pub(crate) nonce: &'a str,
     /// Whether an earlier write of this change has failed, and may have been applied.
     pub(crate) follows_failure: bool,
-    /// Whether the record has just come from the store. Otherwise it is the last state seen.
+    /// Whether the record has just come from a get or a watch. Otherwise it is the last state seen, or from a peek.
     pub(crate) is_current: bool,
     /// Whether the write only keeps entries alive.
     pub(crate) is_renewal: bool,
@@ -180,8 +190,8 @@ impl<S: Store> Lock<S> {
 
     /// Applies `change` to the record, and returns its result.
     ///
-    /// The first write relies on the last state seen. The condition makes that safe. Any other decision needs a current
-    /// state.
+    /// The first write relies on the last state seen, and an attempt may base one write on a peek. The condition makes
+    /// that safe. Any other decision needs a current state.
     ///
     /// After a conflict or an error, a write may still have been applied, and others may have written since. So `change`
     /// can be called with a record that already has its effect.
@@ -189,14 +199,14 @@ impl<S: Store> Lock<S> {
         &self,
         change: impl FnMut(&mut Draft<'_, S::Version>) -> Decision<T> + Send,
     ) -> Result<T> {
-        self.apply(Change::Other, None, change).await
+        self.apply(Change::Other, Start::LastSeen, change).await
     }
 
-    /// Like [`Self::update`]. It starts from `pushed` if a watch has just delivered that.
+    /// Like [`Self::update`], for any kind of change and any start.
     pub(crate) async fn apply<T: Send>(
         &self,
         kind: Change,
-        pushed: Option<Object<S::Version>>,
+        start: Start<S::Version>,
         mut change: impl FnMut(&mut Draft<'_, S::Version>) -> Decision<T> + Send,
     ) -> Result<T> {
         let requests = &*self.requests;
@@ -206,7 +216,8 @@ impl<S: Store> Lock<S> {
         // A lease counts from the decision to write, so that must come after the wait for a slot.
         slot.enter().await?;
         let gives_up = requests.now().after(requests.environment().operation_timeout() * MAX_TIMEOUTS);
-        let mut first_view = self.first_view(pushed)?;
+        let mut may_peek = matches!(start, Start::Peek);
+        let mut first_view = self.first_view(start)?;
         // The results of the writes that may have been applied, by nonce.
         let mut unsettled: Vec<(String, T)> = Vec::new();
         let (mut failure, mut backoff, mut raced) = (None::<Error>, Backoff::default(), None::<SharedView<S>>);
@@ -225,17 +236,25 @@ impl<S: Store> Lock<S> {
                     Err(error) => break error,
                 }
             }
-            let (view, is_current) = match first_view.take() {
-                Some(first_view) => first_view,
-                None => match self.refresh(&mut slot, raced.as_ref().map(|view| view.record.token)).await {
-                    Ok(view) => (view, true),
-                    Err(error) => {
-                        failure = Some(error);
-                        continue;
-                    }
-                },
+            let next_view = match first_view.take() {
+                Some(first_view) => Ok(first_view),
+                // Only a get can settle a write that has failed.
+                None if may_peek && !follows_failure => {
+                    may_peek = false;
+                    self.peek(&mut slot).await.map(|view| (view, false))
+                }
+                None => {
+                    self.refresh(&mut slot, raced.as_ref().map(|view| view.record.token)).await.map(|view| (view, true))
+                }
             };
-            if let Some(index) = unsettled.iter().position(|(nonce, _)| *nonce == view.record.nonce) {
+            let (view, is_current) = match next_view {
+                Ok(next_view) => next_view,
+                Err(error) => {
+                    failure = Some(error);
+                    continue;
+                }
+            };
+            if is_current && let Some(index) = unsettled.iter().position(|(nonce, _)| *nonce == view.record.nonce) {
                 return Ok(unsettled.swap_remove(index).1);
             }
             let is_unchanged = raced.is_some_and(|raced| raced.record.nonce == view.record.nonce);
@@ -306,11 +325,12 @@ impl<S: Store> Lock<S> {
     }
 
     /// Returns the state that a change can start from without a read, and whether it is current.
-    fn first_view(&self, pushed: Option<Object<S::Version>>) -> Result<Option<(SharedView<S>, bool)>> {
+    fn first_view(&self, start: Start<S::Version>) -> Result<Option<(SharedView<S>, bool)>> {
         let (requests, last) = (&self.requests, locked(&self.last_view).clone());
         let Some(store_time) = requests.store_time() else { return Ok(None) };
-        if pushed.is_some() {
-            let view = View::new(requests, &self.key, pushed, store_time, last.as_ref().map(|(view, _)| &**view))?;
+        if let Start::Pushed(object) = start {
+            let view =
+                View::new(requests, &self.key, Some(object), store_time, last.as_ref().map(|(view, _)| &**view))?;
             return Ok(Some((self.remember(view), true)));
         }
         // A read costs less than a write that is bound to fail.
@@ -334,6 +354,13 @@ impl<S: Store> Lock<S> {
 
     fn remember(&self, view: View<S::Version>) -> SharedView<S> {
         locked(&self.last_view).insert((Arc::new(view), self.requests.now())).0.clone()
+    }
+
+    async fn peek(&self, slot: &mut Slot<'_, S>) -> Result<SharedView<S>> {
+        let snapshot = slot.peek(&self.key).await?;
+        let last = locked(&self.last_view).clone();
+        let view = self.view_of(snapshot, last.as_ref().map(|(view, _)| &**view))?;
+        Ok(self.remember(view))
     }
 
     async fn refresh(&self, slot: &mut Slot<'_, S>, raced_token: Option<u64>) -> Result<SharedView<S>> {

@@ -1,5 +1,6 @@
 //! Sends requests to the store: sets it up, and limits their number and their time.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
@@ -157,7 +158,17 @@ impl<S: Store> Slot<'_, S> {
     async fn send<T: Send>(&mut self, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
         self.enter().await?;
         let (requests, sent) = (self.requests, self.requests.now());
-        let answer = Budget::current().request(request).await;
+        let mut has_returned = false;
+        let request = pin!(request);
+        let watched = async {
+            let answer = request.await;
+            has_returned = true;
+            answer
+        };
+        let mut answer = Budget::current().request(watched).await;
+        if !has_returned && let Some(advice) = requests.store.advice_on_silence() {
+            answer = answer.map_err(|error| error.with_advice(advice));
+        }
         let (now, timeout) = (requests.now(), requests.environment().operation_timeout());
         self.took = now.since(sent);
         self.permit.iter_mut().for_each(|permit| permit.record(answer.is_ok().then_some(now)));
@@ -172,7 +183,18 @@ impl<S: Store> Slot<'_, S> {
     }
 
     pub(crate) async fn get(&mut self, key: &str) -> Result<Snapshot<S::Version>> {
-        let snapshot = self.send(self.requests.store.get(key)).await.map_err(|error| error.no_effect(true))?;
+        self.read(self.requests.store.get(key)).await
+    }
+
+    pub(crate) async fn peek(&mut self, key: &str) -> Result<Snapshot<S::Version>> {
+        self.read(self.requests.store.peek(key)).await
+    }
+
+    async fn read(
+        &mut self,
+        request: impl Future<Output = Result<Snapshot<S::Version>>> + Send,
+    ) -> Result<Snapshot<S::Version>> {
+        let snapshot = self.send(request).await.map_err(|error| error.no_effect(true))?;
         self.requests.store_clock.note(snapshot.now, self.requests.now());
         Ok(snapshot)
     }

@@ -81,6 +81,19 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Reads a key.
     fn get(&self, key: &str) -> impl Future<Output = Result<Snapshot<Self::Version>>> + Send;
 
+    /// Returns whether [`peek`](Self::peek) is much faster than a get.
+    #[doc(hidden)]
+    fn can_peek(&self) -> bool {
+        false
+    }
+
+    /// Like [`get`](Self::get), but may show an old version, or one that a failover will undo. The time must be current.
+    /// The protocol uses it only to prepare a put.
+    #[doc(hidden)]
+    fn peek(&self, key: &str) -> impl Future<Output = Result<Snapshot<Self::Version>>> + Send {
+        self.get(key)
+    }
+
     /// Writes a key if its version is the expected one.
     fn put(
         &self,
@@ -125,6 +138,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     #[doc(hidden)]
     fn any_member_answers(&self) -> impl Future<Output = bool> + Send {
         async { false }
+    }
+
+    /// Replaces the advice for a request that got no answer in time.
+    #[doc(hidden)]
+    fn advice_on_silence(&self) -> Option<&'static str> {
+        None
     }
 
     /// Returns how many requests may run at once. Others wait their turn before their time limit starts.

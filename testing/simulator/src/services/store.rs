@@ -2,7 +2,8 @@
 //! reordered.
 //!
 //! The seed chooses between a store with watches and a clock of whole seconds, as on Kubernetes, and one that is polled
-//! and has an exact clock, as a table. A version is the text itself, as with an ETag that is a hash.
+//! and has an exact clock, as a table. A version is the text itself, as with an ETag that is a hash. On the polled
+//! store, every second process also peeks, as on MongoDB.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -302,6 +303,21 @@ impl<const WATCHES: bool> Store for Client<WATCHES> {
         self.call(request, Duration::ZERO, move |server| Snapshot {
             object: server.objects.get(&key).cloned(),
             now: server.time(),
+        })
+        .await
+    }
+
+    fn can_peek(&self) -> bool {
+        !WATCHES && self.link.process % 2 == 1
+    }
+
+    /// Often shows a held lock as free or missing.
+    async fn peek(&self, key: &str) -> Result<Snapshot<Version>> {
+        let key = key.to_owned();
+        let request = ("peek", key.clone());
+        self.call(request, Duration::ZERO, move |server| {
+            let objects = if server.world.chance(30) { &server.backup } else { &server.objects };
+            Snapshot { object: objects.get(&key).cloned(), now: server.time() }
         })
         .await
     }
