@@ -14,13 +14,15 @@ use pilotman_core::backend::{Environment, before_timeout, within};
 use pilotman_core::{Error, Result};
 use tokio::sync::Semaphore;
 
-use crate::MongoDb;
 use crate::failure::{self, NO_PRIMARY_ADVICE};
 use crate::options::Source;
+use crate::task::in_task;
+use crate::{MongoDb, members};
 
 /// The time limit for finding the primary and logging in for the first time.
-const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const USUAL_SELECTION: Duration = Duration::from_millis(1500);
 const LONGEST_SELECTION: Duration = Duration::from_secs(3);
 /// The server ends a command after this time, or after a longer operation timeout. Without a majority, it would wait
 /// for ever.
@@ -28,7 +30,7 @@ const SERVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Firewalls drop idle connections silently.
 const MAX_IDLE_TIME: Duration = Duration::from_secs(60);
 const MAX_REQUESTS: usize = 32;
-/// A request that has timed out keeps its connection, so the pool needs more than [`MAX_REQUESTS`].
+/// A request that was cancelled keeps its connection for a moment, so the pool needs more than [`MAX_REQUESTS`].
 const POOL_SIZE: u32 = 200;
 /// The program's pool has ten connections by default.
 const MAX_REQUESTS_OF_PROGRAM: usize = 8;
@@ -39,7 +41,7 @@ pub(crate) struct Connection {
     environment: OnceLock<Environment>,
     /// On the client of a URL. The program's client is never here, so it is never closed.
     database: Mutex<Option<Database>>,
-    /// Limits the use of the program's pool. Unlike the protocol's limit, it also counts requests that have timed out.
+    /// Limits the use of the program's pool. Unlike the protocol's limit, it also counts requests that were cancelled.
     permits: Option<Arc<Semaphore>>,
 }
 
@@ -53,7 +55,7 @@ impl Connection {
         self.environment.get_or_init(|| environment.clone());
     }
 
-    fn environment(&self) -> &Environment {
+    pub(crate) fn environment(&self) -> &Environment {
         self.environment.get().expect("the protocol starts a store before it uses it")
     }
 
@@ -76,8 +78,7 @@ impl Connection {
         let mut options = in_task(async { ClientOptions::parse(text).await }).await?;
         let environment = self.environment();
         (options.retry_reads, options.retry_writes, options.max_adaptive_retries) = (Some(false), Some(false), Some(0));
-        // The driver's error says what is wrong with each server, so it should come before the operation timeout.
-        options.server_selection_timeout = Some(before_timeout(environment.operation_timeout()).min(LONGEST_SELECTION));
+        options.server_selection_timeout = Some(selection_timeout(environment.operation_timeout()));
         options.connect_timeout.get_or_insert(CONNECT_TIMEOUT);
         options.max_idle_time = Some(MAX_IDLE_TIME);
         // By default, two logins that get no answer would block all others.
@@ -88,10 +89,16 @@ impl Connection {
     }
 
     /// Sends a command once, and returns the driver's result.
-    pub(crate) async fn send(&self, mut command: Document) -> Reply<Document> {
-        let database = self.open().await?;
+    pub(crate) async fn send(&self, command: Document) -> Reply<Document> {
+        self.send_to(&self.options.database, command).await
+    }
+
+    pub(crate) async fn send_to(&self, database: &str, mut command: Document) -> Reply<Document> {
+        let database = self.open().await?.client().database(database);
         let limit = self.environment().operation_timeout().max(SERVER_TIMEOUT);
-        command.insert("maxTimeMS", i32::try_from(limit.as_millis()).unwrap_or(i32::MAX));
+        if !command.contains_key("maxTimeMS") {
+            command.insert("maxTimeMS", millis(limit));
+        }
         let permit = match &self.permits {
             Some(permits) => Some(permits.clone().acquire_owned().await.expect("the semaphore is never closed")),
             None => None,
@@ -130,6 +137,11 @@ impl Connection {
         })
     }
 
+    pub(crate) async fn any_member_answers(&self) -> bool {
+        let Ok(database) = self.open().await else { return false };
+        members::any_answers(&database).await
+    }
+
     pub(crate) fn close(&self) {
         if let Some(database) = &*self.database() {
             // The driver says goodbye to the server without a time limit, so nobody waits for it.
@@ -139,7 +151,13 @@ impl Connection {
     }
 }
 
-/// The protocol may drop a request at any point, but the driver's futures must be polled to their end.
-async fn in_task<T: Send + 'static>(call: impl Future<Output = Reply<T>> + Send + 'static) -> Reply<T> {
-    tokio::spawn(call).await.unwrap_or_else(|error| Err(std::io::Error::from(error).into()))
+/// The driver searches for this long even if every server refuses the connection, so it gets only a part of the time.
+fn selection_timeout(operation_timeout: Duration) -> Duration {
+    let share = (operation_timeout / 4).clamp(USUAL_SELECTION, LONGEST_SELECTION);
+    // The driver's error says what is wrong with each server, so it should come before the operation timeout.
+    share.min(before_timeout(operation_timeout))
+}
+
+pub(crate) fn millis(duration: Duration) -> i32 {
+    i32::try_from(duration.as_millis()).unwrap_or(i32::MAX)
 }

@@ -1,10 +1,11 @@
 //! Checks the replica set and the user's rights.
 
 use mongodb::bson::{Bson, Document, doc};
-use pilotman_core::backend::{Budget, Finding, Severity};
+use pilotman_core::backend::{Budget, Finding, Severity, before_timeout};
 use pilotman_core::{Error, Result};
 
-use crate::connection::Connection;
+use crate::connection::{Connection, millis};
+use crate::deployment::{Deployment, Kind, is_router};
 use crate::store::documents;
 use crate::{MongoDb, failure};
 
@@ -16,30 +17,54 @@ const ACTIONS: [(&str, Severity, &str); 4] = [
     ("remove", Severity::Note, "prune fails"),
 ];
 
-/// Fails unless the server that sent this `hello` can keep locks.
-pub(crate) fn require_primary(hello: &Document) -> Result<()> {
-    if !hello.get_bool("isWritablePrimary").unwrap_or(false) {
-        return Err(failure::not_primary());
+/// Returns what is suspicious in the URL.
+pub(crate) fn warnings(options: &MongoDb) -> Vec<Finding> {
+    if options.has_client_of_program() || !options.database.contains(',') {
+        return Vec::new();
     }
-    if !hello.contains_key("setName") && !is_router(hello) {
-        return Err(Error::misconfigured("this MongoDB server is standalone, and so has no linearizable reads")
-            .with_advice("start it with --replSet rs0 and run rs.initiate(); a replica set of one is enough"));
+    let what = format!("the locks are in the database '{}': what follows its comma is not a host", options.database);
+    vec![Finding::warning("url", what).advice(
+        "list all hosts before the database, as in mongodb://db1,db2/shop; that leads to other locks, so change all \
+         machines together",
+    )]
+}
+
+pub(crate) async fn diagnose(connection: &Connection, deployment: &Deployment) -> Result<Vec<Finding>> {
+    let hello = connection.hello().await?;
+    let mut findings = warnings(&connection.options);
+    match Budget::current().request(deployment.accept(connection, &hello)).await? {
+        Kind::Standalone => findings.push(standalone()),
+        Kind::Replicated => {
+            Budget::current().request(require_majority(connection)).await?;
+            findings.push(replica_set(&hello));
+        }
+    }
+    let status = connection.run(doc! { "connectionStatus": 1, "showPrivileges": true });
+    let status = Budget::current().request(status).await?;
+    findings.extend(status.get_document("authInfo").into_iter().flat_map(|user| rights(user, &connection.options)));
+    Ok(findings)
+}
+
+/// An arbiter's vote keeps a primary in office even if nobody can confirm its writes.
+async fn require_majority(connection: &Connection) -> Result<()> {
+    let limit = before_timeout(connection.environment().operation_timeout());
+    let query = doc! {
+        "find": &connection.options.collection,
+        "filter": { "_id": "" },
+        "readConcern": { "level": "linearizable" },
+        "maxTimeMS": millis(limit),
+    };
+    // The test of writes meets any other error again, and reports it.
+    if connection.send(query).await.is_err_and(|cause| failure::is_out_of_time(&cause)) {
+        let message = format!("the primary of MongoDB answers, but no majority confirmed a read within {limit:?}");
+        return Err(Error::unavailable(message).with_advice(failure::MAJORITY_ADVICE));
     }
     Ok(())
 }
 
-fn is_router(hello: &Document) -> bool {
-    hello.get_str("msg").is_ok_and(|message| message == "isdbgrid")
-}
-
-pub(crate) async fn diagnose(connection: &Connection) -> Result<Vec<Finding>> {
-    let hello = connection.hello().await?;
-    require_primary(&hello)?;
-    let status = connection.run(doc! { "connectionStatus": 1, "showPrivileges": true });
-    let status = Budget::current().request(status).await?;
-    let mut findings = vec![replica_set(&hello)];
-    findings.extend(status.get_document("authInfo").into_iter().flat_map(|user| rights(user, &connection.options)));
-    Ok(findings)
+fn standalone() -> Finding {
+    Finding::note("replication", "this server is standalone, so locks stop while it is down")
+        .advice("if it is a member of a replica set that was restarted alone, take no locks on it, and set replicaSet")
 }
 
 fn replica_set(hello: &Document) -> Finding {

@@ -12,6 +12,10 @@ use crate::MongoDb;
 pub(crate) const NO_PRIMARY_ADVICE: &str = "check that a majority of the replica set runs, and that this machine \
     reaches the members under their names in rs.conf(); through a tunnel, set directConnection=true";
 
+/// A primary without a majority is as silent as one that hangs.
+pub(crate) const MAJORITY_ADVICE: &str = "check with rs.status() that a majority of the members is up to date and \
+    reachable, for which an arbiter doesn't count; if they are only slow, raise operation-timeout";
+
 /// How much of a message of the server or the driver an error quotes.
 const MAX_MESSAGE_CHARS: usize = 1000;
 
@@ -19,13 +23,30 @@ const DUPLICATE_KEY: i32 = 11000;
 const UNAUTHORIZED: i32 = 13;
 /// Atlas has this one code for missing rights, exceeded quotas and more.
 const ATLAS_ERROR: i32 = 8000;
+/// `MaxTimeMSExpired` and `LinearizableReadConcernError`.
+const OUT_OF_TIME: [i32; 2] = [50, 187];
 const NOT_PRIMARY: [i32; 3] = [10107, 13435, 13436];
 /// The server doesn't understand the command, or the collection can't hold locks.
 const UNSUITABLE: [i32; 14] = [2, 9, 14, 20, 59, 72, 73, 115, 121, 123, 166, 168, 303, 13297];
 
 /// Whether a write failed because the document exists.
 pub(crate) fn is_duplicate(cause: &Cause) -> bool {
-    matches!(&*cause.kind, ErrorKind::Command(error) if error.code == DUPLICATE_KEY)
+    matches!(&*cause.kind, ErrorKind::Command(error) if error.code == DUPLICATE_KEY && foreign_index(error).is_none())
+}
+
+/// Returns the unique index that has refused a write, unless it is the one on `_id`. The driver has it only as text.
+fn foreign_index(error: &CommandError) -> Option<&str> {
+    let before_values = error.message.split(" dup key").next()?;
+    let index = before_values.split_once(" index: ")?.1.split(' ').next()?;
+    (error.code == DUPLICATE_KEY && index != "_id_").then_some(index)
+}
+
+pub(crate) fn is_out_of_time(cause: &Cause) -> bool {
+    matches!(&*cause.kind, ErrorKind::Command(error) if OUT_OF_TIME.contains(&error.code))
+}
+
+pub(crate) fn is_denied(cause: &Cause) -> bool {
+    matches!(&*cause.kind, ErrorKind::Command(error) if is_denial(error))
 }
 
 fn is_denial(error: &CommandError) -> bool {
@@ -41,6 +62,12 @@ pub(crate) fn has_no_servers(cause: &Cause) -> bool {
 pub(crate) fn is_still_searching(cause: &Cause) -> bool {
     let ErrorKind::ServerSelection { message, .. } = &*cause.kind else { return false };
     !has_no_servers(cause) && (message.contains("Type: Rs") || server_errors(message).is_empty())
+}
+
+/// Whether some servers answer, but none has the configuration of a replica set.
+fn has_only_ghosts(message: &str) -> bool {
+    let ghosts = message.matches("Type: RsGhost").count();
+    ghosts > 0 && ghosts == message.matches("Type: Rs").count()
 }
 
 /// Returns `HOST: ERROR` for each server that has failed. The driver has them only as text.
@@ -61,11 +88,18 @@ pub(crate) fn convert(cause: &Cause, options: &MongoDb) -> Error {
         }
         ErrorKind::Command(error) if NOT_PRIMARY.contains(&error.code) => transient(not_primary()),
         ErrorKind::Command(error) => {
+            if let Some(index) = foreign_index(error) {
+                let message = format!("the unique index {} of {} refuses this lock", shown(index), options.namespace());
+                return Error::misconfigured(message).with_advice("give the locks a collection of their own");
+            }
             let message = format!("MongoDB answered {} ({}): {}", error.code_name, error.code, shown(&error.message));
-            match UNSUITABLE.contains(&error.code) {
-                true => Error::misconfigured(message)
-                    .with_advice("use an ordinary collection, on a replica set of MongoDB 4.4 or newer"),
-                false => transient(Error::unavailable(message)),
+            if UNSUITABLE.contains(&error.code) {
+                Error::misconfigured(message)
+                    .with_advice("use an ordinary collection, on MongoDB 4.4 or newer; Amazon DocumentDB doesn't work")
+            } else if is_out_of_time(cause) {
+                transient(Error::unavailable(message).with_advice(MAJORITY_ADVICE))
+            } else {
+                transient(Error::unavailable(message))
             }
         }
         // The driver reports every error of the server during a login in this way.
@@ -78,8 +112,11 @@ pub(crate) fn convert(cause: &Cause, options: &MongoDb) -> Error {
         // With `directConnection`, the driver keeps the server and reports the mismatch.
         ErrorKind::ServerSelection { message, .. } if has_no_servers(cause) || message.contains("replicaSet name") => {
             Error::misconfigured("none of these MongoDB servers is a member of the expected replica set").with_advice(
-                "set replicaSet to the name in rs.conf(), or leave it out; start a standalone server with --replSet",
+                "set replicaSet to the name in rs.conf(), or leave it out; a standalone server must be the only host",
             )
+        }
+        ErrorKind::ServerSelection { message, .. } if has_only_ghosts(message) => {
+            not_initiated(&shown(&server_errors(message).join("; ")))
         }
         ErrorKind::ServerSelection { message, .. } => no_primary(&shown(&server_errors(message).join("; "))),
         ErrorKind::DnsResolve { message, .. } => {
@@ -115,6 +152,13 @@ fn no_primary(server_errors: &str) -> Error {
     Error::unavailable(message).with_advice(NO_PRIMARY_ADVICE).no_effect(true)
 }
 
+pub(crate) fn not_initiated(server_errors: &str) -> Error {
+    let others = if server_errors.is_empty() { String::new() } else { format!(" ({server_errors})") };
+    Error::unavailable(format!("MongoDB runs with --replSet, but is not yet a member of a replica set{others}"))
+        .with_advice("if the set is new, run rs.initiate() once; otherwise check that rs.conf() names this server")
+        .no_effect(true)
+}
+
 pub(crate) fn not_primary() -> Error {
     Error::unavailable("this MongoDB server is a secondary, or otherwise not the primary")
         .with_advice("list the members of the replica set in the URL, without directConnection=true")
@@ -128,6 +172,6 @@ pub(crate) fn unconfirmed(concern_error: &Document) -> Error {
 }
 
 /// Lets the protocol try again within the same call.
-fn transient(error: Error) -> Error {
+pub(crate) fn transient(error: Error) -> Error {
     error.with_retry_after(Some(Duration::ZERO))
 }

@@ -1,10 +1,10 @@
-//! Distributed locks on a MongoDB replica set, by conditional writes.
+//! Distributed locks on MongoDB, by conditional writes.
 //!
 //! **These locks and those of .NET's `DistributedLock.MongoDB` don't exclude each other.**
 //!
 //! This backend has mutexes, reader-writer locks, semaphores, elections and jobs. Each lock is one small document. A
-//! hold expires after 30 s unless it is renewed, which happens in the background. A majority of the replica set
-//! confirms every read and write, so holds survive a failover.
+//! hold expires after 60 s unless it is renewed, which happens in the background. In a replica set, a majority
+//! confirms every write, so holds survive a failover. A standalone server works too.
 //!
 //! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `mongodb`, and pass a URL such as
 //! `mongodb://db1,db2,db3/shop` to `Locks::connect`. This crate also works alone:
@@ -47,14 +47,20 @@
 // Modules:
 // - `options`, `url`: the servers, the credentials and the collection
 // - `connection`: creates the client, and sends commands
+// - `task`: ends the commands that nobody waits for
+// - `deployment`: tells a standalone server from a replica set
+// - `members`: tells a failover from an outage
 // - `failure`: converts errors
 // - `store`: implements `Store`
 // - `doctor`: checks the replica set and the user's rights
 mod connection;
+mod deployment;
 mod doctor;
 mod failure;
+mod members;
 mod options;
 mod store;
+mod task;
 mod url;
 
 pub use mongodb;

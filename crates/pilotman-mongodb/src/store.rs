@@ -5,39 +5,95 @@ use std::time::{Duration, SystemTime};
 
 use mongodb::bson::oid::ObjectId;
 use mongodb::bson::{Bson, Document, doc};
+use mongodb::error::Result as Reply;
 use pilotman_core::backend::{Environment, Finding, Page, printable};
 use pilotman_core::{Error, Name, Result};
 use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store};
 
-use crate::connection::Connection;
+use crate::connection::{Connection, SETUP_TIMEOUT};
+use crate::deployment::{Deployment, Kind};
 use crate::options::Source;
 use crate::{MongoDb, doctor, failure};
 
 const PAGE_SIZE: i32 = 500;
 const MAX_SHOWN_KEY_CHARS: usize = 200;
 
-pub(crate) struct Documents(Connection);
+/// The read concern that waits for nobody.
+const LOCAL: &str = "local";
+
+pub(crate) struct Documents {
+    connection: Connection,
+    deployment: Deployment,
+}
 
 impl Documents {
     pub(crate) fn new(options: MongoDb) -> Self {
-        Self(Connection::new(options))
+        Self { connection: Connection::new(options), deployment: Deployment::default() }
     }
 
     fn collection(&self) -> &str {
-        &self.0.options.collection
+        &self.connection.options.collection
+    }
+
+    async fn kind(&self) -> Result<Kind> {
+        self.deployment.kind(&self.connection).await.map_err(|error| error.no_effect(true))
+    }
+
+    /// Sends a command for this kind of server, and returns the driver's result unless another kind answered.
+    async fn send(&self, kind: Kind, command: Document) -> Result<Reply<Document>> {
+        let reply = self.connection.send(command).await;
+        match &reply {
+            Ok(reply) => {
+                self.deployment.verify(&self.connection, kind, reply).await.map_err(Error::may_have_taken_effect)?
+            }
+            Err(cause) if failure::is_duplicate(cause) || failure::is_denied(cause) => {}
+            Err(_) => self.deployment.forget(),
+        }
+        Ok(reply)
     }
 
     /// Runs a query, and returns its first batch.
-    async fn read(&self, mut query: Document) -> Result<Vec<Document>> {
-        // With any weaker concern, a primary that has been replaced without noticing it answers from its old state.
-        query.insert("readConcern", doc! { "level": "linearizable" });
-        let reply = confirmed(self.0.run(query).await?)?;
-        let batch = reply.get_document("cursor").and_then(|cursor| cursor.get_array("firstBatch"));
-        Ok(documents(batch.map_err(|_| lacks("documents"))?).cloned().collect())
+    async fn read(&self, kind: Kind, concern: &str, mut query: Document) -> Result<Vec<Document>> {
+        query.insert("readConcern", doc! { "level": concern });
+        let reply =
+            self.send(kind, query).await?.map_err(|cause| failure::convert(&cause, &self.connection.options))?;
+        first_batch(&confirmed(reply)?)
     }
 
-    /// Changes the document that has this key and this version. Returns `None` if there is none.
-    async fn modify(&self, key: &str, version: ObjectId, change: Document) -> Result<Option<Document>> {
+    async fn snapshot(&self, kind: Kind, concern: &str, key: &str) -> Result<Snapshot<ObjectId>> {
+        // `$facet` has a result even if the document is missing, and so carries the time.
+        let pipeline = vec![
+            doc! { "$match": { "_id": key } },
+            doc! { "$facet": { "found": [{ "$project": { "version": 1, "body": 1, "written": 1 } }] } },
+            doc! { "$set": { "now": "$$NOW" } },
+        ];
+        let query = doc! { "aggregate": self.collection(), "pipeline": pipeline, "cursor": {} };
+        let Some(result) = self.read(kind, concern, query).await?.pop() else {
+            // `mongos` skips the pipeline if the database doesn't exist.
+            return Ok(Snapshot {
+                object: None,
+                now: time(&self.connection.run(doc! { "hello": 1 }).await?, "localTime")?,
+            });
+        };
+        let found = documents(result.get_array("found").map_err(|_| lacks("documents"))?).next();
+        let object = found.map(|document| object(document).ok_or_else(|| self.not_a_lock(key))).transpose()?;
+        Ok(Snapshot { object, now: time(&result, "now")? })
+    }
+
+    /// A standalone server shows a write before it is durable. A read that settles an unanswered write would then grant
+    /// a hold that a crash can undo. A write that matches nothing waits until all earlier ones are in the journal.
+    async fn wait_for_journal(&self, key: &str) -> Result<()> {
+        let unused = ObjectId::new();
+        let command = self.modification(key, unused, doc! { "update": { "$set": { "version": unused } } });
+        match self.send(Kind::Standalone, command).await? {
+            Ok(reply) => confirmed(reply).map(drop),
+            // A user who may only read has no write to settle.
+            Err(cause) if failure::is_denied(&cause) => Ok(()),
+            Err(cause) => Err(failure::convert(&cause, &self.connection.options)),
+        }
+    }
+
+    fn modification(&self, key: &str, version: ObjectId, change: Document) -> Document {
         let mut command = doc! {
             "findAndModify": self.collection(),
             "query": { "_id": key, "version": version },
@@ -45,19 +101,25 @@ impl Documents {
             "writeConcern": { "w": "majority", "j": true },
         };
         command.extend(change);
-        match self.0.send(command).await {
+        command
+    }
+
+    /// Changes the document that has this key and this version. Returns `None` if there is none.
+    async fn modify(&self, key: &str, version: ObjectId, change: Document) -> Result<Option<Document>> {
+        let kind = self.kind().await?;
+        match self.send(kind, self.modification(key, version, change)).await? {
             Ok(reply) => match confirmed(reply)?.remove("value") {
                 Some(Bson::Document(changed)) => Ok(Some(changed)),
                 Some(Bson::Null) => Ok(None),
                 _ => Err(lacks("result")),
             },
             Err(cause) if failure::is_duplicate(&cause) => Ok(None),
-            Err(cause) => Err(failure::convert(&cause, &self.0.options)),
+            Err(cause) => Err(failure::convert(&cause, &self.connection.options)),
         }
     }
 
     fn not_a_lock(&self, key: &str) -> Error {
-        let (key, namespace) = (printable(key, MAX_SHOWN_KEY_CHARS), self.0.options.namespace());
+        let (key, namespace) = (printable(key, MAX_SHOWN_KEY_CHARS), self.connection.options.namespace());
         Error::misconfigured(format!("the document '{key}' in {namespace} is not a lock"))
             .with_advice("use another name or collection, or remove it")
     }
@@ -70,9 +132,15 @@ impl Store for Documents {
     const CLOCK_RESOLUTION: Duration = Duration::from_millis(1);
     const HAS_ONE_CLOCK: bool = true;
     const DELETES: bool = true;
+    /// After a primary hangs, the election takes 10 to 12 s, and a majority confirms writes again after 17 to 25 s.
+    const FAILOVER: Option<Duration> = Some(Duration::from_secs(30));
+    /// Half of a lease lies between a renewal and the time at which work must stop, and a failover must fit into that.
+    const DEFAULT_LEASE: Duration = Duration::from_secs(60);
+    /// Each write waits for a secondary, which can be seconds behind.
+    const DEFAULT_TIMEOUT: Option<Duration> = Some(Duration::from_secs(6));
 
     fn needs_runtime(&self) -> bool {
-        self.0.options.has_client_of_program()
+        self.connection.options.has_client_of_program()
     }
 
     fn key(&self, name: &Name, family: Family) -> Result<String> {
@@ -80,37 +148,51 @@ impl Store for Documents {
     }
 
     fn identity(&self) -> Option<String> {
-        let Source::Url { hosts, .. } = &self.0.options.source else { return None };
-        Some(format!("{} {}", hosts.join(","), self.0.options.namespace()))
+        let Source::Url { hosts, .. } = &self.connection.options.source else { return None };
+        Some(format!("{} {}", hosts.join(","), self.connection.options.namespace()))
     }
 
     fn max_requests(&self) -> usize {
-        self.0.max_requests()
+        self.connection.max_requests()
     }
 
     fn start(&self, environment: &Environment) {
-        self.0.start(environment);
+        self.connection.start(environment);
+        for warning in self.warnings() {
+            tracing::warn!(lock.backend = Self::KIND, "{warning}");
+        }
     }
 
     async fn ready(&self) -> Result<()> {
-        doctor::require_primary(&self.0.hello().await?)
+        let hello = self.connection.hello().await?;
+        let accepted = self.deployment.accept(&self.connection, &hello);
+        self.connection.environment().within(SETUP_TIMEOUT, accepted).await.map(drop)
+    }
+
+    async fn any_member_answers(&self) -> bool {
+        self.connection.any_member_answers().await
+    }
+
+    fn advice_on_silence(&self) -> Option<&'static str> {
+        self.deployment.was_replicated().then_some(failure::MAJORITY_ADVICE)
     }
 
     async fn get(&self, key: &str) -> Result<Snapshot<ObjectId>> {
-        // `$facet` has a result even if the document is missing, and so carries the time.
-        let pipeline = vec![
-            doc! { "$match": { "_id": key } },
-            doc! { "$facet": { "found": [{ "$project": { "version": 1, "body": 1, "written": 1 } }] } },
-            doc! { "$set": { "now": "$$NOW" } },
-        ];
-        let query = doc! { "aggregate": self.collection(), "pipeline": pipeline, "cursor": {} };
-        let Some(result) = self.read(query).await?.pop() else {
-            // `mongos` skips the pipeline if the database doesn't exist.
-            return Ok(Snapshot { object: None, now: time(&self.0.run(doc! { "hello": 1 }).await?, "localTime")? });
-        };
-        let found = documents(result.get_array("found").map_err(|_| lacks("documents"))?).next();
-        let object = found.map(|document| object(document).ok_or_else(|| self.not_a_lock(key))).transpose()?;
-        Ok(Snapshot { object, now: time(&result, "now")? })
+        let kind = self.kind().await?;
+        let snapshot = self.snapshot(kind, strongest_concern(kind), key).await?;
+        if kind == Kind::Standalone {
+            self.wait_for_journal(key).await?;
+        }
+        Ok(snapshot)
+    }
+
+    /// In a set of one, a linearizable read waits for the next flush of the journal, by default for up to 100 ms.
+    fn can_peek(&self) -> bool {
+        true
+    }
+
+    async fn peek(&self, key: &str) -> Result<Snapshot<ObjectId>> {
+        self.snapshot(self.kind().await?, LOCAL, key).await
     }
 
     async fn put(&self, key: &str, put: Put<'_, ObjectId>) -> Result<PutOutcome<ObjectId>> {
@@ -147,7 +229,8 @@ impl Store for Documents {
         };
         // The server also ends a batch at 16 MB, so only an empty one is sure to be the last.
         let (mut items, mut next) = (Vec::new(), None);
-        for document in self.read(query).await? {
+        let kind = self.kind().await?;
+        for document in self.read(kind, strongest_concern(kind), query).await? {
             let key = document.get_str("_id").map_err(|_| lacks("key"))?.to_owned();
             items.push((key.clone(), Snapshot { object: object(&document), now: time(&document, "now")? }));
             next = Some(key);
@@ -155,19 +238,36 @@ impl Store for Documents {
         Ok(Page::new(items, next))
     }
 
+    fn warnings(&self) -> Vec<Finding> {
+        doctor::warnings(&self.connection.options)
+    }
+
     async fn diagnose(&self) -> Result<Vec<Finding>> {
-        doctor::diagnose(&self.0).await
+        doctor::diagnose(&self.connection, &self.deployment).await
     }
 
     async fn close(&self) {
-        self.0.close();
+        self.connection.close();
     }
 }
 
 impl fmt::Debug for Documents {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.options.fmt(f)
+        self.connection.options.fmt(f)
     }
+}
+
+fn strongest_concern(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Standalone => LOCAL,
+        // With any weaker concern, a primary that has been replaced without noticing it answers from its old state.
+        Kind::Replicated => "linearizable",
+    }
+}
+
+pub(crate) fn first_batch(reply: &Document) -> Result<Vec<Document>> {
+    let batch = reply.get_document("cursor").and_then(|cursor| cursor.get_array("firstBatch"));
+    Ok(documents(batch.map_err(|_| lacks("documents"))?).cloned().collect())
 }
 
 /// Returns `None` for another program's document. The protocol would take an empty body for a free lock.

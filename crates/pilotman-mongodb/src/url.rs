@@ -19,13 +19,13 @@ pub const URL_FORMAT: UrlFormat = UrlFormat {
     forms: &[
         (
             "mongodb://[USER:PASSWORD@]HOST[:PORT],…[/DATABASE]",
-            "The primary of the replica set of these servers. The locks are in `DATABASE`, by default `pilotman`. \
-             `/admin` names only the database of the login, and leaves the locks in `pilotman`.",
+            "The primary of the replica set of these servers, or one standalone server. The locks are in `DATABASE`, \
+             by default `pilotman`. `/admin` names only the database of the login, and leaves the locks in `pilotman`.",
         ),
         ("mongodb+srv://[USER:PASSWORD@]NAME[/DATABASE]", "The servers that DNS lists for this name, with TLS."),
     ],
     options: &[OPTIONS, DRIVER_OPTIONS, IGNORED_OPTIONS],
-    parse: Address::parse_with_hosts,
+    parse: |url| Address::parse_with_hosts(&respell_options(url)),
     create: |address| Ok(Arc::new(read(address)?.into_backend()?)),
 };
 
@@ -74,7 +74,8 @@ pilotman_core::url_options! {
         | "maxStalenessSeconds" | "retryReads" | "retryWrites" | "serverSelectionTimeoutMS" | "socketTimeoutMS"
         | "minPoolSize" | "maxIdleTimeMS" | "compressors" | "maxPoolSize" | "maxConnecting" | "waitQueueTimeoutMS"
         | "heartbeatFrequencyMS" | "localThresholdMS" | "timeoutMS" | "uuidRepresentation" | "retrywrites"
-        | "wTimeoutMS";
+        | "wTimeoutMS" | "zlibCompressionLevel" | "serverMonitoringMode" | "srvMaxHosts" | "maxAdaptiveRetries"
+        | "enableOverloadRetargeting";
 }
 
 /// The others need a callback, or features of the driver that this crate leaves off.
@@ -89,6 +90,19 @@ impl MongoDb {
     pub fn from_url(url: &str) -> Result<Self> {
         URL_FORMAT.read(url, read)
     }
+}
+
+/// Gives the driver's options their documented spelling, because drivers ignore the case of these names.
+fn respell_options(url: &str) -> String {
+    let Some((address, query)) = url.split_once('?') else { return url.to_owned() };
+    let respell = |pair: &str| {
+        let (given, value) = pair.split_at(pair.find('=').unwrap_or(pair.len()));
+        let mut names = DRIVER_OPTIONS.iter().chain(IGNORED_OPTIONS).flat_map(|option| option.names);
+        let name = names.find(|name| name.eq_ignore_ascii_case(given)).copied().unwrap_or(given);
+        format!("{name}{value}")
+    };
+    let pairs: Vec<_> = query.split('&').map(respell).collect();
+    format!("{address}?{}", pairs.join("&"))
 }
 
 fn read(address: &mut Address) -> Result<MongoDb> {
@@ -120,8 +134,10 @@ fn database(address: &Address) -> Result<Option<String>> {
         [] => Ok(None),
         // With an @, it is probably the rest of a password.
         [name] if !name.contains(['@', '/', '\\', '.', ' ', '"', '$', '\0']) => Ok(Some(name.clone())),
-        _ => Err(Error::misconfigured("the path of this URL is not the name of a database")
-            .with_advice("set the collection with ?collection=NAME, and write any / in a password as %2F")),
+        _ => Err(Error::misconfigured("the path of this URL is not the name of a database").with_advice(
+            "list all hosts before it, as in mongodb://db1,db2/shop; set the collection with ?collection=NAME, and \
+             write any / in a password as %2F",
+        )),
     }
 }
 

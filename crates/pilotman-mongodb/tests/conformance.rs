@@ -1,5 +1,5 @@
-//! Runs the conformance suite on a replica set of one. With `--include-ignored`, it also runs on the oldest server, and
-//! with a user's own client.
+//! Runs the conformance suite on a replica set of one. With `--include-ignored`, it also runs on a standalone server,
+//! on the oldest server, and with a user's own client.
 
 use std::any::Any;
 use std::sync::LazyLock;
@@ -41,6 +41,9 @@ fn main() -> std::process::ExitCode {
     if !is_skipped("mongodb") {
         all.push(on("mongodb", "mongodb", from_url));
         all.push(on("mongodb", "mongodb-own-client", own_client).async_only().full_tier_only());
+    }
+    if !is_skipped("mongodb-standalone") {
+        all.push(on("mongodb-standalone", "mongodb-standalone", from_url).async_only().full_tier_only());
     }
     if is_available("mongodb-oldest") {
         all.push(on("mongodb-oldest", "mongodb-oldest", from_url).async_only().full_tier_only());

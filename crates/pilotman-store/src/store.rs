@@ -87,7 +87,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         false
     }
 
-    /// Like [`get`](Self::get), but may show an old version, or one that a failover will undo. The time must be current.
+    /// Like [`get`](Self::get), but may show an old version, or one that a failover undoes. The time must be current.
     /// The protocol uses it only to prepare a put.
     #[doc(hidden)]
     fn peek(&self, key: &str) -> impl Future<Output = Result<Snapshot<Self::Version>>> + Send {

@@ -110,7 +110,7 @@ impl Builder {
         self.use_result(kubernetes.into_backend())
     }
 
-    /// Uses documents on a MongoDB replica set.
+    /// Uses documents on MongoDB.
     #[cfg(feature = "mongodb")]
     pub fn use_mongodb(self, mongodb: pilotman_mongodb::MongoDb) -> Self {
         self.use_result(mongodb.into_backend())

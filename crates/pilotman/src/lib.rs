@@ -99,7 +99,7 @@
 //! | [`redis`](https://docs.rs/pilotman-redis) | machines, on Redis or Valkey, or on a quorum of them | `redis://10.0.0.5` |
 //! | [`postgres`](https://docs.rs/pilotman-postgres) | machines, on PostgreSQL | `postgres://app@db/shop` |
 //! | [`mysql`](https://docs.rs/pilotman-mysql) | machines, on MySQL or MariaDB | `mysql://app@db/shop` |
-//! | [`mongodb`](https://docs.rs/pilotman-mongodb) | machines, on a MongoDB replica set | `mongodb://db1,db2,db3/shop` |
+//! | [`mongodb`](https://docs.rs/pilotman-mongodb) | machines, on MongoDB | `mongodb://db1,db2,db3/shop` |
 //! | [`etcd`](https://docs.rs/pilotman-etcd) | machines, on etcd | `etcd://etcd1,etcd2,etcd3` |
 //! | [`zookeeper`](https://docs.rs/pilotman-zookeeper) | machines, on ZooKeeper | `zookeeper://zk1,zk2,zk3` |
 //! | [`kubernetes`](https://docs.rs/pilotman-kubernetes) | pods, on Leases | `kubernetes://` |

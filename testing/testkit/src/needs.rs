@@ -289,7 +289,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
         crates: &["pilotman-store", "pilotman-mongodb"],
         programs: &[],
         full_tier_programs: &[],
-        servers: if cfg!(target_os = "linux") { &["mongodb"] } else { &[] },
+        servers: if cfg!(target_os = "linux") { &["mongodb", "mongodb-standalone"] } else { &[] },
         full_tier_servers: if cfg!(target_os = "linux") { &["mongodb-oldest"] } else { &[] },
     },
     BackendNeeds {

@@ -104,29 +104,6 @@ async fn secondary_is_refused_but_leads_to_the_primary() {
 }
 
 #[tokio::test]
-async fn standalone_server_is_refused_with_the_way_out() {
-    if is_skipped("mongodb") {
-        return;
-    }
-    let server = Mongod::start(&[]).unwrap();
-    let (error, text) = refusal(&open(&server.url())).await;
-    assert!(error.kind() == Misconfigured && text.contains("--replSet"), "{text}");
-
-    let admin = client(&server.url()).await.database("admin");
-    let connections = async || {
-        let status = admin.run_command(doc! { "serverStatus": 1 }).await.unwrap();
-        status.get_document("connections").unwrap().get("totalCreated").cloned().unwrap()
-    };
-    let locks = open(&server.url().replace("directConnection=true", "replicaSet=rs"));
-    for _ in 0..2 {
-        let before = connections().await;
-        let (error, text) = refusal(&locks).await;
-        assert!(error.kind() == Misconfigured && text.contains("replicaSet") && text.contains("--replSet"), "{text}");
-        assert_ne!(connections().await, before, "each attempt looks at the server again");
-    }
-}
-
-#[tokio::test]
 async fn wrong_name_of_the_replica_set_is_explained() {
     let Some(server) = shared_or_skip("mongodb") else { return };
     for direct in [false, true] {
@@ -162,6 +139,7 @@ async fn dead_member_does_not_end_the_search_for_a_primary() {
     let started = Instant::now();
     let (error, text) = refusal(&open(&format!("mongodb://{dead},127.0.0.1:{}", member.port()))).await;
     assert!(error.kind() == Unavailable && text.contains(&format!("{dead}: Connection refused")), "{text}");
+    assert!(text.contains("rs.initiate()") && !text.contains("directConnection"), "{text}");
     assert!(started.elapsed() >= SETUP_TIMEOUT, "{text}");
 }
 

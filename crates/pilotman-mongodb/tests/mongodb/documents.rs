@@ -5,7 +5,9 @@ use std::time::Duration;
 use mongodb::Collection;
 use mongodb::bson::oid::ObjectId;
 use mongodb::bson::{DateTime, Document, doc};
+use pilotman_core::backend::Backend;
 use pilotman_core::{ErrorKind, Locks};
+use pilotman_mongodb::MongoDb;
 use pilotman_testkit::servers::shared_or_skip;
 use pilotman_testkit::unique;
 
@@ -67,4 +69,28 @@ async fn doctor_reports_a_replica_set_of_one_and_leaves_nothing() {
     let Some((locks, collection)) = new_collection().await else { return };
     assert_eq!(diagnosis(&locks).await, ["note replication", "fine conditions"]);
     assert_eq!(all_documents(&collection).await, []);
+}
+
+#[tokio::test]
+async fn unique_index_of_another_program_is_named() {
+    let Some((locks, collection)) = new_collection().await else { return };
+    let index = doc! { "key": { "email": 1 }, "name": "by_email", "unique": true };
+    let create = doc! { "createIndexes": collection.name(), "indexes": [index] };
+    collection.client().database(&collection.namespace().db).run_command(create).await.unwrap();
+    // Only one document may lack the field.
+    collection.insert_one(doc! {}).await.unwrap();
+    let (error, text) = refusal(&locks).await;
+    assert!(error.kind() == ErrorKind::Misconfigured && text.contains("unique index by_email"), "{text}");
+}
+
+#[tokio::test]
+async fn host_after_the_database_keeps_its_locks_and_is_warned_of() {
+    let Some(server) = shared_or_skip("mongodb") else { return };
+    let url = format!("mongodb://127.0.0.1:{}/shop,db2:27017", server.ports()[0]);
+    assert_eq!(MongoDb::from_url(&url).unwrap().into_backend().unwrap().warnings().len(), 1);
+    let locks = open(&url);
+    assert_eq!(diagnosis(&locks).await, ["warning url", "note replication", "fine conditions"]);
+    let _guard = locks.mutex("a").acquire().await.unwrap();
+    let stored = client(server.url()).await.database("shop,db2:27017").collection("pilotman_locks");
+    assert_eq!(all_documents(&stored).await.len(), 1);
 }

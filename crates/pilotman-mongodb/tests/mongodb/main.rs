@@ -5,6 +5,8 @@ mod access;
 mod common;
 mod documents;
 mod failover;
+mod members;
 mod network;
 mod requests;
+mod standalone;
 mod urls;

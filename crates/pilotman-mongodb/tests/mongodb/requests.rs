@@ -1,8 +1,9 @@
 //! Tests the commands that the backend sends, on a user's own client with careless settings.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use mongodb::Client;
 use mongodb::bson::{Document, doc};
 use mongodb::event::EventHandler;
@@ -16,16 +17,20 @@ use pilotman_testkit::wait::until_async;
 
 use crate::common::*;
 
-struct Program {
+pub(crate) struct Program {
     client: Client,
-    locks: Locks,
+    pub(crate) locks: Locks,
     commands: Arc<Mutex<Vec<Document>>>,
-    _server: Mongod,
+    pub(crate) server: Mongod,
 }
 
 impl Program {
     async fn start() -> Option<Self> {
         let server = (!is_skipped("mongodb")).then(|| Mongod::start_primary(&[]).unwrap())?;
+        Some(Self::on(server).await)
+    }
+
+    pub(crate) async fn on(server: Mongod) -> Self {
         let careless = "w=1&readConcernLevel=local&readPreference=secondary&retryWrites=true&retryReads=true";
         let url = server.url().replace("directConnection=true", careless);
         let (mut options, commands) = (ClientOptions::parse(url).await.unwrap(), Arc::<Mutex<Vec<_>>>::default());
@@ -39,13 +44,34 @@ impl Program {
             }
         }));
         let client = Client::with_options(options).unwrap();
-        Some(Self { locks: open_with(MongoDb::database(client.database(DATABASE))), client, commands, _server: server })
+        Self { locks: open_with(MongoDb::database(client.database(DATABASE))), client, commands, server }
     }
 
     /// Acquires and releases the mutex `a`, and returns the commands since the last call.
     async fn lock(&self) -> Vec<Document> {
         self.locks.mutex("a").acquire().await.unwrap().finish().await.unwrap();
+        self.take_commands()
+    }
+
+    pub(crate) fn take_commands(&self) -> Vec<Document> {
         std::mem::take(&mut self.commands.lock().unwrap())
+    }
+
+    /// Lets the client get over a restart, without a request of the locks.
+    pub(crate) async fn reconnect(&self) {
+        let admin = self.client.database("admin");
+        until_async("the client reconnects", async || admin.run_command(doc! { "ping": 1 }).await.is_ok()).await;
+    }
+
+    fn locks_with_timeout(&self, timeout: Duration) -> Locks {
+        let backend = MongoDb::database(self.client.database(DATABASE)).into_backend().unwrap();
+        Locks::builder(backend).options(LockOptions::default().operation_timeout(timeout)).build()
+    }
+
+    async fn block_reads(&self) {
+        let data = doc! { "failCommands": ["aggregate"], "blockConnection": true, "blockTimeMS": 60_000 };
+        let fault = doc! { "configureFailPoint": "failCommand", "mode": "alwaysOn", "data": data };
+        self.client.database("admin").run_command(fault).await.unwrap();
     }
 
     async fn fail_next_write(&self, mut data: Document) {
@@ -55,7 +81,11 @@ impl Program {
     }
 }
 
-fn names(commands: &[Document]) -> String {
+pub(crate) fn read_concerns(commands: &[Document]) -> Vec<&str> {
+    commands.iter().filter_map(|command| command.get_document("readConcern").ok()?.get_str("level").ok()).collect()
+}
+
+pub(crate) fn names(commands: &[Document]) -> String {
     Vec::from_iter(commands.iter().map(|command| command.keys().next().unwrap().as_str())).join(" ")
 }
 
@@ -65,7 +95,7 @@ async fn settings_of_the_client_do_not_weaken_the_commands() {
     assert!(program.locks.capabilities().needs_runtime);
     let commands = program.lock().await;
     assert_eq!(names(&commands), "aggregate findAndModify findAndModify");
-    assert_eq!(commands[0].get_document("readConcern").unwrap(), &doc! { "level": "linearizable" });
+    assert_eq!(read_concerns(&commands), ["local"]);
     for write in &commands[1..] {
         assert_eq!(write.get_document("writeConcern").unwrap(), &doc! { "w": "majority", "j": true });
     }
@@ -87,7 +117,9 @@ async fn failed_write_is_followed_by_a_read_and_never_repeated_by_the_driver() {
         (unconfirmed, "findAndModify aggregate findAndModify"),
     ] {
         program.fail_next_write(fault.clone()).await;
-        assert_eq!(names(&program.lock().await), expected, "{fault}");
+        let commands = program.lock().await;
+        assert_eq!(names(&commands), expected, "{fault}");
+        assert_eq!(read_concerns(&commands), ["linearizable"], "{fault}");
         assert!(program.locks.inspect("a", Primitive::Mutex).await.unwrap().holders.is_empty());
         program.commands.lock().unwrap().clear();
     }
@@ -96,17 +128,49 @@ async fn failed_write_is_followed_by_a_read_and_never_repeated_by_the_driver() {
 #[tokio::test]
 async fn requests_that_time_out_leave_room_in_the_pool() {
     let Some(program) = Program::start().await else { return };
-    let data = doc! { "failCommands": ["aggregate"], "blockConnection": true, "blockTimeMS": 60_000 };
-    let fault = doc! { "configureFailPoint": "failCommand", "mode": "alwaysOn", "data": data };
-    program.client.database("admin").run_command(fault).await.unwrap();
-    let backend = MongoDb::database(program.client.database(DATABASE)).into_backend().unwrap();
-    let options = LockOptions::default().operation_timeout(Duration::from_millis(50));
-    let locks = Locks::builder(backend).options(options).build();
-    for _ in 0..20 {
-        locks.inspect("a", Primitive::Mutex).await.unwrap_err();
+    program.block_reads().await;
+    let locks = program.locks_with_timeout(Duration::from_millis(30));
+    let started = Instant::now();
+    let sent = || program.commands.lock().unwrap().len() as u64;
+    let time_out = async || locks.inspect("a", Primitive::Mutex).await.unwrap_err();
+    until_async("eight requests hang", async || {
+        time_out().await;
+        sent() >= 8
+    })
+    .await;
+    for _ in 0..4 {
+        time_out().await;
     }
-    let sent = || program.commands.lock().unwrap().len();
-    until_async("eight requests hang", async || sent() >= 8).await;
+    // Each of them keeps its place for a second.
+    assert!(sent() <= 8 * (1 + started.elapsed().as_secs()), "{}", sent());
     program.client.database("admin").run_command(doc! { "ping": 1 }).await.unwrap();
-    assert_eq!(sent(), 8);
+}
+
+#[tokio::test]
+async fn renewals_get_past_requests_that_are_never_answered_in_real_time() {
+    const LEASE: Duration = Duration::from_secs(6);
+    let Some(program) = Program::start().await else { return };
+    let locks = program.locks_with_timeout(Duration::from_secs(1));
+    let guard = locks.mutex("held").lease(LEASE).acquire().await.unwrap();
+    program.block_reads().await;
+    // Two rounds are more than the client's pool has connections.
+    for _ in 0..2 {
+        let inspections = join_all((0..8).map(|_| locks.inspect("a", Primitive::Mutex))).await;
+        assert!(inspections.iter().all(Result::is_err));
+    }
+    tokio::time::sleep(LEASE).await;
+    guard.finish().await.unwrap();
+}
+
+#[tokio::test]
+async fn local_read_prepares_a_grant_but_proves_no_refusal() {
+    let Some(program) = Program::start().await else { return };
+    let rival = open(&program.server.url());
+    program.lock().await;
+    rival.mutex("a").acquire().await.unwrap().finish().await.unwrap();
+    assert_eq!(read_concerns(&program.lock().await), ["local"]);
+
+    let _guard = rival.mutex("a").acquire().await.unwrap();
+    assert!(program.locks.mutex("a").try_acquire().await.unwrap().is_none());
+    assert_eq!(read_concerns(&program.take_commands()), ["local", "linearizable"]);
 }

@@ -17,7 +17,13 @@ fn bad_url_is_a_clear_error_without_secrets() {
         ("mongodb://app:s3cret@h?authMechanism=s3cret", "must be one of SCRAM-SHA-256"),
         ("mongodb://app:s3cret@h?tls=s3cret", "`tls` option must be a boolean"),
         ("mongodb://h?tlsCertificateKeyFile=/absent/s3cret", "names a file that can't be read"),
-        ("mongodb://app:s3cret@h?replicaset=rs", "did you mean 'replicaSet'?"),
+        ("mongodb://app:s3cret@h?replica-set=rs", "did you mean 'replicaSet'?"),
+        ("mongodb://h?TLS=s3cret", "`tls` option must be a boolean"),
+        ("mongodb://h?replicaSet=a&replicaset=b", "given twice"),
+        ("mongodb://a/shop,b/shop", "list all hosts before"),
+        ("mongodb://a/shop,app:s3cret@b", "list all hosts before"),
+        ("mongodb://app:s3cret@a/shop,mongodb://app:s3cret@b/shop", "list all hosts before"),
+        ("mongodb://app:s3cret@a,mongodb://app:s3cret@b", "list all hosts before"),
         ("mongodb+srv://app:s3cret@db.invalid:27017", "a port cannot be specified"),
     ] {
         let error = URL_FORMAT.open(url).map(drop).unwrap_err();
@@ -50,4 +56,11 @@ fn options_of_other_drivers_and_tools_are_accepted() {
         &uuidRepresentation=standard&waitQueueTimeoutMS=1&heartbeatFrequencyMS=1&maxConnecting=1&localThresholdMS=1\
         &maxPoolSize=0";
     assert!(!MongoDb::from_url(url).unwrap().into_backend().unwrap().capabilities().needs_runtime);
+}
+
+#[test]
+fn options_of_the_driver_are_accepted_in_any_case() {
+    let url = "mongodb://app:pw@h/?authsource=admin&REPLICASET=rs&zlibCompressionLevel=1&servermonitoringmode=poll\
+        &srvMaxHosts=0&maxAdaptiveRetries=1&enableOverloadRetargeting=true";
+    MongoDb::from_url(url).unwrap();
 }

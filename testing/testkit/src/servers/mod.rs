@@ -91,6 +91,8 @@ pub const SERVERS: &[ServerKind] = &[
     #[cfg(unix)]
     mongodb::DEFAULT,
     #[cfg(unix)]
+    mongodb::STANDALONE,
+    #[cfg(unix)]
     mongodb::OLDEST,
     #[cfg(unix)]
     etcd::DEFAULT,

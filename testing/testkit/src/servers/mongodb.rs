@@ -36,6 +36,16 @@ pub(super) const DEFAULT: ServerKind = ServerKind {
     start: |scratch| start_shared(&PROGRAM, scratch),
 };
 
+pub(super) const STANDALONE: ServerKind = ServerKind {
+    name: "mongodb-standalone",
+    about: "MongoDB 8, without a replica set",
+    programs: &[PROGRAM],
+    start: |scratch| {
+        let server = Mongod::launch(&scratch.program(&PROGRAM)?, scratch.path(), &[], None)?;
+        Ok(Started { urls: vec![server.url()], processes: vec![server.process] })
+    },
+};
+
 pub(super) const OLDEST: ServerKind = ServerKind {
     name: "mongodb-oldest",
     about: "MongoDB 5, as a replica set of one",
@@ -44,9 +54,7 @@ pub(super) const OLDEST: ServerKind = ServerKind {
 };
 
 fn start_shared(program: &Program, scratch: &Scratch) -> io::Result<Started> {
-    // In a set of one, each linearizable read waits for the next flush of the journal, by default for 100 ms.
-    let arguments = [MEMBER, ["--journalCommitInterval", "5"]].concat();
-    let mut server = Mongod::launch(&scratch.program(program)?, scratch.path(), &arguments, None)?;
+    let mut server = Mongod::launch(&scratch.program(program)?, scratch.path(), &MEMBER, None)?;
     server.initiate(&[server.port])?;
     Ok(Started { urls: vec![server.url()], processes: vec![server.process] })
 }
