@@ -24,6 +24,9 @@ const LONGEST_LEASE: Duration = Duration::from_secs(24 * 3600);
 const DEFAULT_LEASE: Duration = Duration::from_secs(15);
 /// Long enough for an election, and for moving to another member.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// An election takes 1 to 2 s, and as long again after each split vote. A login that the old leader has swallowed then
+/// costs a connect timeout.
+const FAILOVER: Duration = Duration::from_secs(15);
 
 /// A backend that keeps locks in an etcd cluster. See the [crate documentation](crate).
 pub struct EtcdBackend {
@@ -73,6 +76,7 @@ impl Backend for EtcdBackend {
         // Leases are rounded up to whole seconds, and the leader looks for expired ones twice a second.
         can.frees_dead_holder_within = Duration::from_secs(2);
         (can.default_timeout, can.batch_size) = (Some(DEFAULT_TIMEOUT), Some(256));
+        can.failover = Some(FAILOVER);
         can
     }
 
@@ -90,6 +94,10 @@ impl Backend for EtcdBackend {
 
     fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
         (!self.cluster.is_connected()).then(|| self.connected(async { Ok(()) }))
+    }
+
+    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.cluster.any_member_answers())
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {

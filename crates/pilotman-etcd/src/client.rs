@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt, Shared, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use pilotman_connect::{Host, connect_any, connect_timed_out};
+use pilotman_connect::{Host, connect_any, connect_timed_out, first_success};
 use pilotman_core::backend::{BoxFuture, Budget, Environment, within};
 use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{Error, Result};
 use tonic::{Code, Status};
 
 use crate::connection::Connection;
+use crate::login::SharedToken;
 use crate::messages::{CreateWatch, Found, KeyValue, Keys, Range, Request, RevokeLease, WatchRequest};
 use crate::stream::Listener;
 use crate::{Etcd, failure, locked};
@@ -22,6 +23,9 @@ use crate::{Etcd, failure, locked};
 const PAGE_SIZE: i64 = 1000;
 /// How long a new connection may spend on old leases before its first request.
 const CLEANUP_LIMIT: Duration = Duration::from_millis(500);
+/// A load balancer may choose a failed member. So each address gets several pings, within the engine's second.
+const PINGS: usize = 4;
+const PING_HEAD_START: Duration = Duration::from_millis(200);
 
 type Connecting = Shared<BoxFuture<'static, Result<Arc<Connection>>>>;
 
@@ -29,6 +33,7 @@ pub(crate) struct Cluster {
     pub(crate) options: Etcd,
     pub(crate) environment: OnceLock<Environment>,
     state: Mutex<State>,
+    token: Arc<SharedToken>,
     /// The leases that could not be revoked. After an outage, etcd gives each its full time again, and its key would
     /// block the lock long after the engine has given up.
     pub(crate) unrevoked: Arc<Mutex<BTreeSet<i64>>>,
@@ -43,7 +48,7 @@ struct State {
 impl Cluster {
     pub(crate) fn new(options: Etcd) -> Self {
         let state = Mutex::new(State { hosts: options.hosts.clone(), current: None });
-        Self { options, environment: OnceLock::new(), state, unrevoked: Arc::default() }
+        Self { options, environment: OnceLock::new(), state, token: Arc::default(), unrevoked: Arc::default() }
     }
 
     pub(crate) fn environment(&self) -> &Environment {
@@ -64,11 +69,13 @@ impl Cluster {
                     let position = hosts.iter().position(|host| *host == old.host).unwrap_or(0);
                     hosts.rotate_left(position + usize::from(!old.is_blameless()));
                 }
-                Some(Err(_)) => {}
+                // The token may be the cause: a cluster that was restored doesn't answer one from its future.
+                Some(Err(_)) => self.token.forget(),
                 Some(Ok(_)) | None => return connecting.clone(),
             }
         }
-        let (opening, unrevoked) = (self.connect_to(hosts.clone()), self.unrevoked.clone());
+        let opening = self.connect_to(hosts.clone(), self.token.clone());
+        let unrevoked = self.unrevoked.clone();
         let clock = self.environment().clock.clone();
         let connect = async move {
             let connection = opening.await?;
@@ -82,19 +89,51 @@ impl Cluster {
     }
 
     /// Opens a new connection to the first of `hosts` that works.
-    pub(crate) fn connect_to(&self, hosts: Vec<Host>) -> BoxFuture<'static, Result<Arc<Connection>>> {
+    pub(crate) fn connect_to(
+        &self,
+        hosts: Vec<Host>,
+        token: Arc<SharedToken>,
+    ) -> BoxFuture<'static, Result<Arc<Connection>>> {
         let (options, environment) = (self.options.clone(), self.environment().clone());
         let (clock, limit) = (environment.clock.clone(), options.connect_timeout);
         let open = move |host: Host, address| {
             let (options, environment) = (options.clone(), environment.clone());
+            let token = token.clone();
             // The member may be waiting for an election to end, and a load balancer may choose another one next time.
-            async move { repeat(&environment, || Connection::open(&options, &environment, host.clone(), address)).await }
+            async move { repeat(&environment, || Connection::open(&options, &environment, &token, &host, address)).await }
         };
         let explain = move |error: Error| match error.advice() == connect_timed_out(&"", limit).advice() {
             true => failure::explain_silence(error, "connect-timeout"),
             false => error,
         };
         Box::pin(async move { connect_any(&clock, &hosts, limit, open).await.map(Arc::new).map_err(explain) })
+    }
+
+    /// Asks all members side by side, on new connections, and returns whether one answers.
+    pub(crate) async fn any_member_answers(&self) -> bool {
+        let mut pings: FuturesUnordered<_> = self.options.hosts.iter().map(|host| self.ping(host)).collect();
+        while let Some(answer) = pings.next().await {
+            match answer {
+                Ok(()) => return true,
+                Err(error) => tracing::debug!(%error, "a member of etcd doesn't answer"),
+            }
+        }
+        false
+    }
+
+    async fn ping(&self, host: &Host) -> Result<()> {
+        let options = self.options.clone();
+        let environment = self.environment().clone();
+        let ping_address = move |host: Host, address| {
+            let options = options.clone();
+            let environment = environment.clone();
+            async move {
+                let ping = |_| Connection::ping(options.clone(), environment.clone(), host.clone(), address);
+                first_success(&environment.clock, 0..PINGS, PING_HEAD_START, ping).await.expect("there are pings")
+            }
+        };
+        let hosts = std::slice::from_ref(host);
+        connect_any(&self.environment().clock, hosts, self.options.connect_timeout, ping_address).await
     }
 
     pub(crate) fn disconnect(&self) {
@@ -138,7 +177,8 @@ impl Client<'_> {
         answer.map_err(|error| if is_silent { failure::explain_silence(error, "operation-timeout") } else { error })
     }
 
-    /// Calls `send` again whenever its connection stalls. The member may just be slow, so the first answer counts.
+    /// Calls `send` again whenever its connection stalls or the leader changes. The member may just be slow, so the
+    /// first answer counts.
     async fn until_answered<T: Send, F>(self, send: &(impl Fn(Arc<Connection>) -> F + Sync)) -> Result<T>
     where
         F: Future<Output = Result<T, Status>> + Send,
@@ -152,6 +192,8 @@ impl Client<'_> {
                     biased;
                     answer = &mut answer => answer.map(Ok).map_err(|status| connection.failed(&status)),
                     () = connection.stalled(self.timeout / 3) => Ok(Err(answer)),
+                    // Writes that the member had passed to the old leader are lost, and get no answer for seconds.
+                    () = connection.leader_changed() => Ok(Err(answer)),
                 }
             };
             tokio::select! {

@@ -1,10 +1,11 @@
 //! One HTTP/2 connection to one member, with its login and its two streams.
 
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use http::uri::{PathAndQuery, Uri};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -25,6 +26,7 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status};
 use tonic_prost::ProstCodec;
 
+use crate::login::{SharedToken, Token};
 use crate::messages::{Header, KeepAlive, Keys, Login, Range, Request, Response, WatchRequest};
 use crate::stream::{Listener, SharedStream, Streamed};
 use crate::{Etcd, failure, locked};
@@ -33,21 +35,26 @@ const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 const KEEPALIVE_LIMIT: Duration = Duration::from_secs(30);
 /// How long to wait for a member's first bytes. etcd sends them at once, but a proxy may let the client begin.
 const GREETING_LIMIT: Duration = Duration::from_millis(500);
+/// How long a new connection may be silent before another one to the same address is tried as well.
+const HEAD_START: Duration = Duration::from_secs(1);
+
+/// A stream is opened on first use, and again after it has ended.
+type StreamSlot<Q> = Mutex<Option<Arc<SharedStream<Q>>>>;
 
 pub(crate) struct Connection {
     pub(crate) host: Host,
     origin: Uri,
     sender: SendRequest<Body>,
     has_login: bool,
-    token: Option<AsciiMetadataValue>,
-    keep_alives: OnceLock<Arc<SharedStream<KeepAlive>>>,
-    watches: OnceLock<Arc<SharedStream<WatchRequest>>>,
+    token: Token,
+    keep_alives: StreamSlot<KeepAlive>,
+    watches: StreamSlot<WatchRequest>,
     clock: Arc<dyn Clock>,
     last_answer: Mutex<Time>,
     /// The shortest time that an answer has taken.
     round_trip: Mutex<Duration>,
-    /// The Raft term of the first answer.
-    term: AtomicU64,
+    /// The highest Raft term of an answer, or zero. Receivers hear of each election, but not of the first answer.
+    term: watch::Sender<u64>,
     /// A retired connection gets no new requests, but can still answer the old ones.
     retired: watch::Sender<bool>,
     /// Whether it was retired through no fault of its member.
@@ -57,13 +64,51 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Connects, logs in, and checks that the member is in touch with a majority.
+    /// Connects, checks that the member is in touch with a majority, and logs in unless it accepts the shared token.
     pub(crate) async fn open(
         options: &Etcd,
         environment: &Environment,
-        host: Host,
+        token: &SharedToken,
+        host: &Host,
         address: Option<SocketAddr>,
     ) -> Result<Self> {
+        let reach = || async {
+            let mut connection = Self::dial(options, environment, host.clone(), address).await?;
+            connection.token = token.get();
+            let needs_login = connection.probe(options).await?;
+            Ok::<_, Error>((connection, needs_login))
+        };
+        // The address may be a load balancer's, which has chosen a member that hangs.
+        let mut tries = FuturesUnordered::new();
+        let (mut connection, needs_login) = loop {
+            tries.push(reach());
+            if let Some(Some(reached)) = within(&environment.clock, HEAD_START, tries.next()).await {
+                break reached?;
+            }
+        };
+        drop(tries);
+        if needs_login {
+            let refused = connection.token.take();
+            connection.token = token.replace(refused, connection.log_in(options)).await?;
+        }
+        Ok(connection)
+    }
+
+    /// Succeeds if a member answers at this address. That takes no leader and no login, because a refusal counts too.
+    pub(crate) async fn ping(
+        options: Etcd,
+        environment: Environment,
+        host: Host,
+        address: Option<SocketAddr>,
+    ) -> Result<()> {
+        let connection = Self::dial(&options, &environment, host, address).await?;
+        match connection.send(Range { is_local: true, ..Range::of(Keys::one(options.probe_key())) }).await {
+            Err(status) if !failure::is_from_member(&status) => Err(connection.not_opened(&options, &status)),
+            _ => Ok(()),
+        }
+    }
+
+    async fn dial(options: &Etcd, environment: &Environment, host: Host, address: Option<SocketAddr>) -> Result<Self> {
         let unreachable = |error: std::io::Error| match tls_cause(&error) {
             Some(cause) => tls_error(&host, cause),
             None => not_connected(options, &host).with_source(error),
@@ -76,8 +121,8 @@ impl Connection {
         })?;
         optional_setting(stream.set_nodelay(true));
         optional_setting(keep_alive(&stream, KEEPALIVE_IDLE, KEEPALIVE_LIMIT));
-        let mut connection = match &options.tls {
-            None => Self::over(stream, options, environment, host.clone()).await?,
+        match &options.tls {
+            None => Self::over(stream, options, environment, host.clone()).await,
             Some(certificates) => {
                 let name = ServerName::try_from(options.server_name.as_ref().unwrap_or(name).clone())
                     .map_err(|_| Error::misconfigured("the server's name is not valid for TLS"))?;
@@ -87,11 +132,9 @@ impl Connection {
                     TlsConnector::from(Arc::new(config)).connect(name, stream).await.map_err(unreachable)?;
                 // TLS 1.3 refuses a client's certificate after the handshake, and HTTP/2 would hide the reason.
                 within(&environment.clock, GREETING_LIMIT, stream.fill_buf()).await.transpose().map_err(unreachable)?;
-                Self::over(stream, options, environment, host.clone()).await?
+                Self::over(stream, options, environment, host.clone()).await
             }
-        };
-        connection.log_in_and_probe(options).await.map_err(|error| error.no_effect(true))?;
-        Ok(connection)
+        }
     }
 
     async fn over(
@@ -119,45 +162,50 @@ impl Connection {
             sender,
             has_login: options.login.is_some(),
             token: None,
-            keep_alives: OnceLock::new(),
-            watches: OnceLock::new(),
+            keep_alives: Mutex::default(),
+            watches: Mutex::default(),
             clock: environment.clock.clone(),
             last_answer: Mutex::default(),
             round_trip: Mutex::new(Duration::MAX),
-            term: AtomicU64::new(0),
+            term: watch::Sender::new(0),
             retired,
             is_blameless: AtomicBool::new(false),
             tasks: Mutex::new(tasks),
         })
     }
 
-    async fn log_in_and_probe(&mut self, options: &Etcd) -> Result<()> {
-        let host = &self.host;
-        let failed = |status: Status| match failure::transport_cause(&status) {
-            Some(cause) => not_connected(options, host).with_source(cause),
-            None => failure::error(host, &status),
-        };
-        if let Some((user, password)) = &options.login {
-            let password = password.read()?;
-            match self.send(Login { user: user.clone(), password: password.clone() }).await {
-                Ok(reply) => {
-                    let token = AsciiMetadataValue::try_from(reply.token);
-                    let mut token = token.map_err(|_| failed(Status::invalid_argument("its token is not ASCII")))?;
-                    token.set_sensitive(true);
-                    self.token = Some(token);
-                }
-                // Clients get their logins before the cluster starts to require them.
-                Err(status) if status.message().ends_with("authentication is not enabled") => {}
-                Err(status) => return Err(explain_refusal(failed(status), &password)),
-            }
-        }
-        match self.send(Range::of(Keys::one(options.probe_key()))).await {
-            Ok(found) => self.term.store(found.header().raft_term, Ordering::Relaxed),
+    /// Reads a key, and returns whether the connection must log in.
+    ///
+    /// A member asks the majority before it looks at the token. So even a refusal shows that it works.
+    async fn probe(&self, options: &Etcd) -> Result<bool> {
+        match self.call(Range::of(Keys::one(options.probe_key()))).await {
+            Err(status) if self.has_login && failure::needs_new_login(&status) => Ok(true),
             // The role may allow only some locks.
-            Err(status) if status.code() == Code::PermissionDenied => {}
-            Err(status) => return Err(failed(status)),
+            Err(status) if status.code() != Code::PermissionDenied => Err(self.not_opened(options, &status)),
+            _ => Ok(self.has_login && self.token.is_none()),
         }
-        Ok(())
+    }
+
+    async fn log_in(&self, options: &Etcd) -> Result<Token> {
+        let Some((user, password)) = &options.login else { return Ok(None) };
+        let password = password.read().map_err(|error| error.no_effect(true))?;
+        let reply = match self.call(Login { user: user.clone(), password: password.clone() }).await {
+            Ok(reply) => reply,
+            // Clients get their logins before the cluster starts to require them.
+            Err(status) if status.message().ends_with("authentication is not enabled") => return Ok(None),
+            Err(status) => return Err(explain_refusal(self.not_opened(options, &status), &password)),
+        };
+        let mut token = AsciiMetadataValue::try_from(reply.token)
+            .map_err(|_| self.not_opened(options, &Status::invalid_argument("its token is not ASCII")))?;
+        token.set_sensitive(true);
+        Ok(Some(token))
+    }
+
+    fn not_opened(&self, options: &Etcd, status: &Status) -> Error {
+        match failure::transport_cause(status) {
+            Some(cause) => not_connected(options, &self.host).with_source(cause),
+            None => failure::error(&self.host, status).no_effect(true),
+        }
     }
 
     fn grpc(
@@ -193,23 +241,26 @@ impl Connection {
         self.send(request).await.inspect(|response| self.note_answer(response.header()))
     }
 
-    fn listen<Q: Streamed>(
-        &self,
-        stream: &OnceLock<Arc<SharedStream<Q>>>,
-        request: impl FnOnce(i64) -> Q,
-    ) -> Listener<Q> {
-        let open = || {
-            let (stream, requests) = SharedStream::new();
-            let (mut grpc, requests, shared) = (self.grpc(), self.with_metadata(requests), stream.clone());
-            let (path, codec) = (PathAndQuery::from_static(Q::PATH), ProstCodec::<Q, Q::Response>::default());
-            let retired = self.retired.clone();
-            locked(&self.tasks).spawn(async move {
-                shared.deliver(grpc.streaming(requests, path, codec).await.map(tonic::Response::into_inner)).await;
-                retired.send_replace(true);
-            });
-            stream
-        };
-        stream.get_or_init(open).send(request)
+    fn listen<Q: Streamed>(&self, slot: &StreamSlot<Q>, request: impl FnOnce(i64) -> Q) -> Listener<Q> {
+        let mut slot = locked(slot);
+        slot.take_if(|stream| stream.has_ended());
+        slot.get_or_insert_with(|| self.open_stream()).send(request)
+    }
+
+    fn open_stream<Q: Streamed>(&self) -> Arc<SharedStream<Q>> {
+        let (stream, requests) = SharedStream::new();
+        let requests = self.with_metadata(requests);
+        let mut grpc = self.grpc();
+        let shared = stream.clone();
+        let mut tasks = locked(&self.tasks);
+        // The set keeps the tasks of earlier streams until they are joined.
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn(async move {
+            let codec = ProstCodec::<Q, Q::Response>::default();
+            let opened = grpc.streaming(requests, PathAndQuery::from_static(Q::PATH), codec).await;
+            shared.deliver(opened.map(tonic::Response::into_inner)).await;
+        });
+        stream
     }
 
     /// Renews a lease. Returns the Raft term of the answer, or `None` if the lease has ended.
@@ -234,9 +285,25 @@ impl Connection {
 
     fn note_answer(&self, header: Header) {
         *locked(&self.last_answer) = self.clock.now();
-        // Writes that the member had passed to the old leader are lost, and would get no answer for seconds.
-        if (1..header.raft_term).contains(&self.term.fetch_max(header.raft_term, Ordering::Relaxed)) {
-            self.retire(true);
+        // Locked first, so that no renewal is repeated on the old stream.
+        let mut keep_alives = locked(&self.keep_alives);
+        let has_new_leader = self.term.send_if_modified(|term| {
+            let known = *term;
+            *term = known.max(header.raft_term);
+            known != 0 && known < *term
+        });
+        // A member renews one lease after another, and may wait seconds for the old leader to answer the first.
+        if has_new_leader && let Some(stream) = keep_alives.take() {
+            stream.close();
+        }
+    }
+
+    /// Completes when an answer shows that there has been an election since this call.
+    pub(crate) fn leader_changed(&self) -> impl Future<Output = ()> {
+        let mut term = self.term.subscribe();
+        async move {
+            // `self` has the sender, so the channel stays open.
+            let _ = term.changed().await;
         }
     }
 
@@ -247,8 +314,10 @@ impl Connection {
             return failure::error(&self.host, &Status::unauthenticated("the login has expired"));
         }
         let error = failure::error(&self.host, status);
-        if error.retry_after() == Some(Duration::ZERO) {
-            self.retire(false);
+        if error.retry_after() == Some(Duration::ZERO) && !failure::is_change_of_leader(status) {
+            // A member forgets a token that it hasn't seen for five minutes. So this one gets a head start to find a
+            // leader, because the others may ask for a login.
+            self.retire(self.token.is_some() && failure::has_no_leader(status));
         }
         error
     }

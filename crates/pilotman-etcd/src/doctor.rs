@@ -1,6 +1,7 @@
 //! Checks the cluster's members and the user's rights, without changing anything.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use futures_util::future::join_all;
 use pilotman_connect::Host;
@@ -58,7 +59,8 @@ fn with_reason(new: fn(&'static str, String) -> Finding, about: &'static str, er
 
 /// Fails for a member that is down or in a minority.
 async fn status(cluster: &Cluster, host: &Host) -> Result<MemberStatus> {
-    let (environment, connection) = (cluster.environment(), cluster.connect_to(vec![host.clone()]).await?);
+    let (environment, connection) =
+        (cluster.environment(), cluster.connect_to(vec![host.clone()], Arc::default()).await?);
     let status = async { connection.call(AskStatus {}).await.map_err(|status| connection.failed(&status)) };
     environment.within(environment.operation_timeout(), status).await
 }

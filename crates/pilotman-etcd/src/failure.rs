@@ -34,6 +34,20 @@ pub(crate) fn needs_new_login(status: &Status) -> bool {
         || reason.contains("revision") && reason.ends_with("is old")
 }
 
+/// Returns whether etcd itself has answered, rather than a proxy or nobody.
+pub(crate) fn is_from_member(status: &Status) -> bool {
+    status.message().starts_with("etcdserver: ")
+}
+
+/// Returns whether a request failed only because it met the hand-over from one leader to the next.
+pub(crate) fn is_change_of_leader(status: &Status) -> bool {
+    ["leader changed", "raft proposal dropped"].iter().any(|reason| status.message().ends_with(reason))
+}
+
+pub(crate) fn has_no_leader(status: &Status) -> bool {
+    status.message() == "etcdserver: no leader"
+}
+
 /// Replaces the advice of a timeout. A member that has lost its leader may run, and still answer nothing.
 pub(crate) fn explain_silence(error: Error, option: &str) -> Error {
     error.with_advice(format!("{MAJORITY_ADVICE}; if etcd is only slow, raise {option}"))
@@ -79,6 +93,6 @@ pub(crate) fn error(host: &Host, status: &Status) -> Error {
         Code::InvalidArgument | Code::Unimplemented => {
             refused("refused the request", "check that the port is the client port of etcd 3.4 or newer")
         }
-        _ => failed(MAJORITY_ADVICE).no_effect(reason == "no leader").with_retry_after(at_once),
+        _ => failed(MAJORITY_ADVICE).no_effect(has_no_leader(status)).with_retry_after(at_once),
     }
 }

@@ -40,7 +40,7 @@
 // - `contender`: the lease and the key of one attempt
 // - `layout`: the keys, and who holds a lock; no I/O
 // - `client`: repeats requests, and chooses the member
-// - `connection`, `stream`: gRPC with one member
+// - `connection`, `stream`, `login`: gRPC with one member, and the token for all
 // - `options`, `failure`, `messages`: configuration, errors, and etcd's API
 mod acquire;
 mod admin;
@@ -52,6 +52,7 @@ mod doctor;
 mod failure;
 mod hold;
 mod layout;
+mod login;
 mod messages;
 mod options;
 mod records;

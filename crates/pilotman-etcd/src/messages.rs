@@ -90,12 +90,13 @@ messages! {
         6 [int64] lease: i64,
     }
 
-    /// A linearizable read.
+    /// A read. It is linearizable, unless `is_local` lets the member answer alone.
     Range {
         1 [bytes = "vec"] key: Vec<u8>,
         2 [bytes = "vec"] range_end: Vec<u8>,
         3 [int64] limit: i64,
         4 [int64] revision: i64,
+        7 [bool] is_local: bool,
     }
     Found {
         1 [message, optional] header: Option<Header>,

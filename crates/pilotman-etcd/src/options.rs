@@ -61,7 +61,7 @@ impl Etcd {
         self
     }
 
-    /// Logs in as this user, and calls `password` for each new connection. The function must not block for long.
+    /// Logs in as this user, and calls `password` for each login. The function must not block for long.
     pub fn login_with(
         mut self,
         user: impl Into<String>,

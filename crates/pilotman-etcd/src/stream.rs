@@ -46,13 +46,14 @@ impl Streamed for WatchRequest {
 }
 
 pub(crate) struct SharedStream<Q: Streamed> {
-    requests: UnboundedSender<Q>,
-    state: Mutex<State<Q::Response>>,
+    state: Mutex<State<Q>>,
 }
 
-struct State<R> {
+struct State<Q: Streamed> {
+    /// `None` once the stream is closed or has ended.
+    requests: Option<UnboundedSender<Q>>,
     next_number: i64,
-    listeners: BTreeMap<i64, UnboundedSender<R>>,
+    listeners: BTreeMap<i64, UnboundedSender<Q::Response>>,
     /// Why the stream has ended.
     failure: Option<Status>,
 }
@@ -61,8 +62,9 @@ impl<Q: Streamed> SharedStream<Q> {
     /// Returns the stream, and the requests to send to the server.
     pub(crate) fn new() -> (Arc<Self>, impl Stream<Item = Q> + Send + 'static) {
         let (requests, mut outbound) = mpsc::unbounded_channel();
-        let state = Mutex::new(State { next_number: 0, listeners: BTreeMap::new(), failure: None });
-        (Arc::new(Self { requests, state }), stream::poll_fn(move |context| outbound.poll_recv(context)))
+        let state =
+            Mutex::new(State { requests: Some(requests), next_number: 0, listeners: BTreeMap::new(), failure: None });
+        (Arc::new(Self { state }), stream::poll_fn(move |context| outbound.poll_recv(context)))
     }
 
     /// Passes responses to their listeners until the stream ends.
@@ -81,7 +83,17 @@ impl<Q: Streamed> SharedStream<Q> {
         let failure = delivery.await.err().unwrap_or_else(ended);
         let mut state = locked(&self.state);
         state.failure = Some(failure);
+        state.requests = None;
         state.listeners.clear();
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        locked(&self.state).failure.is_some()
+    }
+
+    /// Sends no more requests. The member answers those that it has, and then ends the stream.
+    pub(crate) fn close(&self) {
+        locked(&self.state).requests = None;
     }
 
     /// Sends the request that `request` makes for the new listener's number.
@@ -90,10 +102,10 @@ impl<Q: Streamed> SharedStream<Q> {
         let mut state = locked(&self.state);
         let number = state.next_number;
         state.next_number += 1;
-        if state.failure.is_none() {
-            state.listeners.insert(number, sender);
+        if let Some(requests) = &state.requests {
             // If the stream has just ended, `deliver` tells the listener.
-            let _ = self.requests.send(request(number));
+            let _ = requests.send(request(number));
+            state.listeners.insert(number, sender);
         }
         Listener { stream: self.clone(), number, responses }
     }
@@ -119,11 +131,13 @@ impl<Q: Streamed> Listener<Q> {
 
 impl<Q: Streamed> Drop for Listener<Q> {
     fn drop(&mut self) {
-        if locked(&self.stream.state).listeners.remove(&self.number).is_some()
+        let mut state = locked(&self.stream.state);
+        if state.listeners.remove(&self.number).is_some()
+            && let Some(requests) = &state.requests
             && let Some(farewell) = Q::farewell(self.number)
         {
             // A stream that has ended has no watches.
-            let _ = self.stream.requests.send(farewell);
+            let _ = requests.send(farewell);
         }
     }
 }

@@ -11,7 +11,7 @@ use tempfile::NamedTempFile;
 
 use crate::common::*;
 
-const PASSWORD: &str = "hunter2";
+pub(crate) const PASSWORD: &str = "hunter2";
 
 /// Starts a member on which the user `app` may use only the prefix `/app/`.
 pub(crate) fn start_with_login(flags: &[&str]) -> Option<EtcdCluster> {

@@ -6,6 +6,7 @@ mod cluster;
 mod common;
 mod doctor;
 mod etcdctl;
+mod failover;
 mod late;
 mod outages;
 mod protocol;
