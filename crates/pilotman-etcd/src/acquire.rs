@@ -19,11 +19,9 @@ const LONGEST_SILENCE: Duration = Duration::from_secs(5);
 
 pub(crate) async fn try_once(cluster: &Arc<Cluster>, attempt: &Attempt) -> Result<Outcome> {
     let (contender, valid_from) = Contender::new(cluster, attempt).await?;
-    let outcome = match contender.ask().await {
-        Ok(Some(ahead)) if ahead.len() < permits(attempt.spec.target.primitive) => {
-            return Ok(Outcome::Granted(grant(contender, valid_from)));
-        }
-        Ok(Some(_)) => Ok(Outcome::Contended { retry_after: None }),
+    let outcome = match contender.take_if_free().await {
+        Ok(Some(true)) => return Ok(Outcome::Granted(grant(contender, valid_from))),
+        Ok(Some(false)) => Ok(Outcome::Contended { retry_after: None }),
         Ok(None) => Err(lease_ended()),
         Err(error) if error.has_no_effect() => Err(error),
         // The engine abandons the attempt.
@@ -106,7 +104,7 @@ impl Waiter {
             let Some(current) = &mut watch else {
                 let keys = watched(&ahead);
                 let new = client.watch(&keys, &[CreateWatch::NO_PUTS]).await?;
-                ahead = contender.ahead(client.read(contender.lock().rivals()).await?.keys);
+                ahead = contender.ahead(client.range(contender.lock().read_rivals()).await?.keys);
                 watch = (watched(&ahead) == keys).then_some(new);
                 continue;
             };

@@ -9,15 +9,30 @@ use pilotman_core::{Error, Result, Target};
 
 use crate::client::Cluster;
 use crate::layout::{Entry, Kind, Lock, holders};
-use crate::messages::{Condition, Keys, Operation, TimeToLive, Txn};
+use crate::messages::{Condition, Keys, Operation, Range, Response, TimeToLive, Txn};
 
 /// Returns the entries of the mutex, the reader-writer lock and the semaphore that have the name of `target`.
 async fn entries(cluster: &Cluster, target: &Target) -> Result<Vec<Entry>> {
     let locks =
         [Kind::Mutex, Kind::Write, Kind::Permit].map(|kind| Lock::new(&cluster.options.prefix, &target.name, kind));
-    let queue = async |lock: &Lock| Ok(lock.queue(cluster.client().read(lock.rivals()).await?.keys));
-    let queues: Result<Vec<_>> = try_join_all(locks.iter().map(queue)).await;
-    Ok(queues?.into_iter().flatten().collect())
+    let queues = try_join_all(locks.iter().map(|lock| queue(cluster, lock))).await?;
+    Ok(queues.into_iter().flatten().collect())
+}
+
+/// Returns a lock's entries, oldest first. The waiters of a mutex lack their values.
+async fn queue(cluster: &Cluster, lock: &Lock) -> Result<Vec<Entry>> {
+    let found = cluster.client().range(lock.read_rivals()).await?;
+    let revision = found.header().revision;
+    let mut queue = lock.queue(found.keys);
+    if lock.kind == Kind::Mutex
+        && let Some(holder) = queue.first_mut()
+    {
+        let with_value = Range { revision, ..Range::of(Keys::one(&*holder.stored.key)) };
+        if let Some(stored) = cluster.client().range(with_value).await?.keys.pop() {
+            holder.stored = stored;
+        }
+    }
+    Ok(queue)
 }
 
 fn inspection(cluster: &Cluster, lock: Lock, holders: Vec<Holder>, waiters: usize) -> Inspection {
@@ -60,7 +75,7 @@ pub(crate) async fn force_release(cluster: &Cluster, target: &Target, only: Opti
     let kind = Kind::of(target.primitive);
     // A writer's queue has the readers too.
     let lock = Lock::new(&cluster.options.prefix, &target.name, if kind == Kind::Read { Kind::Write } else { kind });
-    let (mut chosen, _) = holders(lock.queue(cluster.client().read(lock.rivals()).await?.keys));
+    let (mut chosen, _) = holders(queue(cluster, &lock).await?);
     chosen.retain(|entry| only.is_none_or(|only| entry.holder().is_among(only)));
     if let Some(entry) = chosen.iter().find(|entry| !entry.has_value_of_lock()) {
         let key = lock.key(entry.stored.lease);

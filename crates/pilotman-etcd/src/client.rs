@@ -228,7 +228,11 @@ impl Client<'_> {
     }
 
     pub(crate) async fn read(self, keys: Keys) -> Result<Found> {
-        self.call(Range::of(keys)).await.map_err(|error| error.no_effect(true))
+        self.range(Range::of(keys)).await
+    }
+
+    pub(crate) async fn range(self, range: Range) -> Result<Found> {
+        self.call(range).await.map_err(|error| error.no_effect(true))
     }
 
     /// Reads all keys under `prefix` as of one revision, and returns what `select` makes of them.
@@ -239,7 +243,7 @@ impl Client<'_> {
     ) -> Result<Vec<T>> {
         let (mut range, mut selected) = (Range { limit: PAGE_SIZE, ..Range::of(Keys::under(prefix)) }, Vec::new());
         loop {
-            let page = self.call(range.clone()).await.map_err(|error| error.no_effect(true))?;
+            let page = self.range(range.clone()).await?;
             if range.revision == 0 {
                 range.revision = page.header.unwrap_or_default().revision;
             }

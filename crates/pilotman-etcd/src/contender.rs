@@ -11,9 +11,13 @@ use pilotman_core::{Error, LossReason, Result};
 
 use crate::client::{Client, Cluster};
 use crate::connection::Connection;
-use crate::layout::{Entry, Lock};
+use crate::layout::{Entry, Lock, permits};
 use crate::locked;
-use crate::messages::{Condition, GrantLease, KeyValue, Keys, Operation, Response, RevokeLease, Txn};
+use crate::messages::{Condition, GrantLease, KeyValue, Keys, Operation, Range, Response, RevokeLease, Txn};
+
+/// How often a single attempt may find the lock free, and yet be overtaken by a new key, before it takes a place in the
+/// queue. Without a limit, a steady flow of keys could starve it.
+const CONDITIONAL_WRITES: usize = 4;
 
 /// What the backend prepares for a lock.
 pub(crate) struct Prepared {
@@ -106,13 +110,12 @@ impl Contender {
 
     /// Creates the key, or writes it again for a new token. Returns what `then_read` has at that revision, or `None` if
     /// the key or its lease is gone.
-    pub(crate) async fn write(&self, then_read: Option<Keys>) -> Result<Option<Vec<KeyValue>>> {
+    pub(crate) async fn write(&self, then_read: Option<Range>) -> Result<Option<Vec<KeyValue>>> {
         loop {
-            let put = Operation::put(&self.key, Entry::value(&self.attempt, self.cluster.environment()), self.lease);
             let write = Txn {
                 // A late copy of this request then changes nothing.
                 conditions: vec![Condition::written_at(&*self.key, self.written.load(Ordering::Relaxed))],
-                then: [put].into_iter().chain(then_read.clone().map(Operation::read)).collect(),
+                then: [self.put()].into_iter().chain(then_read.clone().map(Operation::range)).collect(),
                 otherwise: vec![Operation::read(Keys::one(&*self.key))],
             };
             let Some(result) = self.client().call_with_lease(write).await? else { return Ok(None) };
@@ -128,7 +131,57 @@ impl Contender {
 
     /// Writes the key, and returns the rivals that are ahead of it at that revision.
     pub(crate) async fn ask(&self) -> Result<Option<Vec<Vec<u8>>>> {
-        Ok(self.write(Some(self.lock().rivals())).await?.map(|keys| self.ahead(keys)))
+        let Some(keys) = self.write(Some(self.lock().read_rivals())).await? else { return Ok(None) };
+        self.ahead_after_write(keys).map(Some)
+    }
+
+    /// Like [`Self::ahead`], for the keys that decide on a grant.
+    fn ahead_after_write(&self, keys: Vec<KeyValue>) -> Result<Vec<Vec<u8>>> {
+        // Rivals are recognized by their leases, so without those every lock would look free.
+        if keys.iter().any(|found| self.is_own(found) && found.lease != self.lease) {
+            return Err(Error::misconfigured("this server leaves out the leases when it lists keys")
+                .with_advice("use a version of etcd that pilotman's documentation lists as tested"));
+        }
+        Ok(self.ahead(keys))
+    }
+
+    /// Creates the key if that acquires the lock, and returns whether it did, or `None` if the lease is gone.
+    ///
+    /// The key of a refused attempt would keep others out until its revoke, as a writer's does to new readers.
+    pub(crate) async fn take_if_free(&self) -> Result<Option<bool>> {
+        let lock = self.lock();
+        let permits = permits(self.attempt.spec.target.primitive);
+        let mut is_free = Condition::none_leased(lock.rivals());
+        for _ in 0..CONDITIONAL_WRITES {
+            let write = Txn {
+                conditions: vec![Condition::written_at(&*self.key, 0), is_free],
+                then: vec![self.put(), Operation::range(lock.read_rivals())],
+                otherwise: vec![Operation::read(Keys::one(&*self.key)), Operation::range(lock.read_rivals())],
+            };
+            let Some(result) = self.client().call_with_lease(write).await? else { return Ok(None) };
+            let revision = result.header().revision;
+            if result.succeeded {
+                self.note_write(revision, revision);
+                return Ok(Some(self.ahead_after_write(result.into_keys())?.len() < permits));
+            }
+            let keys = result.into_keys();
+            if keys.iter().any(|found| self.is_own(found)) {
+                // An earlier copy succeeded, and its reply was lost.
+                break;
+            }
+            let Some(spare) = permits.checked_sub(lock.queue(keys).len() + 1) else { return Ok(Some(false)) };
+            // etcd can't compare a count. But each new rival takes a revision, so this leaves room for one more key.
+            is_free = Condition::none_newer(lock.rivals(), revision + (spare as u64).cast_signed());
+        }
+        Ok(self.ask().await?.map(|ahead| ahead.len() < permits))
+    }
+
+    fn put(&self) -> Operation {
+        Operation::put(&self.key, Entry::value(&self.attempt, self.cluster.environment()), self.lease)
+    }
+
+    fn is_own(&self, found: &KeyValue) -> bool {
+        found.key == self.key.as_bytes()
     }
 
     fn note_write(&self, created: i64, written: i64) {

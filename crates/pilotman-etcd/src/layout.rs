@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use pilotman_core::backend::{Attempt, Environment, Holder, RecordKind};
 use pilotman_core::{Name, Primitive};
 
-use crate::messages::{KeyValue, Keys};
+use crate::messages::{KeyValue, Keys, Range};
 
 /// The start of all values that this crate writes, with the version of their format.
 pub(crate) const MARK: &str = "pilotman/1";
@@ -100,6 +100,15 @@ impl Lock {
             Kind::Read => Keys::under(&format!("{physical}:rw:write:")),
             Kind::Write => Keys::under(&format!("{physical}:rw:")),
             Kind::Permit => Keys::under(&format!("{physical}:permit:")),
+        }
+    }
+
+    /// Returns the request that reads [`Self::rivals`].
+    pub(crate) fn read_rivals(&self) -> Range {
+        match self.kind {
+            // Another program may keep its data under `NAME/`.
+            Kind::Mutex => Range::without_values(self.rivals()),
+            _ => Range::of(self.rivals()),
         }
     }
 

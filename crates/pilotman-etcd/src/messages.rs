@@ -96,7 +96,9 @@ messages! {
         2 [bytes = "vec"] range_end: Vec<u8>,
         3 [int64] limit: i64,
         4 [int64] revision: i64,
+        6 [int32] sort_target: i32,
         7 [bool] is_local: bool,
+        8 [bool] keys_only: bool,
     }
     Found {
         1 [message, optional] header: Option<Header>,
@@ -123,6 +125,7 @@ messages! {
         3 [bytes = "vec"] key: Vec<u8>,
         5 [int64, optional] create_revision: Option<i64>,
         6 [int64, optional] mod_revision: Option<i64>,
+        8 [int64, optional] lease: Option<i64>,
         64 [bytes = "vec"] range_end: Vec<u8>,
     }
     Operation {
@@ -230,8 +233,16 @@ messages! {
 }
 
 impl Range {
+    const BY_VALUE: i32 = 4;
+
     pub(crate) fn of(keys: Keys) -> Self {
         Self { key: keys.key, range_end: keys.end, ..Self::default() }
+    }
+
+    /// Reads the keys with their leases and revisions, in no useful order.
+    pub(crate) fn without_values(keys: Keys) -> Self {
+        // Unless it has to sort by value, etcd 3.7 answers from its index, which lacks the leases.
+        Self { keys_only: true, sort_target: Self::BY_VALUE, ..Self::of(keys) }
     }
 }
 
@@ -239,6 +250,7 @@ impl Condition {
     const LESS: i32 = 2;
     const CREATE_REVISION: i32 = 1;
     const MOD_REVISION: i32 = 2;
+    const LEASE: i32 = 4;
 
     /// The key was last written at `revision`. Zero means that it doesn't exist.
     pub(crate) fn written_at(key: impl Into<Vec<u8>>, revision: i64) -> Self {
@@ -248,13 +260,22 @@ impl Condition {
     /// None of the keys that exist was created after `revision`.
     pub(crate) fn none_newer(keys: Keys, revision: i64) -> Self {
         let (comparison, target, create_revision) = (Self::LESS, Self::CREATE_REVISION, Some(revision + 1));
-        Self { comparison, target, key: keys.key, range_end: keys.end, create_revision, mod_revision: None }
+        Self { comparison, target, key: keys.key, range_end: keys.end, create_revision, ..Self::default() }
+    }
+
+    /// None of the keys that exist has a lease.
+    pub(crate) fn none_leased(keys: Keys) -> Self {
+        Self { target: Self::LEASE, key: keys.key, range_end: keys.end, lease: Some(0), ..Self::default() }
     }
 }
 
 impl Operation {
     pub(crate) fn read(keys: Keys) -> Self {
-        Self { range: Some(Range::of(keys)), ..Self::default() }
+        Self::range(Range::of(keys))
+    }
+
+    pub(crate) fn range(range: Range) -> Self {
+        Self { range: Some(range), ..Self::default() }
     }
 
     pub(crate) fn put(key: &str, value: String, lease: i64) -> Self {

@@ -91,7 +91,7 @@ async fn prune_record(
     is_dry_run: bool,
 ) -> Result<Option<Leftover>> {
     let (mutex, key) = (Lock::new(&cluster.options.prefix, &record.name, Kind::Mutex), key_of(cluster, &record));
-    let found = cluster.client().read(mutex.rivals()).await?;
+    let found = cluster.client().range(mutex.read_rivals()).await?;
     let stays_unused =
         vec![Condition::written_at(&*key, revision), Condition::none_newer(mutex.rivals(), found.header().revision)];
     let delete = Txn { conditions: stays_unused, then: vec![Operation::delete(&*key)], otherwise: Vec::new() };
