@@ -59,6 +59,14 @@ impl Cluster {
         matches!(locked(&self.state).current.as_ref().and_then(Shared::peek), Some(Ok(open)) if !open.is_retired())
     }
 
+    /// Returns the time that an answer takes at least, or zero without a connection.
+    pub(crate) fn round_trip(&self) -> Duration {
+        match locked(&self.state).current.as_ref().and_then(Shared::peek) {
+            Some(Ok(open)) => open.round_trip(),
+            _ => Duration::ZERO,
+        }
+    }
+
     /// Returns the current connection, or opens one. All callers share one attempt.
     pub(crate) fn connection(&self) -> Connecting {
         let State { hosts, current } = &mut *locked(&self.state);

@@ -327,6 +327,10 @@ impl Connection {
         self.retired.send_replace(true);
     }
 
+    pub(crate) fn round_trip(&self) -> Duration {
+        *locked(&self.round_trip)
+    }
+
     pub(crate) fn is_blameless(&self) -> bool {
         self.is_blameless.load(Ordering::Relaxed)
     }
@@ -343,7 +347,7 @@ impl Connection {
     /// Completes when the connection is retired, and retires it once it has answered nothing for `limit`.
     pub(crate) async fn stalled(&self, limit: Duration) {
         // Another connection would be no faster than a distant member's.
-        let (limit, mut since) = (locked(&self.round_trip).saturating_mul(2).max(limit), self.clock.now());
+        let (limit, mut since) = (self.round_trip().saturating_mul(2).max(limit), self.clock.now());
         while !self.is_retired() {
             tokio::select! {
                 () = self.retired() => {}

@@ -1,11 +1,11 @@
 //! One attempt's lease and key, from the grant to the revoke.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, AttemptId};
+use pilotman_core::backend::{Attempt, AttemptId, within};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, LossReason, Result};
 
@@ -13,11 +13,13 @@ use crate::client::{Client, Cluster};
 use crate::connection::Connection;
 use crate::layout::{Entry, Lock, permits};
 use crate::locked;
-use crate::messages::{Condition, GrantLease, KeyValue, Keys, Operation, Range, Response, RevokeLease, Txn};
+use crate::messages::{Condition, Delete, GrantLease, KeyValue, Keys, Operation, Range, Response, RevokeLease, Txn};
 
 /// How often a single attempt may find the lock free, and yet be overtaken by a new key, before it takes a place in the
 /// queue. Without a limit, a steady flow of keys could starve it.
 const CONDITIONAL_WRITES: usize = 4;
+/// How long a release waits for its read, beyond two round trips. The command exits 375 ms after its job.
+const READ_PATIENCE: Duration = Duration::from_millis(100);
 
 /// What the backend prepares for a lock.
 pub(crate) struct Prepared {
@@ -232,6 +234,28 @@ impl Contender {
 
     /// Revokes the lease, which deletes the key. Returns whether the key still existed, which the revoke doesn't tell.
     pub(crate) async fn release(&self) -> Result<bool> {
-        Ok(revoke_after(self.client(), self.lease, self.confirm()).await?.is_some())
+        revoke_after(self.client(), self.lease, self.was_held()).await
+    }
+
+    /// Returns whether the key exists. If the member is slow to tell, deletes the key, because the process may exit
+    /// before any answer. The read is dropped then: it could see that deletion, and fake a loss.
+    async fn was_held(&self) -> Result<bool> {
+        let patience = READ_PATIENCE + self.cluster.round_trip() * 2;
+        match within(&self.cluster.environment().clock, patience, self.confirm()).await {
+            Some(found) => Ok(found?.is_some()),
+            None => self.delete().await,
+        }
+    }
+
+    /// Deletes the key. Returns `false` if somebody else had done that.
+    async fn delete(&self) -> Result<bool> {
+        let copies = &AtomicUsize::new(0);
+        let delete = |connection: Arc<Connection>| async move {
+            copies.fetch_add(1, Ordering::Relaxed);
+            connection.call(Delete { key: self.key.clone().into() }).await
+        };
+        let deleted = self.client().request(delete).await?;
+        // Another copy of the request may have deleted it.
+        Ok(deleted.count > 0 || copies.load(Ordering::Relaxed) > 1)
     }
 }

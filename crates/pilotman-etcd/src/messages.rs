@@ -52,6 +52,7 @@ macro_rules! methods {
 
 methods! {
     "KV/Range": Range => Found;
+    "KV/DeleteRange": Delete => Deleted;
     "KV/Txn": Txn => TxnResult;
     "Lease/LeaseGrant": GrantLease => Lease;
     "Lease/LeaseRevoke": RevokeLease => Done;
@@ -112,6 +113,10 @@ messages! {
     }
     Delete {
         1 [bytes = "vec"] key: Vec<u8>,
+    }
+    Deleted {
+        1 [message, optional] header: Option<Header>,
+        2 [int64] count: i64,
     }
 
     Txn {

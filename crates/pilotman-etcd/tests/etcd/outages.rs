@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use pilotman_core::{Locks, Primitive};
+use pilotman_core::{Locks, LossReason, Primitive, Release};
 use pilotman_etcd::URL_FORMAT;
-use pilotman_testkit::proxy::Proxy;
+use pilotman_testkit::proxy::{Flow, Proxy};
 
 use crate::common::*;
 
@@ -30,6 +30,35 @@ async fn distant_member_is_not_taken_for_a_silent_one_in_real_time() {
     proxy.delay(Duration::from_millis(250), Duration::from_millis(250));
     take(&open_through(&proxy, "operation-timeout=1200ms").mutex("a")).await.finish().await.unwrap();
     assert_eq!(proxy.connections(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn release_frees_the_lock_without_any_answer() {
+    let Some(cluster) = start(1, &[]) else { return };
+    let proxy = Proxy::in_front_of(cluster.ports()[0]).unwrap();
+    let guard = take(&open_through(&proxy, "lease=1h&operation-timeout=10m").mutex("a")).await;
+    proxy.replies(Flow::Hold);
+    let release = tokio::spawn(guard.finish());
+    wait_for_keys(&cluster, "/app/a/", 0);
+    proxy.pass().unwrap();
+    release.await.unwrap().unwrap();
+    assert_eq!(leases(&cluster), [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn release_during_a_pause_neither_fakes_nor_hides_a_loss() {
+    let Some(mut cluster) = start(1, &[]) else { return };
+    let locks = open(&cluster);
+    let kept = take(&locks.mutex("kept").lease(LONG_LEASE)).await;
+    let lost = take(&locks.mutex("lost").lease(LONG_LEASE)).await;
+    run(&cluster, &["del", "--prefix", "/app/lost/"]);
+    cluster.freeze(0).unwrap();
+    let kept = tokio::spawn(kept.release());
+    let lost = tokio::spawn(lost.release());
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.thaw(0).unwrap();
+    assert_eq!(kept.await.unwrap().unwrap(), Release::Released);
+    assert_eq!(lost.await.unwrap().unwrap(), Release::AlreadyLost(LossReason::Gone));
 }
 
 /// A restart gives the lease its full time again.

@@ -33,9 +33,9 @@ fn since(cluster: &EtcdCluster, before: [u64; 3]) -> [u64; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn locks_take_the_documented_requests() {
+async fn locks_take_the_documented_requests_in_real_time() {
     let Some(cluster) = start(1, &[]) else { return };
-    // A request that takes a third of the timeout is sent again.
+    // A request that takes a third of the timeout is sent again. A release whose read takes 100 ms adds a write.
     let options = LockOptions::default().operation_timeout(wait::LIMIT * 3);
     let backend = || EtcdBackend::new(Etcd::from_url(&cluster.url()).unwrap());
     let [first, second] = [(); 2].map(|()| Locks::builder(backend()).options(options.clone()).build());
