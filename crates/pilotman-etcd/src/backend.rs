@@ -82,6 +82,13 @@ impl Backend for EtcdBackend {
 
     fn start(&self, environment: Environment) {
         self.cluster.environment.get_or_init(|| environment);
+        for warning in self.warnings() {
+            tracing::warn!(advice = warning.advice, "{}", warning.what);
+        }
+    }
+
+    fn warnings(&self) -> Vec<Finding> {
+        doctor::members_in_prefix(&self.cluster.options).into_iter().collect()
     }
 
     fn prepare(&self, target: &Target, _: &LockOptions) -> Result<backend::Prepared> {

@@ -22,6 +22,8 @@ const DEFAULT_PORT: u16 = 2379;
 pub struct Etcd {
     pub(crate) hosts: Vec<Host>,
     pub(crate) prefix: String,
+    /// The right spelling of a URL that seems to have members in its prefix, without its login and options.
+    pub(crate) meant_url: Option<String>,
     pub(crate) login: Option<(String, Source<String>)>,
     pub(crate) tls: Option<Certificates>,
     pub(crate) server_name: Option<String>,
@@ -45,13 +47,22 @@ impl Etcd {
             return Err(Error::misconfigured("no member of the etcd cluster is set"));
         }
         let connect_timeout = Duration::from_secs(5);
-        Ok(Self { hosts, prefix: String::new(), login: None, tls: None, server_name: None, connect_timeout })
+        Ok(Self {
+            hosts,
+            prefix: String::new(),
+            meant_url: None,
+            login: None,
+            tls: None,
+            server_name: None,
+            connect_timeout,
+        })
     }
 
     /// Puts `prefix` in front of all keys, exactly as it is written. The URL's path `/shop` means `/shop/`. Default:
     /// none.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.prefix = prefix.into();
+        self.meant_url = None;
         self
     }
 

@@ -57,11 +57,13 @@ fn read(address: &mut Address) -> Result<Etcd> {
         return Err(Error::misconfigured("this etcd:// URL names no host")
             .with_advice("use a URL such as etcd://etcd1,etcd2,etcd3/app"));
     }
-    let mut etcd = Etcd::hosts(hosts)?;
+    let mut etcd = Etcd::hosts(&hosts)?;
+    refuse_url_in_path(address.url.path())?;
     let segments = address.segments()?;
     if !segments.is_empty() {
         etcd = etcd.prefix(format!("/{}/", segments.join("/")));
     }
+    etcd.meant_url = meant_url(address, &hosts);
     if address.url.scheme() == "etcds" {
         etcd = etcd.tls();
     }
@@ -101,6 +103,29 @@ fn read(address: &mut Address) -> Result<Etcd> {
             .with_advice("write etcds:// instead of etcd://"));
     }
     Ok(etcd)
+}
+
+/// The path becomes a part of every key, so a password in it would be stored and shown.
+///
+/// `path` is still percent-encoded, which leaves a way to write any prefix.
+fn refuse_url_in_path(path: &str) -> Result<()> {
+    let has_credentials = path.rsplit_once('@').is_some_and(|(before, _)| before.contains(':'));
+    if has_credentials || path.contains("://") {
+        return Err(Error::misconfigured("the path of this etcd:// URL contains another URL or a password").with_advice(
+            "list all members before the prefix, as in etcd://user:password@etcd1,etcd2/app, and change all machines \
+             together, because that changes the keys; to keep the prefix, write each : in it as %3A",
+        ));
+    }
+    Ok(())
+}
+
+/// Returns `etcd://a,b/app` for `etcd://a/app,b/app`, or `None` if the path has no comma.
+fn meant_url(address: &Address, hosts: &[String]) -> Option<String> {
+    let (prefix, others) = address.url.path().split_once(',')?;
+    let others = others.split(',').filter_map(|other| other.split('/').next()?.rsplit('@').next());
+    let others = others.map(|host| host.trim_start_matches("%20")).filter(|host| !host.is_empty());
+    let hosts: Vec<_> = hosts.iter().map(String::as_str).chain(others).collect();
+    Some(format!("{}://{}{prefix}", address.url.scheme(), hosts.join(",")))
 }
 
 #[cfg(test)]
