@@ -23,18 +23,18 @@ const MANY_REVISIONS: i64 = 100_000;
 
 pub(crate) async fn diagnose(cluster: &Cluster) -> Result<Vec<Finding>> {
     let hosts = &cluster.options.hosts;
-    let (connected, statuses) =
-        tokio::join!(cluster.connection(), join_all(hosts.iter().map(|host| status(cluster, host))));
+    let (connected, reports) =
+        tokio::join!(cluster.connection(), join_all(hosts.iter().map(|host| ask(cluster, host))));
     connected?;
     let voters =
         cluster.client().call(ListMembers {}).await?.members.iter().filter(|member| !member.is_learner).count();
     let mut findings = vec![Finding::fine("use", "it can be reached, and has a leader"), size(voters, hosts.len())];
-    if statuses.iter().flatten().map(|status| status.header().cluster_id).collect::<BTreeSet<_>>().len() > 1 {
+    if reports.iter().flatten().filter_map(|report| report.cluster_id).collect::<BTreeSet<_>>().len() > 1 {
         let what = "the hosts belong to different clusters, so two clients can hold the same lock";
         findings.push(Finding::problem("cluster", what).advice("list only the members of one cluster"));
     }
-    for (host, status) in hosts.iter().zip(statuses) {
-        let found = match status {
+    for (host, report) in hosts.iter().zip(reports) {
+        let found = match report.and_then(|report| report.status) {
             Ok(status) => of_member(&status, voters),
             // Some versions show their status only to root.
             Err(error) if error.kind() == ErrorKind::Misconfigured => {
@@ -73,12 +73,25 @@ fn with_reason(new: fn(&'static str, String) -> Finding, about: &'static str, er
     new(about, format!("can't be checked: {error}"))
 }
 
+/// What one member says about itself.
+struct Report {
+    cluster_id: Option<u64>,
+    status: Result<MemberStatus>,
+}
+
 /// Fails for a member that is down or in a minority.
-async fn status(cluster: &Cluster, host: &Host) -> Result<MemberStatus> {
-    let (environment, connection) =
-        (cluster.environment(), cluster.connect_to(vec![host.clone()], Arc::default()).await?);
-    let status = async { connection.call(AskStatus {}).await.map_err(|status| connection.failed(&status)) };
-    environment.within(environment.operation_timeout(), status).await
+async fn ask(cluster: &Cluster, host: &Host) -> Result<Report> {
+    // The host may belong to another cluster, so it gets its own login.
+    let connection = cluster.connect_to(vec![host.clone()], Arc::default()).await?;
+    let report = async {
+        let read = connection.call(Range::of(Keys::one(cluster.options.probe_key()))).await;
+        let status = connection.call(AskStatus {}).await.map_err(|status| connection.failed(&status));
+        // The role may allow only one of the two. Other findings report each refusal.
+        let header = read.map(|found| found.header()).or(status.as_ref().map(Response::header));
+        Ok(Report { cluster_id: header.ok().map(|header| header.cluster_id), status })
+    };
+    let environment = cluster.environment();
+    environment.within(environment.operation_timeout(), report).await
 }
 
 fn size(voters: usize, hosts: usize) -> Finding {
@@ -95,25 +108,37 @@ fn size(voters: usize, hosts: usize) -> Finding {
 fn of_member(status: &MemberStatus, voters: usize) -> Vec<Finding> {
     let version = &status.version;
     let mut findings = vec![Finding::fine("member", format!("etcd {version} is in touch with a majority"))];
-    if voters > 1 && revokes_live_leases(version) {
-        let what = format!("a leader of etcd {version} that was frozen or had a stalled disk can revoke live leases");
-        findings.push(Finding::warning("version", what).advice("upgrade to 3.4.31, 3.5.13 or a newer version"));
+    if voters > 1 {
+        findings.extend(revokes_live_leases(version));
     }
     let (quota, whose) = if status.quota > 0 { (status.quota, "its") } else { (DEFAULT_QUOTA, "the default") };
     if status.size > quota / 5 * 4 {
         let what = format!("the database has {} MiB, and {whose} quota is {} MiB", status.size >> 20, quota >> 20);
-        findings
-            .push(Finding::warning("quota", what).advice("compact and defragment it, or raise --quota-backend-bytes"));
+        let advice = "compact and defragment it (a leader after `etcdctl move-leader`), or raise --quota-backend-bytes";
+        findings.push(Finding::warning("quota", what).advice(advice));
     }
     findings
 }
 
-fn revokes_live_leases(version: &str) -> bool {
+fn revokes_live_leases(version: &str) -> Option<Finding> {
     let mut numbers = version.split(['.', '-']).map(|number| number.parse::<u32>().ok());
-    matches!(
-        std::array::from_fn(|_| numbers.next().flatten()),
-        [Some(3), Some(4), Some(..31)] | [Some(3), Some(5), Some(..13)]
-    )
+    match std::array::from_fn(|_| numbers.next().flatten()) {
+        [Some(3), Some(4), Some(..31)] | [Some(3), Some(5), Some(..13)] => {
+            let what =
+                format!("a leader of etcd {version} that was frozen or had a stalled disk can revoke live leases");
+            let advice = "use fenced writes, and upgrade: current versions guard against the disk, but not the freeze";
+            Some(Finding::warning("version", what).advice(advice))
+        }
+        // These always ask the majority whether they still lead, before they revoke a lease.
+        [Some(3), Some(4), Some(31..34)] | [Some(3), Some(5), Some(13..16)] => None,
+        // Later ones skip that after a recent tick of their own timer, which fires as a frozen process resumes. This is
+        // only a note, because no upgrade or setting would clear a warning.
+        _ => {
+            let what = format!("a leader of etcd {version} that was frozen can revoke live leases");
+            let advice = "use fenced writes, and run `etcdctl move-leader` before you pause the leader's machine";
+            Some(Finding::note("version", what).advice(advice))
+        }
+    }
 }
 
 /// etcd checks the rights for all operations of a transaction, even if its condition is false.
@@ -153,6 +178,8 @@ async fn compaction(cluster: &Cluster) -> Result<Option<Finding>> {
 
 #[cfg(test)]
 mod tests {
+    use pilotman_core::backend::Severity;
+
     use super::*;
 
     fn codes(status: &MemberStatus, voters: usize) -> Vec<&'static str> {
@@ -160,13 +187,18 @@ mod tests {
     }
 
     #[test]
-    fn only_old_versions_with_several_members_get_a_warning() {
+    fn several_members_get_a_warning_on_old_versions_and_a_note_on_current_ones() {
         let status = |version: &str| MemberStatus { version: version.into(), ..MemberStatus::default() };
         for version in ["3.4.30", "3.5.12", "3.5.0-rc.1"] {
             assert_eq!((codes(&status(version), 3), codes(&status(version), 1)), (vec!["version"], vec![]));
+            assert_eq!(revokes_live_leases(version).unwrap().severity, Severity::Warning);
         }
-        for version in ["3.4.31", "3.5.13", "3.6.0", ""] {
+        for version in ["3.4.31", "3.4.33", "3.5.13", "3.5.15"] {
             assert_eq!(codes(&status(version), 3), [""; 0]);
+        }
+        for version in ["3.4.34", "3.5.16", "3.6.0", ""] {
+            assert_eq!(codes(&status(version), 3), ["version"]);
+            assert_eq!(revokes_live_leases(version).unwrap().severity, Severity::Note);
         }
     }
 

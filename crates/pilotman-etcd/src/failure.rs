@@ -8,8 +8,9 @@ use pilotman_connect::Host;
 use pilotman_core::Error;
 use tonic::{Code, Status};
 
-pub(crate) const FULL_ADVICE: &str = "compact etcd's history, defragment each member, and run `etcdctl alarm disarm`; \
-                                      set --auto-compaction-retention, so that it doesn't fill up again";
+pub(crate) const FULL_ADVICE: &str = "compact etcd's history, defragment each member (the leader after `etcdctl \
+                                      move-leader`), and run `etcdctl alarm disarm`; set \
+                                      --auto-compaction-retention, so that it doesn't fill up again";
 const CORRUPT_ADVICE: &str = "replace the member that `etcdctl alarm list` names";
 const MAJORITY_ADVICE: &str =
     "check that a majority of the members run and can reach each other, and list all of them in the URL";

@@ -4,9 +4,11 @@ use pilotman_core::backend::{Finding, Severity};
 use pilotman_core::{ErrorKind, Locks};
 use pilotman_etcd::Etcd;
 use pilotman_testkit::findings::assert_all_findings_listed;
+use pilotman_testkit::proxy::{Client, Proxy, Traffic};
 
 use crate::access::{open_as_app, start_with_login};
 use crate::common::*;
+use crate::late::{DATA, FRAME_HEADER, frame_length};
 
 /// Returns the severity and the code of each finding that isn't fine, without repeats.
 async fn concerns(locks: &Locks) -> Vec<String> {
@@ -37,11 +39,16 @@ async fn cluster_has_its_version_and_its_url_checked() {
     let status = run(&cluster, &["endpoint", "status"]);
     let version = status.split(", ").nth(2).unwrap();
     let numbers: Vec<u32> = version.split('.').map(|number| number.parse().unwrap()).collect();
-    let is_old = matches!(numbers[..], [3, 4, ..31] | [3, 5, ..13]);
-    let mut expected = Vec::from_iter(is_old.then_some("warning version"));
+    let mut expected = match numbers[..] {
+        [3, 4, ..31] | [3, 5, ..13] => vec!["warning version"],
+        [3, 4, 31..34] | [3, 5, 13..16] => vec![],
+        _ => vec!["note version"],
+    };
     assert_eq!(concerns(&open(&cluster)).await, expected, "{version}");
-    expected.push("note members");
-    assert_eq!(concerns(&open_url(&cluster.url_of(&[0]))).await, expected);
+    expected.insert(0, "note members");
+    let mut with_one_host = concerns(&open_url(&cluster.url_of(&[0]))).await;
+    with_one_host.sort();
+    assert_eq!(with_one_host, expected);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,6 +102,25 @@ async fn members_of_two_clusters_are_a_problem() {
     assert_eq!(concerns(&open_url(&url)).await, ["problem cluster", "note members"]);
     second.kill(0).unwrap();
     assert_eq!(concerns(&open_url(&url)).await, ["warning member", "note members"]);
+}
+
+/// etcd 3.5.30 shows its status only to root. Here a proxy spoils that request, whose message is empty.
+#[tokio::test(flavor = "multi_thread")]
+async fn second_cluster_is_found_without_its_status() {
+    let Some(first) = start(1, &[]) else { return };
+    let Some(second) = start(1, &[]) else { return };
+    let spoil = |traffic: Traffic<'_>, _: Client<'_>| {
+        if let Traffic::Request(frame) = traffic
+            && frame[3] == DATA
+            && frame[FRAME_HEADER..] == [0; 5]
+        {
+            // The flag for a compressed message.
+            frame[FRAME_HEADER] = 1;
+        }
+    };
+    let proxy = Proxy::rewriting(second.ports()[0], frame_length, move || spoil).unwrap();
+    let locks = open_url(&format!("{},127.0.0.1:{}", first.url(), proxy.port()));
+    assert_eq!(concerns(&locks).await, ["problem cluster", "warning member", "note members"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

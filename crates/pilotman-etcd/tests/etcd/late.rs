@@ -14,10 +14,10 @@ use crate::common::*;
 
 // HTTP/2. A frame starts with three bytes for the length of its payload, and one for its type.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const FRAME_HEADER: usize = 9;
-const DATA: u8 = 0;
+pub(crate) const FRAME_HEADER: usize = 9;
+pub(crate) const DATA: u8 = 0;
 
-fn frame_length(bytes: &[u8]) -> Option<usize> {
+pub(crate) fn frame_length(bytes: &[u8]) -> Option<usize> {
     let [a, b, c] = *bytes.first_chunk()?;
     Some(if &[a, b, c] == b"PRI" { PREFACE.len() } else { FRAME_HEADER + u32::from_be_bytes([0, a, b, c]) as usize })
 }
