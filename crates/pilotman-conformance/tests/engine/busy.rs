@@ -132,6 +132,25 @@ fn hung_server_fails_a_crowd_as_soon_as_a_lone_caller() {
 }
 
 #[test]
+fn server_that_hangs_during_a_burst_is_called_silent() {
+    for limit in [Duration::ZERO, 3 * ANSWER_TIME] {
+        for world in worlds() {
+            delay_attempts(&world, ANSWER_TIME);
+            let tasks = crowd(&world, CROWD, move |mutex| async move { mutex.try_acquire_for(limit).await });
+            // Only the requests that are already on their way get an answer.
+            delay_attempts(&world, 100 * TIMEOUT);
+            world.advance(2 * TIMEOUT);
+            assert_eq!(finished(&tasks), CROWD);
+            let errors: Vec<_> = tasks.into_iter().filter_map(|task| world.run(task).unwrap().err()).collect();
+            assert_eq!(errors.len(), CROWD - SLOTS);
+            for error in errors {
+                assert!(error.to_string().contains("gave no answer"), "{limit:?}: {error}");
+            }
+        }
+    }
+}
+
+#[test]
 fn timeout_in_line_names_the_own_requests() {
     for world in worlds() {
         delay_attempts(&world, ANSWER_TIME);

@@ -95,19 +95,27 @@ impl Pace {
     }
 
     /// Returns the error for a call that has run out of time in a line. It names the bottleneck.
-    pub(crate) fn queue_error(&self, is_line_moving: bool, timeout: Duration) -> Error {
+    ///
+    /// The call has waited `since` then, and the line has last moved at `last_answer`.
+    pub(crate) fn queue_error(&self, since: Time, last_answer: Time, timeout: Duration) -> Error {
+        let now = self.clock.now();
+        let has_line_moved = last_answer > since;
+        let silence = now.since(last_answer);
         // Even an idle pool takes a moment.
-        let moment = if is_line_moving { timeout / 20 } else { Duration::ZERO };
+        let moment = if has_line_moved { timeout / 20 } else { Duration::ZERO };
         let error = if self.last_pool_wait() > self.progress.last_answer.get().after(moment) {
             Error::unavailable("the pool has no connection").with_advice(
                 "give the locks a small pool of their own, or take each lock before its connection; \
                  if the pool is not busy, check that the server is running",
             )
-        } else if is_line_moving {
+        } else if !has_line_moved {
+            no_answer(timeout)
+        } else if silence > now.since(since).min(timeout) / 2 {
+            // Answers early in the wait don't show that the server is still alive.
+            no_answer(Duration::new(silence.as_secs(), silence.subsec_millis() * 1_000_000))
+        } else {
             Error::unavailable("the call ran out of time behind this process's own lock requests")
                 .with_advice("the server is answering; wait longer, or ask for fewer locks at once")
-        } else {
-            no_answer(timeout)
         };
         error.no_effect(true)
     }
@@ -143,8 +151,8 @@ impl Call {
 
     /// Returns the error for running out of time now, if the call is waiting in line.
     pub(crate) fn queue_error(&self) -> Option<Error> {
-        let is_line_moving = self.pace.progress.last_answer.get() > self.waits.entered.get();
-        self.is_in_line().then(|| self.pace.queue_error(is_line_moving, self.timeout))
+        let last_answer = self.pace.progress.last_answer.get();
+        self.is_in_line().then(|| self.pace.queue_error(self.waits.entered.get(), last_answer, self.timeout))
     }
 
     /// Returns whether the line has stood still for a timeout, and for much longer than the call has had to wait
@@ -287,7 +295,8 @@ impl Budget {
     /// Returns the error for a call that was turned away from a line.
     pub(crate) fn queue_error(&self) -> Error {
         match &self.0 {
-            Some(call) => call.pace.queue_error(false, call.timeout),
+            // Only a line that stands still turns calls away.
+            Some(call) => call.pace.queue_error(Time::ZERO, Time::ZERO, call.timeout),
             None => Error::unavailable("the backend gives no answer").no_effect(true),
         }
     }

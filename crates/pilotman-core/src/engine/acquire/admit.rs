@@ -97,8 +97,8 @@ impl LockQueue {
     }
 
     fn line_error(&self, admission: &Admission, since: Time) -> Error {
-        let is_moving = admission.slots.last_answer() > since;
-        self.add_context(self.engine.pace.queue_error(is_moving, self.spec.operation_timeout()))
+        let last_answer = admission.slots.last_answer();
+        self.add_context(self.engine.pace.queue_error(since, last_answer, self.spec.operation_timeout()))
     }
 
     /// Reports an attempt that has failed for its callers. Those in line share its fate if the server is silent.
