@@ -79,6 +79,11 @@ pub(crate) fn is_account_limit(error: &ClientError) -> bool {
     code(error) == Some(ACCOUNT_LIMIT)
 }
 
+/// Returns whether the server has ended the statement to break a deadlock.
+pub(crate) fn is_deadlock(error: &ClientError) -> bool {
+    matches!(code(error), Some(1213 | 3058))
+}
+
 /// Returns whether this error means that the session has ended.
 pub(crate) fn ends_session(error: &ClientError) -> bool {
     match code(error) {
@@ -104,7 +109,7 @@ pub(crate) fn statement_error(error: ClientError) -> Error {
     let ClientError::Server(server_error) = &error else { return connection_error(error) };
     let with_cause = |summary: &str| format!("{summary}: {} ({})", sanitize(&server_error.message), server_error.code);
     match server_error.code {
-        1213 | 3058 => Error::new(ErrorKind::Deadlock, with_cause("the server found a deadlock"))
+        _ if is_deadlock(&error) => Error::new(ErrorKind::Deadlock, with_cause("the server found a deadlock"))
             .with_advice("acquire locks in the same order everywhere"),
         _ if is_bad_name(&error) => Error::invalid_name(with_cause("the server doesn't accept this lock name"))
             .with_advice("map names with names=dotnet or names=strict"),

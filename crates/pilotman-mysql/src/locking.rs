@@ -56,6 +56,10 @@ impl MySqlSession {
     /// Closes the session if the statement may have failed after the grant. The client can't release the lock
     /// afterwards: the session may have another hold whose name the server treats as equal to this one.
     fn read_attempt(&mut self, answer: mysql_async::Result<Option<String>>) -> Result<Attempted<()>> {
+        // MySQL 5.7 looks for a deadlock even if the attempt won't wait. Finding one shows that the lock has a holder.
+        if answer.as_ref().is_err_and(failure::is_deadlock) {
+            return Ok(Attempted::Contended);
+        }
         let answer = answer.map_err(|error| {
             let was_refused = failure::is_account_limit(&error);
             let error = failure::statement_error(error);

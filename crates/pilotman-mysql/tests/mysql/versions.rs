@@ -13,6 +13,7 @@ fn oldest_version_behaves_alike() {
     }
     let mut tests = Command::new(std::env::current_exe().unwrap());
     tests.args(["batches::", "fence::", "names::", "prepared::", "settings::", "tokens::", "waits::"]);
+    tests.arg("attempt_does_not_deadlock");
     tests.args(["doctor_finds_no_problem", "proxy_is_refused", "default_mode_connects", "--include-ignored"]);
     // The skipped test grants `CONNECTION_ADMIN`, which came with MySQL 8.
     tests.args(["--skip", "documented_privileges"]).env(VERSION_ENV_VAR, "mysql-oldest");
