@@ -18,9 +18,13 @@ const CHECK: &str = "BEGIN :answer := SYS.DBMS_LOCK.RELEASE(id => 1073741823); E
 
 /// Sets up a session and queries its ids. The session then compares names byte by byte, whatever the client's
 /// settings.
+///
+/// Some services of Autonomous Database enable parallel DML. A block that changes a table twice can then fail with
+/// ORA-12838.
 pub(crate) fn set_up_session(module: &str) -> Call {
     Call::new(
         "BEGIN EXECUTE IMMEDIATE 'ALTER SESSION SET NLS_COMP=BINARY NLS_SORT=BINARY'; \
+         EXECUTE IMMEDIATE 'ALTER SESSION DISABLE PARALLEL DML'; \
          SYS.DBMS_APPLICATION_INFO.SET_MODULE(module_name => :module, action_name => NULL); \
          :sid := SYS_CONTEXT('USERENV', 'SID'); \
          :instance := SYS_CONTEXT('USERENV', 'INSTANCE'); \

@@ -54,6 +54,9 @@ pub struct Catalog {
     pub server: &'static str,
     /// The `NLS_CHARACTERSET`. With `US7ASCII`, other characters in binds become `?`. Default: `AL32UTF8`.
     pub character_set: &'static str,
+    /// Whether sessions start with parallel DML, as on some services of Autonomous Database. A block then can't change
+    /// rows twice without ending its transaction. Default: `false`.
+    pub has_parallel_dml: bool,
     /// The limits of the user's profile, by resource name. They are not enforced. The others are `UNLIMITED`.
     pub limits: BTreeMap<&'static str, u32>,
     /// How long a connection may be idle before the server closes it. Default: no limit.
@@ -74,6 +77,7 @@ impl Default for Catalog {
             failover_type: "NONE",
             server: "DEDICATED",
             character_set: "AL32UTF8",
+            has_parallel_dml: false,
             limits: BTreeMap::new(),
             idle_limit: None,
             open_time: UNIX_EPOCH,

@@ -11,7 +11,7 @@
 //!   some drivers lack.
 //! - **Execute, re-execute.** Runs anonymous blocks with IN, OUT and IN OUT binds of VARCHAR2, CHAR and NUMBER (64-bit
 //!   integers). Answers queries on tables and a few system views, directly or through a `REF CURSOR`. Also runs
-//!   INSERT, UPDATE, DELETE, COMMIT, CREATE TABLE, CREATE SEQUENCE, ALTER SEQUENCE, ALTER SESSION SET and ALTER SYSTEM
+//!   INSERT, UPDATE, DELETE, COMMIT, CREATE TABLE, CREATE SEQUENCE, ALTER SEQUENCE, ALTER SESSION and ALTER SYSTEM
 //!   KILL SESSION.
 //! - **Ping, commit, rollback, logoff.** Answers all four. Commit and rollback also free the locks requested with
 //!   `release_on_commit`.

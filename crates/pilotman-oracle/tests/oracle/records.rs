@@ -31,6 +31,13 @@ async fn only_a_write_creates_the_table() {
 }
 
 #[tokio::test]
+async fn job_runs_on_a_service_with_parallel_dml() {
+    let database = Database::start();
+    database.configure(|catalog| catalog.has_parallel_dml = true);
+    assert!(run(&locks(&database), "j").await.unwrap());
+}
+
+#[tokio::test]
 async fn missing_permissions_have_advice_and_run_no_job() {
     let database = Database::start();
     database.deny(Privilege::CreateTable);

@@ -15,6 +15,7 @@ const ROW_LOCK_INTERVAL: Duration = Duration::from_millis(2);
 impl Execution<'_> {
     /// Runs a statement, and sets `SQL%ROWCOUNT`.
     pub(super) fn dml(&mut self, dml: &Dml) -> Result<(), OraError> {
+        self.check_parallel_dml(dml)?;
         let deadline = if let Dml::Lock(_, _, limit) = dml { Some(Instant::now() + *limit) } else { None };
         self.row_count = loop {
             let (table, changes) = match dml {
@@ -43,6 +44,19 @@ impl Execution<'_> {
             }
         };
         self.scope = None;
+        Ok(())
+    }
+
+    /// Fails if parallel DML has run in this transaction. The blocks under test use only one table each.
+    fn check_parallel_dml(&mut self, dml: &Dml) -> Result<(), OraError> {
+        self.has_changed_in_parallel = match dml {
+            Dml::Commit | Dml::Rollback => false,
+            _ if self.has_changed_in_parallel => {
+                return Err(OraError::new(12_838, "cannot read/modify an object after modifying it in parallel"));
+            }
+            Dml::Lock(..) => false,
+            _ => self.database.state().sessions.get(&self.sid).is_some_and(|session| session.has_parallel_dml),
+        };
         Ok(())
     }
 

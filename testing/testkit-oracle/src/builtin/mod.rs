@@ -49,6 +49,7 @@ pub(crate) struct SessionState {
     /// The application name that the session has set.
     pub(crate) module: Option<String>,
     pub(crate) failovers: u32,
+    has_parallel_dml: bool,
 }
 
 /// One execution of a statement.
@@ -65,6 +66,8 @@ struct Execution<'a> {
     scope: Option<query::Scope>,
     /// `SQL%ROWCOUNT`.
     row_count: usize,
+    /// Whether the open transaction has run parallel DML.
+    has_changed_in_parallel: bool,
 }
 
 impl Builtin {
@@ -78,7 +81,8 @@ impl Builtin {
             return Err(OraError::new(1045, format!("user {user} lacks CREATE SESSION privilege; logon denied")));
         }
         let sid = self.locks.open();
-        self.state().sessions.insert(sid, SessionState { user, program, module: None, failovers: 0 });
+        let has_parallel_dml = self.state().catalog.has_parallel_dml;
+        self.state().sessions.insert(sid, SessionState { user, program, module: None, failovers: 0, has_parallel_dml });
         Ok(sid)
     }
 
@@ -116,6 +120,7 @@ impl Builtin {
             variables: BTreeMap::new(),
             scope: None,
             row_count: 0,
+            has_changed_in_parallel: false,
         };
         execution.execute(plsql::parse(sql)?)
     }
@@ -191,6 +196,11 @@ impl Execution<'_> {
                 state.tables.create(name, layout);
             }
             Sql::AlterSession => {}
+            Sql::DisableParallelDml => {
+                if let Some(session) = self.database.state().sessions.get_mut(&self.sid) {
+                    session.has_parallel_dml = false;
+                }
+            }
             Sql::KillSession(session) => self.kill_session(&session)?,
             Sql::CreateSequence(name, sequence) => {
                 let name = self.qualify(&name)?;

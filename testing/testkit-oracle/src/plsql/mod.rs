@@ -20,6 +20,8 @@ pub(crate) enum Sql {
     /// `ALTER SEQUENCE … INCREMENT BY`.
     SetIncrement(String, i64),
     AlterSession,
+    /// `ALTER SESSION DISABLE PARALLEL DML`.
+    DisableParallelDml,
     /// `ALTER SYSTEM KILL SESSION`, with the text that identifies the session.
     KillSession(String),
 }

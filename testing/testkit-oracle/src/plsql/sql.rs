@@ -169,6 +169,11 @@ impl Parser {
             return Ok(Sql::KillSession(session));
         }
         self.expect_keyword("SESSION")?;
+        if self.eat_word("DISABLE") {
+            self.expect_keyword("PARALLEL")?;
+            self.expect_keyword("DML")?;
+            return Ok(Sql::DisableParallelDml);
+        }
         self.expect_keyword("SET")?;
         while self.position < self.tokens.len() {
             self.word()?;

@@ -11,7 +11,7 @@ use pilotman_testkit_oracle::StandIn;
 /// A generous timeout that no passing test reaches, even on a busy machine.
 pub const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub const SET_UP_SESSION: &str = "BEGIN EXECUTE IMMEDIATE 'ALTER SESSION SET NLS_COMP=BINARY NLS_SORT=BINARY'; SYS.DBMS_APPLICATION_INFO.SET_MODULE(module_name => :module, action_name => NULL); :sid := SYS_CONTEXT('USERENV', 'SID'); :instance := SYS_CONTEXT('USERENV', 'INSTANCE'); :role := SYS_CONTEXT('USERENV', 'DATABASE_ROLE'); END;";
+pub const SET_UP_SESSION: &str = "BEGIN EXECUTE IMMEDIATE 'ALTER SESSION SET NLS_COMP=BINARY NLS_SORT=BINARY'; EXECUTE IMMEDIATE 'ALTER SESSION DISABLE PARALLEL DML'; SYS.DBMS_APPLICATION_INFO.SET_MODULE(module_name => :module, action_name => NULL); :sid := SYS_CONTEXT('USERENV', 'SID'); :instance := SYS_CONTEXT('USERENV', 'INSTANCE'); :role := SYS_CONTEXT('USERENV', 'DATABASE_ROLE'); END;";
 pub const FIRST_REQUEST: &str = "DECLARE handle VARCHAR2(128); BEGIN SYS.DBMS_LOCK.ALLOCATE_UNIQUE(lockname => :name, lockhandle => handle); :handle := handle; :answer := SYS.DBMS_LOCK.REQUEST(lockhandle => handle, lockmode => :lockmode, timeout => :timeout, release_on_commit => FALSE); END;";
 pub const REQUEST: &str = "BEGIN :answer := SYS.DBMS_LOCK.REQUEST(lockhandle => :handle, lockmode => :lockmode, timeout => :timeout, release_on_commit => FALSE); END;";
 pub const CONVERT: &str =
