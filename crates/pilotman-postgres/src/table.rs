@@ -66,6 +66,10 @@ impl Connect for TableConnector {
         database.clone().or_else(|| user.clone()).unwrap_or_default()
     }
 
+    fn skips_read_only(&self) -> bool {
+        self.0.postgres.skips_read_only
+    }
+
     async fn open(&self, host: &Host, address: Option<SocketAddr>) -> Result<Connection> {
         Ok(self.0.dial(host, address).await?.0)
     }

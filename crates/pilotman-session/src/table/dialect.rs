@@ -11,6 +11,9 @@ use crate::{ObjectNames, STANDBY_ADVICE};
 pub(super) const LOCKED: &str = "another session has locked the lock table";
 pub(super) const LOCKED_ADVICE: &str = "run mysqldump and mariadb-dump with --single-transaction";
 
+/// The state of a primary on which the role is read-only.
+const READER: &str = "reader";
+
 /// What differs between PostgreSQL and MySQL.
 #[derive(Debug)]
 pub struct Dialect {
@@ -70,7 +73,11 @@ pub const POSTGRES: Dialect = Dialect {
                         WHERE pg_catalog.statement_timestamp()<>pg_catalog.transaction_timestamp()",
     in_transaction: &["25001", "25P02"],
     now: "(pg_catalog.date_part('epoch',pg_catalog.statement_timestamp())*1000000)::int8",
-    state: "pg_catalog.current_setting('transaction_read_only')",
+    // An old primary is made read-only for the whole server or database, so a role's setting is no sign of one.
+    state: "CASE WHEN pg_catalog.current_setting('transaction_read_only')='off' THEN 'off' \
+            WHEN NOT pg_catalog.pg_is_in_recovery() AND EXISTS (SELECT FROM pg_catalog.pg_settings s \
+            WHERE s.name='default_transaction_read_only' AND s.source IN ('user','database user')) THEN 'reader' \
+            ELSE 'on' END",
     missing_table: &["42P01"],
     duplicate: &["23505", "42P07", "42710"],
     read_only: &["25006"],
@@ -189,11 +196,23 @@ pub(super) fn database_of(row: &[String]) -> Option<&str> {
 /// read must not succeed there.
 pub(super) fn check_state(row: &[String], server: &str) -> Result<()> {
     match row.get(1).and_then(|state| state.split(' ').next()) {
-        Some("off") => Ok(()),
+        Some("off" | READER) => Ok(()),
         Some("manual") => Err(Error::misconfigured("the connection doesn't commit its statements")
             .with_advice("turn on autocommit for the pool's connections")),
-        _ => Err(Error::unavailable(format!("{server} is read-only or a replica")).with_advice(STANDBY_ADVICE)),
+        _ => Err(read_only_error(server)),
     }
+}
+
+/// Like [`check_state`], but also fails if only the role is read-only.
+pub(super) fn check_writable(row: &[String], server: &str) -> Result<()> {
+    if row.get(1).is_some_and(|state| state == READER) {
+        return Err(read_only_error(server));
+    }
+    check_state(row, server)
+}
+
+fn read_only_error(server: &str) -> Error {
+    Error::unavailable(format!("{server} is read-only or a replica")).with_advice(STANDBY_ADVICE)
 }
 
 /// Converts a server's error. `create` is the statement that creates the table.

@@ -10,7 +10,7 @@ use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use tokio::sync::Notify;
 
-use super::dialect::{Dialect, check_state};
+use super::dialect::{Dialect, check_state, check_writable};
 use super::requests::{Connections, MAX_CONNECTIONS};
 use super::store::backend;
 use crate::client::{Client, Failure, Request, Rows};
@@ -32,6 +32,12 @@ pub trait Connect: Send + Sync + 'static {
 
     /// Returns the name of the database, or the empty text.
     fn database(&self) -> String;
+
+    /// Returns whether to skip a primary on which the role is read-only.
+    #[doc(hidden)]
+    fn skips_read_only(&self) -> bool {
+        false
+    }
 
     /// Connects and logs in.
     fn open(&self, host: &Host, address: Option<SocketAddr>) -> impl Future<Output = Result<Self::Connection>> + Send;
@@ -141,8 +147,9 @@ impl<C: Connect> Inner<C> {
 
     async fn open_primary(self: Arc<Self>, host: Host, address: Option<SocketAddr>) -> Result<C::Connection> {
         let mut connection = self.connector.open(&host, address).await?;
+        let check = if self.connector.skips_read_only() { check_writable } else { check_state };
         let checked = match ConnectionPool::<C>::DIALECT.first_request().commit(&mut connection).await {
-            Ok(rows) => check_state(rows.first().map_or(&[][..], Vec::as_slice), &host.to_string()),
+            Ok(rows) => check(rows.first().map_or(&[][..], Vec::as_slice), &host.to_string()),
             Err(ref failure @ Failure::Refused { ref message, .. }) => {
                 let code = failure.code();
                 Err(Error::unavailable(format!("{host} refuses queries: {} ({code})", printable(message, 200))))

@@ -1,4 +1,4 @@
-//! Starts a job's loop as a PostgreSQL role that can read the job's record, but not write it.
+//! Tests PostgreSQL roles that can read a job's record, but not write it.
 
 use std::fs;
 use std::future::pending;
@@ -26,6 +26,35 @@ async fn role_that_cannot_write_is_warned_at_the_start_on_sessions() {
 #[tokio::test]
 async fn role_that_cannot_write_is_warned_at_the_start_on_the_table() {
     check_warning("scope=lease").await;
+}
+
+#[tokio::test]
+async fn role_that_is_read_only_by_default_reads_the_table() {
+    if is_skipped("postgres") {
+        return;
+    }
+    let server = Postgres::start(&[]).unwrap();
+    let options = "scope=lease&operation-timeout=20s";
+    let owner = Locks::connect(&format!("{}?{options}", server.url())).await.unwrap();
+    loop_until_first_run(&owner, "nightly").await;
+    let role = "CREATE ROLE reader LOGIN PASSWORD 'reader';
+        GRANT ALL ON ALL TABLES IN SCHEMA public TO reader;
+        ALTER ROLE reader SET default_transaction_read_only=on";
+    server.sql(role).unwrap();
+    let open = |port: u16, more: &str| {
+        Locks::open(&format!("postgres://reader:reader@127.0.0.1:{port}/postgres?{options}{more}")).unwrap()
+    };
+
+    let reader = open(server.port(), "");
+    assert_eq!(reader.jobs().await.unwrap()[0].name, "nightly");
+    let error = reader.mutex("free").try_acquire().await.unwrap_err();
+    assert!(error.to_string().contains("read-only"), "{error}");
+
+    let standby = server.standby(&[]).unwrap();
+    for refused in [open(standby.port(), ""), open(server.port(), "&target_session_attrs=read-write")] {
+        let error = refused.jobs().await.unwrap_err();
+        assert!(error.to_string().contains("read-only or a replica"), "{error}");
+    }
 }
 
 async fn check_warning(scope: &str) {
