@@ -17,8 +17,10 @@ use zookeeper_client::Error as DriverError;
 
 use crate::acquire::grant::{GrantSource, grant, node_deleted, record_grant_time};
 use crate::acquire::queue_entry::QueueEntry;
+use crate::acquire::rivals;
 use crate::failure::{self, to_caller_error};
 use crate::holding::session_manager::SessionManager;
+use crate::naming::layout::Kind;
 use crate::naming::queue::QueuePosition;
 use crate::naming::zk_lock::ZkLock;
 use crate::nodes::attempt_node::AttemptNode;
@@ -34,6 +36,12 @@ fn lock_of(attempt: &Attempt) -> &Arc<ZkLock> {
 
 /// Makes one attempt.
 pub(crate) async fn try_once(sessions: &Arc<SessionManager>, attempt: &Attempt) -> Result<Outcome> {
+    if lock_of(attempt).kind == Kind::Write {
+        let session = sessions.session().await?;
+        if rivals::exist(&session, lock_of(attempt)).await {
+            return Ok(Outcome::Contended { retry_after: None });
+        }
+    }
     let node = sessions.register(attempt.id, lock_of(attempt), attempt.spec.lease).await?;
     let (waiters, created) = join(gate_waiters(&node), node.create()).await;
     let Some(created) = created.map_err(to_caller_error)? else {

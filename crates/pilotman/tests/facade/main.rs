@@ -26,6 +26,8 @@ mod paths;
 mod properties;
 #[cfg(all(unix, feature = "redis"))]
 mod redis;
+#[cfg(all(target_os = "linux", feature = "redis"))]
+mod refused_writers;
 mod registry;
 #[cfg(feature = "kubernetes")]
 #[path = "../../../../testing/compat/clients/kubernetes.rs"]
