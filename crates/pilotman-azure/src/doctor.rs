@@ -19,7 +19,7 @@ use crate::options::{Access, BlobLocation};
 use crate::rejection::{check_clock, check_sas, error_headers, service_time};
 use crate::retry::retry;
 use crate::store::{Store, with_timeout};
-use crate::{failure, inspect};
+use crate::{failure, inspect, other_locking};
 
 /// An ETag that no blob has.
 const IMPOSSIBLE_ETAG: &str = "\"0x0\"";
@@ -46,6 +46,7 @@ pub(crate) async fn diagnose(store: &Store) -> Result<Vec<Finding>> {
         findings.push(check_permissions(store).await?);
     }
     findings.extend(check_listing(store).await);
+    findings.extend(other_locking::check(store).await);
     findings.extend(uses_leases.then(|| check_lease_expiry(store)));
     if store.has_lost_tokens.load(Ordering::Relaxed) {
         findings.push(

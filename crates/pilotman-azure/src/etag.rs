@@ -15,8 +15,8 @@ use azure_core::http::{Etag, RequestContent};
 use azure_core::{Bytes, Error as SdkError};
 use azure_storage_blob::BlobContainerClient;
 use azure_storage_blob::models::{
-    BlobClientDeleteOptions, BlobClientDownloadOptions, BlobClientUploadOptions, BlobContainerClientListBlobsOptions,
-    BlobItem, HttpRange, ListBlobsResponse,
+    AccessTier, BlobClientDeleteOptions, BlobClientDownloadOptions, BlobClientUploadOptions,
+    BlobContainerClientListBlobsOptions, BlobItem, HttpRange, ListBlobsResponse,
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
 use pilotman_core::backend::{BoxFuture, Environment, Finding, Page};
@@ -30,8 +30,6 @@ use crate::rejection::{error_headers, service_time};
 use crate::store::{Store, with_timeout};
 use crate::{doctor, failure, names, setup};
 
-/// The folder of all records, after the prefix.
-const FOLDER: &str = "pilotman-etag/";
 /// A record is smaller than this, and no more of a blob is read.
 const MAX_BYTES: u64 = 1 << 20;
 /// How many blobs one page of a listing has. Each takes a read.
@@ -59,7 +57,7 @@ impl EtagStore {
             return Err(Error::misconfigured(format!("the option '{option}' has no effect with locking=etag"))
                 .with_advice("leave it out"));
         }
-        Ok(Self { root: format!("{}{FOLDER}", options.prefix), store: Store::new(options)? })
+        Ok(Self { root: format!("{}{}", options.prefix, names::ETAG_FOLDER), store: Store::new(options)? })
     }
 
     fn container(&self) -> &BlobContainerClient {
@@ -95,6 +93,23 @@ impl EtagStore {
         let etag = require_download(&found.headers, found.properties.etag)?;
         let body = String::from_utf8_lossy(&found.body.collect().await?).into_owned();
         Ok((Some(Object::new(body, etag, found.properties.last_modified.map(SystemTime::from))), found.headers))
+    }
+
+    /// Returns the keys of the locks among `blobs`, except those that are archived and so can't be read.
+    fn readable_keys(&self, blobs: Vec<BlobItem>) -> Vec<String> {
+        let mut keys = Vec::new();
+        for blob in blobs {
+            let BlobItem { name: Some(name), properties: Some(properties), .. } = blob else { continue };
+            if !self.is_key(&name) || !properties.content_length.is_some_and(may_be_record) {
+                continue;
+            }
+            if properties.access_tier == Some(AccessTier::Archive) {
+                self.store.skipped.note_archived(&name);
+            } else {
+                keys.push(name);
+            }
+        }
+        keys
     }
 
     async fn list_blobs(&self, marker: Option<String>) -> Answer<Option<ListBlobsResponse>> {
@@ -196,6 +211,10 @@ impl pilotman_store::Store for EtagStore {
         match require_service_reply(self.container().blob_client(key).delete(Some(options)).await) {
             Ok(_) => Ok(true),
             Err(cause) if is_conflict(&cause) || failure::has_code(&cause, &["LeaseIdMissing"]) => Ok(false),
+            Err(cause) if failure::has_code(&cause, &["SnapshotsPresent"]) => {
+                self.store.skipped.note_snapshot(key);
+                Ok(false)
+            }
             Err(cause) => Err(self.error("can't delete an unused blob", &cause)),
         }
     }
@@ -210,14 +229,14 @@ impl pilotman_store::Store for EtagStore {
             page => page.map_err(|cause| self.error("can't list the locks", &cause))?,
         };
         let ListBlobsResponse { blob_items, next_marker, .. } = page.unwrap_or_default();
-        let key_of = |blob: BlobItem| {
-            let size = blob.properties?.content_length?;
-            blob.name.filter(|name| self.is_key(name) && may_be_record(size))
-        };
-        let keys: Vec<_> = blob_items.into_iter().filter_map(key_of).collect();
+        let keys = self.readable_keys(blob_items);
         let read = |key: String| async move { self.get(&key).await.map(|snapshot| (key, snapshot)) };
         let locks = stream::iter(keys).map(read).buffered(CONCURRENT_READS).try_collect().await?;
         Ok(Page::new(locks, next_marker.filter(|marker| !marker.is_empty())))
+    }
+
+    fn warnings(&self) -> Vec<Finding> {
+        self.store.skipped.warnings()
     }
 
     async fn diagnose(&self) -> Result<Vec<Finding>> {

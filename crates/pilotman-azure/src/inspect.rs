@@ -164,7 +164,7 @@ async fn list_once<T: Send>(
     }
 }
 
-fn read_item(item: BlobItem, reported_at: u64) -> Option<(String, Properties)> {
+pub(crate) fn read_item(item: BlobItem, reported_at: u64) -> Option<(String, Properties)> {
     let name = item.name?;
     let properties = item.properties.unwrap_or_default();
     let properties = Properties {

@@ -262,6 +262,10 @@ impl Backend for LeaseBackend {
         }))
     }
 
+    fn warnings(&self) -> Vec<Finding> {
+        self.store.skipped.warnings()
+    }
+
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         Box::pin(with_timeout(&self.store, LIST_TIMEOUT, doctor::diagnose(&self.store)))
     }

@@ -55,7 +55,7 @@
 // - `backend`: chooses between the next two
 // - `etag`: `locking=etag`, as a store of `pilotman-store`
 // - `records`, `lease_backend`: `locking=lease`
-// - `doctor`, `prune`, `inspect`: checking the setup, and removing, listing and force-releasing locks
+// - `doctor`, `other_locking`, `prune`, `inspect`: checking the setup, and removing, listing and force-releasing locks
 // - `in_flight`: running attempts, which continue when their callers give up
 // - `watch`: detects the loss of infinite leases
 // - `hold`: acquires and releases leases, and creates and deletes their blobs
@@ -63,6 +63,7 @@
 // - `setup`, `retry`: what runs before the first attempt, and request retries
 // - `store`: SDK clients, and the state that locks share
 // - `unsettled`: the lease ids that may hold a blob without a guard
+// - `skipped`: warnings about the blobs that listing and pruning leave out
 // - `blob`, `names`: the requests on a lock's blob, and its name
 // - `rejection`: why the service rejects a credential
 // - `options`, `connection_string`: container location, credentials and blob settings
@@ -87,6 +88,7 @@ mod lease;
 mod lease_backend;
 mod names;
 mod options;
+mod other_locking;
 mod prune;
 mod records;
 mod rejection;
@@ -94,6 +96,7 @@ mod retry;
 mod sas;
 mod setup;
 mod shared_key;
+mod skipped;
 mod store;
 mod sync;
 mod tokens;

@@ -4,6 +4,8 @@ use azure_core::base64;
 use pilotman_core::{Error, NameRule, Result};
 use sha2::{Digest, Sha256, Sha512};
 
+/// The folder of the locks with `locking=etag`, after the prefix.
+pub(crate) const ETAG_FOLDER: &str = "pilotman-etag/";
 /// The maximum length of a blob name, in UTF-16 units.
 const MAX_UNITS: usize = 1024;
 /// The maximum length in the emulator, as in the .NET library.

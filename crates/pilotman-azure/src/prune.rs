@@ -50,6 +50,10 @@ async fn prune_blob(store: &Store, name: &str, older_than: Duration, is_dry_run:
     }
     // A holder that arrives now leases the lock's blob and rewrites the record. Either makes the deletion fail.
     if !is_dry_run && let Err(error) = retry(store, || blob.delete(None, &found.etag)).await.answer {
+        if failure::has_code(&error, &["SnapshotsPresent"]) {
+            store.skipped.note_snapshot(name);
+            return Ok(None);
+        }
         let is_in_use = failure::is_changed(&error) || failure::has_code(&error, &["LeaseIdMissing"]);
         return match is_in_use || failure::is_missing_blob(&error) {
             true => Ok(None),

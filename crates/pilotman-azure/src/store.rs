@@ -22,6 +22,7 @@ use crate::names::Naming;
 use crate::options::{Access, AzureBlob, BlobLocation};
 use crate::sas::Signer;
 use crate::shared_key::SharedKey;
+use crate::skipped::Skipped;
 use crate::sync::lock;
 use crate::unsettled::Unsettled;
 use crate::{failure, http, rejection};
@@ -36,6 +37,7 @@ pub(crate) struct Store {
     pub(crate) options: AzureBlob,
     pub(crate) naming: Naming,
     pub(crate) unsettled: Unsettled,
+    pub(crate) skipped: Skipped,
     clients: Clients,
     environment: OnceLock<Environment>,
     /// The Entra ID token cache, if Entra ID is used.
@@ -93,6 +95,7 @@ impl Store {
             environment: OnceLock::new(),
             bearer,
             is_prepared: AtomicBool::new(!options.needs_preparation()),
+            skipped: Skipped::default(),
             has_lost_tokens: AtomicBool::new(false),
             no_deletes_until: Mutex::default(),
             cached_properties: Mutex::default(),

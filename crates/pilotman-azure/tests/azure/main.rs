@@ -12,6 +12,7 @@ mod fence;
 mod front;
 mod leases;
 mod middlebox;
+mod mixed_container;
 mod physical;
 mod prune;
 mod records;
