@@ -77,6 +77,7 @@ impl MySql {
 }
 
 fn read(address: &mut Address) -> Result<MySql> {
+    address.check_path_after_hosts()?;
     let (hosts, database) = (address.hosts()?, database_in_path(address)?);
     let (user, password) = (address.username()?, address.password()?);
     let (is_table, query) = (address.url.scheme() == TABLE_SCHEME, &mut address.query);

@@ -63,6 +63,7 @@ impl Oracle {
 }
 
 fn read(address: &mut Address) -> Result<Oracle> {
+    address.check_path_after_hosts()?;
     let (hosts, path) = (address.hosts()?, address.segments()?);
     let (user, password) = (address.username()?, address.password()?);
     let query = &mut address.query;

@@ -136,6 +136,7 @@ fn with_ports(hosts: Vec<String>, ports: Option<&str>) -> Result<Vec<String>> {
 }
 
 fn read(address: &mut Address) -> Result<Postgres> {
+    address.check_path_after_hosts()?;
     let (mut hosts, path_database) = (address.hosts()?, database_in_path(address)?);
     let (url_user, password) = (address.username()?, address.password()?);
     let (is_table, query) = (address.url.scheme() == TABLE_SCHEME, &mut address.query);

@@ -208,6 +208,7 @@ fn topology(address: &mut Address) -> Result<(RedisNode, Option<String>)> {
     if scheme == "redis+unix" {
         return Ok((socket(address)?, None));
     }
+    address.check_path_after_hosts()?;
     let (hosts, mut path) = (address.hosts()?, address.segments()?.into_iter());
     if hosts == [""] {
         return Err(Error::misconfigured(format!("this {scheme}:// URL names no host"))

@@ -75,6 +75,7 @@ impl ZooKeeper {
 }
 
 fn read(address: &mut Address) -> Result<ZooKeeper> {
+    address.check_path_after_hosts()?;
     let hosts = address.hosts()?;
     if hosts == [""] {
         return Err(Error::misconfigured("this zookeeper:// URL names no host")

@@ -6,6 +6,7 @@
 mod duration;
 mod endpoints;
 mod format;
+mod host_list;
 mod location;
 mod pem;
 mod query;

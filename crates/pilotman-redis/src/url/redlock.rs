@@ -100,6 +100,7 @@ fn quorum(address: &mut Address) -> Result<Redlock> {
 fn nodes_from_hosts(address: &mut Address) -> Result<Vec<RedisNode>> {
     let scheme = address.url.scheme().to_owned();
     let is_tls = scheme == "redlocks";
+    address.check_path_after_hosts()?;
     let hosts = address.hosts()?;
     if hosts == [""] {
         let error = Error::misconfigured(format!("this {scheme}:// URL names no host and no node"));

@@ -354,3 +354,43 @@ fn config_is_deserialized_and_hides_secrets() {
     let config: pilotman::Config = serde_json::from_str(r#"{"url": "memory://", "lease": "2s"}"#).unwrap();
     assert_eq!(config.build().unwrap().default_options().lease, Some(Duration::from_secs(2)));
 }
+
+#[test]
+fn path_with_another_url_or_a_password_is_refused() {
+    let schemes =
+        "mysql mysql+table oracle postgres postgres+table redis redis-cluster redis-sentinel redlock zookeeper";
+    let backends = pilotman::backends();
+    let is_built = |scheme: &&str| backends.iter().any(|backend| backend.built && backend.schemes.contains(scheme));
+    for scheme in schemes.split(' ').filter(is_built) {
+        for url in [
+            format!("{scheme}://me:hunter2@a/0,me:hunter2@b"),
+            format!("{scheme}://a/0,:hunter2@b/0"),
+            format!("{scheme}://me:hunter2@a/0,{scheme}://me:hunter2@b/0"),
+            format!("{scheme}://me:hunter2@a,{scheme}://me:hunter2@b"),
+            format!("{scheme}://a/0,{scheme}://b/0"),
+        ] {
+            let error = Locks::open(&url).expect_err(&url);
+            let text = format!("{error} {error:?}");
+            assert_eq!(error.kind(), ErrorKind::Misconfigured, "{url}");
+            assert!(text.contains("contains another URL") && !text.contains("hunter2"), "{url}: {text}");
+        }
+    }
+}
+
+#[test]
+fn repeated_path_is_refused() {
+    let schemes = ["mysql", "oracle", "postgres", "redis", "redis-cluster", "redis-sentinel", "redlock", "zookeeper"];
+    for scheme in schemes {
+        let url = format!("{scheme}://a/app,b/app,c/app");
+        assert!(Locks::open(&url).is_err(), "{url}");
+    }
+}
+
+#[cfg(feature = "postgres")]
+#[test]
+fn unusual_path_keeps_its_meaning() {
+    for (path, database) in [("app,b:5432", "app,b:5432"), ("app@eu", "app@eu"), ("a%3Ab%40c", "a:b@c")] {
+        let postgres = pilotman::postgres::Postgres::from_url(&format!("postgres://me@a/{path}")).unwrap();
+        assert!(format!("{postgres:?}").contains(&format!("{database:?}")), "{postgres:?}");
+    }
+}
