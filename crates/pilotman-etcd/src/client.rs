@@ -3,7 +3,7 @@
 //! Any request may be sent several times, and a copy may arrive late. So each must be safe to repeat.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use futures_util::future::{FutureExt, Shared, join_all};
@@ -34,6 +34,7 @@ pub(crate) struct Cluster {
     pub(crate) environment: OnceLock<Environment>,
     state: Mutex<State>,
     token: Arc<SharedToken>,
+    detour: tokio::sync::Mutex<Weak<Connection>>,
     /// The leases that could not be revoked. After an outage, etcd gives each its full time again, and its key would
     /// block the lock long after the engine has given up.
     pub(crate) unrevoked: Arc<Mutex<BTreeSet<i64>>>,
@@ -48,7 +49,14 @@ struct State {
 impl Cluster {
     pub(crate) fn new(options: Etcd) -> Self {
         let state = Mutex::new(State { hosts: options.hosts.clone(), current: None });
-        Self { options, environment: OnceLock::new(), state, token: Arc::default(), unrevoked: Arc::default() }
+        Self {
+            options,
+            environment: OnceLock::new(),
+            state,
+            token: Arc::default(),
+            detour: tokio::sync::Mutex::default(),
+            unrevoked: Arc::default(),
+        }
     }
 
     pub(crate) fn environment(&self) -> &Environment {
@@ -59,11 +67,48 @@ impl Cluster {
         matches!(locked(&self.state).current.as_ref().and_then(Shared::peek), Some(Ok(open)) if !open.is_retired())
     }
 
+    fn last_opened(&self) -> Option<Arc<Connection>> {
+        locked(&self.state).current.as_ref()?.peek()?.as_ref().ok().cloned()
+    }
+
     /// Returns the time that an answer takes at least, or zero without a connection.
     pub(crate) fn round_trip(&self) -> Duration {
-        match locked(&self.state).current.as_ref().and_then(Shared::peek) {
-            Some(Ok(open)) => open.round_trip(),
-            _ => Duration::ZERO,
+        self.last_opened().map_or(Duration::ZERO, |open| open.round_trip())
+    }
+
+    /// Returns an unchecked connection to another member than the current one, if there is one. It is shared, and
+    /// closes with its last user.
+    pub(crate) async fn detour(&self) -> Option<Arc<Connection>> {
+        let current = self.last_opened()?;
+        // The members before the current one have failed to connect, so they come last.
+        let mut others = locked(&self.state).hosts.clone();
+        let position = others.iter().position(|host| *host == current.host)?;
+        others.rotate_left(position);
+        others.retain(|host| *host != current.host);
+
+        let mut shared = self.detour.lock().await;
+        if let Some(open) = shared.upgrade() {
+            return Some(open);
+        }
+        let options = self.options.clone();
+        let environment = self.environment().clone();
+        let token = self.token.get();
+        let open = move |host, address| {
+            let options = options.clone();
+            let environment = environment.clone();
+            let token = token.clone();
+            async move { Connection::unchecked(&options, &environment, token, host, address).await }
+        };
+        match connect_any(&self.environment().clock, &others, self.options.connect_timeout, open).await {
+            Ok(connection) => {
+                let connection = Arc::new(connection);
+                *shared = Arc::downgrade(&connection);
+                Some(connection)
+            }
+            Err(error) => {
+                tracing::debug!(%error, "no other member of etcd can be reached");
+                None
+            }
         }
     }
 

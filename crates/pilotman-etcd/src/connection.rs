@@ -73,8 +73,7 @@ impl Connection {
         address: Option<SocketAddr>,
     ) -> Result<Self> {
         let reach = || async {
-            let mut connection = Self::dial(options, environment, host.clone(), address).await?;
-            connection.token = token.get();
+            let connection = Self::unchecked(options, environment, token.get(), host.clone(), address).await?;
             let needs_login = connection.probe(options).await?;
             Ok::<_, Error>((connection, needs_login))
         };
@@ -106,6 +105,17 @@ impl Connection {
             Err(status) if !failure::is_from_member(&status) => Err(connection.not_opened(&options, &status)),
             _ => Ok(()),
         }
+    }
+
+    /// Only connects. The member may be silent, have no leader, or refuse the token.
+    pub(crate) async fn unchecked(
+        options: &Etcd,
+        environment: &Environment,
+        token: Token,
+        host: Host,
+        address: Option<SocketAddr>,
+    ) -> Result<Self> {
+        Ok(Self { token, ..Self::dial(options, environment, host, address).await? })
     }
 
     async fn dial(options: &Etcd, environment: &Environment, host: Host, address: Option<SocketAddr>) -> Result<Self> {

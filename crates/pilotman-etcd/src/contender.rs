@@ -1,6 +1,7 @@
 //! One attempt's lease and key, from the grant to the revoke.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,8 +13,8 @@ use pilotman_core::{Error, LossReason, Result};
 use crate::client::{Client, Cluster};
 use crate::connection::Connection;
 use crate::layout::{Entry, Lock, permits};
-use crate::locked;
 use crate::messages::{Condition, Delete, GrantLease, KeyValue, Keys, Operation, Range, Response, RevokeLease, Txn};
+use crate::{failure, locked};
 
 /// How often a single attempt may find the lock free, and yet be overtaken by a new key, before it takes a place in the
 /// queue. Without a limit, a steady flow of keys could starve it.
@@ -238,12 +239,18 @@ impl Contender {
     }
 
     /// Returns whether the key exists. If the member is slow to tell, deletes the key, because the process may exit
-    /// before any answer. The read is dropped then: it could see that deletion, and fake a loss.
+    /// before any answer.
     async fn was_held(&self) -> Result<bool> {
         let patience = READ_PATIENCE + self.cluster.round_trip() * 2;
-        match within(&self.cluster.environment().clock, patience, self.confirm()).await {
-            Some(found) => Ok(found?.is_some()),
-            None => self.delete().await,
+        let mut read = pin!(self.confirm());
+        if let Some(found) = within(&self.cluster.environment().clock, patience, &mut read).await {
+            return Ok(found?.is_some());
+        }
+        tokio::select! {
+            biased;
+            // A late read that misses the key proves no loss, because it may have seen this deletion.
+            Ok(Some(_)) = read => Ok(true),
+            was_held = Box::pin(self.delete()) => was_held,
         }
     }
 
@@ -252,9 +259,19 @@ impl Contender {
         let copies = &AtomicUsize::new(0);
         let delete = |connection: Arc<Connection>| async move {
             copies.fetch_add(1, Ordering::Relaxed);
-            connection.call(Delete { key: self.key.clone().into() }).await
+            let answer = connection.call(Delete { key: self.key.clone().into() }).await;
+            if answer.as_ref().is_err_and(failure::needs_new_login) {
+                copies.fetch_sub(1, Ordering::Relaxed);
+            }
+            answer
         };
-        let deleted = self.client().request(delete).await?;
+        // When a paused member resumes, it drops the requests of clients that have left. So another one is asked first.
+        let elsewhere = async { delete(self.cluster.detour().await?).await.ok() };
+        let client = self.client();
+        let deleted = match within(&self.cluster.environment().clock, client.timeout / 3, elsewhere).await.flatten() {
+            Some(deleted) => deleted,
+            None => client.request(delete).await?,
+        };
         // Another copy of the request may have deleted it.
         Ok(deleted.count > 0 || copies.load(Ordering::Relaxed) > 1)
     }

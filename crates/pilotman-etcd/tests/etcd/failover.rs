@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use pilotman_core::{ErrorKind, Locks};
-use pilotman_etcd::Etcd;
+use pilotman_etcd::{Etcd, URL_FORMAT};
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::{Client, Cut, Proxy, Traffic, unframed};
 use pilotman_testkit::servers::etcd::EtcdCluster;
@@ -152,4 +152,21 @@ async fn busy_client_of_a_follower_renews_past_a_hung_leader_in_real_time() {
     };
     wait::until_async("the hold is renewed", is_renewed).await;
     guard.finish().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn release_goes_around_a_paused_member() {
+    let Some(mut cluster) = start_three_with_login() else { return };
+    let leader = cluster.leader().unwrap();
+    let follower = (leader + 1) % 3;
+    // With this timeout, the client doesn't leave the silent member.
+    let options = format!("user=app&password={PASSWORD}&lease=1h&operation-timeout=10m");
+    let (backend, options) =
+        URL_FORMAT.open(&format!("{}/app?{options}", cluster.url_of(&[follower, leader]))).unwrap();
+    let guard = take(&Locks::builder_shared(backend).options(options).build().mutex("a")).await;
+    cluster.freeze(follower).unwrap();
+    let release = tokio::spawn(guard.finish());
+    wait_for_keys(&cluster, "/app/a/", 0);
+    cluster.thaw(follower).unwrap();
+    release.await.unwrap().unwrap();
 }
