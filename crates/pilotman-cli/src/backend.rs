@@ -98,9 +98,9 @@ impl Backend {
     }
 
     pub(crate) fn connect(&self) -> Result<Connection, Failure> {
-        let locks = self.open()?;
-        locks.warnings().iter().for_each(|warning| say(&format!("warning: {}", describe(warning))));
-        Ok(Connection::from(pilotman::blocking::Locks::from(locks)))
+        let mut connection = Connection::from(pilotman::blocking::Locks::from(self.open()?));
+        connection.report_warnings();
+        Ok(connection)
     }
 
     /// Creates the locks, without any traffic.
@@ -121,7 +121,8 @@ impl Backend {
         const MAX_NAMES: usize = 3;
         let in_names = names.into_iter().filter_map(slips::in_name).take(MAX_NAMES);
         let all = slips::in_url(&self.url).into_iter().chain(in_names);
-        all.map(|slip| format!("{}; {}", slip.what, slip.advice)).collect()
+        let in_host_list = slips::in_host_list(&self.url).map(|warning| describe(&warning));
+        all.map(|slip| format!("{}; {}", slip.what, slip.advice)).chain(in_host_list).collect()
     }
 
     /// Returns the slips in the URL, for `doctor`.
@@ -129,6 +130,7 @@ impl Backend {
         slips::in_url(&self.url)
             .into_iter()
             .map(|slip| Finding::warning("url", slip.what).advice(slip.advice))
+            .chain(slips::in_host_list(&self.url))
             .collect()
     }
 

@@ -3,22 +3,39 @@
 use std::ops::Deref;
 use std::time::Duration;
 
+use pilotman::backend::Finding;
 use pilotman::blocking::Locks;
 
 use crate::args::Kind;
+use crate::backend::describe;
+use crate::events::say;
 
 /// How long closing may wait for a silent server.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A `Locks` handle that is closed when dropped, so that sessions end on every exit path.
 #[derive(Debug)]
-pub(crate) struct Connection(Locks);
+pub(crate) struct Connection {
+    locks: Locks,
+    /// The warnings that have been printed.
+    reported: Vec<Finding>,
+}
 
 impl Connection {
+    /// Prints the backend's warnings that are new since the last call, such as what a listing has skipped.
+    pub(crate) fn report_warnings(&mut self) {
+        for warning in self.locks.as_async().warnings() {
+            if !self.reported.contains(&warning) {
+                say(&format!("warning: {}", describe(&warning)));
+                self.reported.push(warning);
+            }
+        }
+    }
+
     /// Switches to physical names if the command line asks for them.
     pub(crate) fn with_name_mode(mut self, kind: Kind) -> Self {
         if kind.physical {
-            self.0 = Locks::from(self.0.as_async().with_physical_names());
+            self.locks = Locks::from(self.locks.as_async().with_physical_names());
         }
         self
     }
@@ -26,7 +43,7 @@ impl Connection {
 
 impl From<Locks> for Connection {
     fn from(locks: Locks) -> Self {
-        Self(locks)
+        Self { locks, reported: Vec::new() }
     }
 }
 
@@ -34,14 +51,14 @@ impl Deref for Connection {
     type Target = Locks;
 
     fn deref(&self) -> &Locks {
-        &self.0
+        &self.locks
     }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
         // These subcommands hold no lock, so there is nothing to report.
-        self.0.close_and_report(CLOSE_TIMEOUT);
+        self.locks.close_and_report(CLOSE_TIMEOUT);
     }
 }
 

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::args::Doctor;
 use crate::backend::Backend;
 use crate::connection::Connection;
-use crate::events::escape;
+use crate::events::{escape, say};
 use crate::exit::{Code, Ending, Failure};
 use crate::layout::{self, wrap};
 use crate::output::{print, print_json};
@@ -15,7 +15,14 @@ pub(crate) fn doctor(args: &Doctor, backend: Option<String>) -> Result<Ending, F
     let backend = Backend::choose_and_warn(backend)?;
     // `connect` would print warnings that are among the findings.
     let locks = Connection::from(pilotman::blocking::Locks::from(backend.open()?));
-    let mut findings = locks.diagnose()?;
+    let diagnosis = locks.diagnose();
+    if diagnosis.is_err() {
+        // A slip in the URL may be the cause.
+        for slip in backend.slips([]) {
+            say(&format!("warning: {slip}"));
+        }
+    }
+    let mut findings = diagnosis?;
     findings.extend(backend.findings());
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     let worst = findings.iter().map(|finding| finding.severity).max().unwrap_or(Severity::Fine);

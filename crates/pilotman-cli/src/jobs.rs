@@ -30,7 +30,7 @@ struct Checked {
 
 pub(crate) fn jobs(args: &Jobs, backend: Option<String>) -> Result<Ending, Failure> {
     let backend = Backend::choose_and_warn(backend)?;
-    let locks = backend.connect()?;
+    let mut locks = backend.connect()?;
     if let Some(name) = &args.forget {
         return forget(&locks, name, args.quiet);
     }
@@ -38,6 +38,7 @@ pub(crate) fn jobs(args: &Jobs, backend: Option<String>) -> Result<Ending, Failu
     let (now, rule) = (SystemTime::now(), Rule::of(args));
     let check = |job| Checked { problem: rule.and_then(|rule| rule.problem(&job, now)), job };
     let jobs: Vec<_> = read(&locks, &args.names)?.into_iter().map(check).collect();
+    locks.report_warnings();
     if args.prometheus {
         print(&prometheus::render(&jobs, SystemTime::now()))?;
         if !args.check {

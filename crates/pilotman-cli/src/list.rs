@@ -10,8 +10,9 @@ use crate::output::{print, print_json};
 use crate::table::{self, Names};
 
 pub(crate) fn list(args: &List, backend: Option<String>) -> Result<Ending, Failure> {
-    let locks = Backend::choose_and_warn(backend)?.connect()?;
+    let mut locks = Backend::choose_and_warn(backend)?.connect()?;
     let mut all = filtered(&locks, |lock| !args.held || !lock.holders.is_empty())?;
+    locks.report_warnings();
     let names = if args.physical && !args.json { Names::Physical } else { Names::Logical };
     all.sort_by(|a, b| names.of(a).cmp(names.of(b)));
     if args.json {

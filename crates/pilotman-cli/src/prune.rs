@@ -17,7 +17,7 @@ use crate::exit::{Code, Ending, Failure};
 use crate::output::{confirm, print_parts};
 
 pub(crate) fn prune(args: &Prune, backend: Option<String>) -> Result<Ending, Failure> {
-    let locks = Backend::choose_and_warn(backend)?.connect()?;
+    let mut locks = Backend::choose_and_warn(backend)?.connect()?;
     let leftovers = if !locks.capabilities().prune {
         say(&format!("this {} backend has nothing that it can prune", locks.backend_kind()));
         Leftovers::default()
@@ -34,6 +34,7 @@ pub(crate) fn prune(args: &Prune, backend: Option<String>) -> Result<Ending, Fai
             }
         }
     };
+    locks.report_warnings();
     match args.json {
         true => print_parts(as_json(leftovers.sorted(), args.dry_run))?,
         false => print_parts(as_text(leftovers.sorted(), args.dry_run))?,

@@ -1,6 +1,10 @@
 //! Tests the command against Azurite, mainly the ways to supply account credentials.
 
+use std::process::Command;
+
 use crate::common::*;
+use pilotman::azure::azure_core::credentials::Secret;
+use pilotman::azure::azure_core::hmac::hmac_sha256;
 use pilotman_testkit::servers::azurite::{ACCOUNT, KEY, endpoint_of};
 use pilotman_testkit::servers::shared;
 
@@ -69,4 +73,37 @@ fn last_writer_is_shown_with_pid_of_wrapper() {
     let holder = Running::start(pilotman(&["run", &name, "sh", "-c", "echo held; exec sleep 600"]), "held");
     let status = out(&pilotman(&["status", &name]).output().unwrap());
     assert!(status.contains(&format!("written by pid {} on ", holder.wrapper_pid())), "{status}");
+}
+
+/// Moves a blob to the archive tier, as a lifecycle rule does.
+fn archive(blob_url: &str) {
+    let signed = format!("{ACCOUNT}\nw\nb\no\n\n2100-01-01\n\n\n2019-12-12\n");
+    let signature = hmac_sha256(&signed, &Secret::new(KEY)).unwrap().replace('+', "%2B");
+    let mut curl = Command::new("curl");
+    curl.args(["--fail", "--noproxy", "*", "--max-time", "60", "-X", "PUT", "-H", "x-ms-access-tier: Archive"]);
+    curl.arg(format!("{blob_url}?comp=tier&sv=2019-12-12&ss=b&srt=o&sp=w&se=2100-01-01&sig={signature}"));
+    let output = curl.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn skipped_blob_is_named_once() {
+    let server = shared("azurite").unwrap();
+    let endpoint = endpoint_of(server.url()).unwrap();
+    let secret = format!("AccountName={ACCOUNT};AccountKey={KEY};BlobEndpoint={endpoint}");
+    let container = format!("cli-archive-{}", std::process::id());
+    let url = format!("azblob://{container}?create-container=true&locking=etag&operation-timeout=30s");
+    let run = |arguments: &[&str]| {
+        let mut command = pilotman_command(arguments);
+        command.env("PILOTMAN_BACKEND", &url).env("AZURE_STORAGE_CONNECTION_STRING", &secret);
+        let output = command.output().unwrap();
+        assert_eq!(code(&output), 0, "{output:?}");
+        err(&output)
+    };
+    run(&["run", "--tick", "1", "old", "true"]);
+    archive(&format!("{endpoint}/{container}/pilotman-etag/mutex/old.json"));
+    for arguments in [&["list"][..], &["jobs"], &["prune", "--older-than", "1h", "--yes"]] {
+        let messages = run(arguments);
+        assert_eq!(messages.matches("old.json', which is archived").count(), 1, "{arguments:?}: {messages}");
+    }
 }

@@ -242,3 +242,22 @@ fn refused_password_with_a_slip_says_so() {
         }
     }
 }
+
+#[cfg(all(target_os = "linux", feature = "postgres"))]
+#[test]
+fn host_after_the_database_gets_a_warning_and_stays_in_its_name() {
+    let server = pilotman_testkit::servers::postgres::Postgres::start(&[]).unwrap();
+    let url = |rest: &str| format!("{}{rest}?operation-timeout=30s", server.url());
+    let doctor = || pilotman_command(&["doctor", "--json"]).env("PILOTMAN_BACKEND", url(",b:5432")).output().unwrap();
+    let spelling = format!("127.0.0.1:{},b:5432/postgres", server.port());
+    let has_advice = |text: &str| text.contains(&spelling) && text.contains("change all machines together");
+    let without_database = doctor();
+    assert!(code(&without_database) == 78 && has_advice(&err(&without_database)), "{without_database:?}");
+
+    server.sql(r#"CREATE DATABASE "postgres,b:5432""#).unwrap();
+    let with_database = doctor();
+    assert!(has_advice(&out(&with_database)), "{with_database:?}");
+    let (status, message) = run_on(&url(",b:5432"), &["x"]);
+    assert!(status == 0 && has_advice(&message), "{message}");
+    assert_eq!(run_on(&url("%2Cb:5432"), &["x"]), (0, String::new()));
+}
