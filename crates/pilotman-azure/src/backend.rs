@@ -89,6 +89,7 @@ impl Backend for AzureBackend {
         fn physical_name(target: &Target) -> Result<String>;
         fn ready() -> Option<Reply<'_, ()>>;
         fn ready_to_read() -> Option<Reply<'_, ()>>;
+        fn any_member_answers() -> BoxFuture<'_, bool>;
         fn try_acquire<'a>(attempt: &'a Attempt) -> Reply<'a, Outcome>;
         fn enqueue<'a>(attempt: &'a Attempt) -> Reply<'a, Grant>;
         fn watch<'a>(attempt: &'a Attempt) -> Reply<'a, Box<dyn Watch>>;

@@ -77,11 +77,10 @@ pub struct LockOptions {
     /// Whether an acquire keeps retrying an unreachable backend until the acquire's timeout, instead of failing. Either
     /// way, an acquire that is already waiting for a holder tolerates an outage of a few seconds.
     pub retry_unreachable: bool,
-    /// How long a server may take to answer one request. `None`: 2 s, or a sixth of the lease if that is shorter; on
-    /// Kubernetes, 5 s or a third. It never extends a lease, and a renewal gets half of the lease at most. The value
-    /// given to the builder also applies to locks that set none, and to requests that belong to no lock.
-    ///
-    /// It measures the server's silence, so it doesn't end a wait behind this process's other requests.
+    /// How long a server may take to answer one request. `None`: 2 s, or a sixth of the lease if that is shorter. etcd
+    /// and Kubernetes get 5 s and MongoDB 6 s, or a third of the lease. It never extends a lease, and a renewal gets
+    /// half of the lease at most. The value given to the builder also applies to locks that set none, and to requests
+    /// that belong to no lock.
     pub operation_timeout: Option<Duration>,
     /// Whether the caller goes on to wait if a single attempt fails. Such an attempt stands back as a waiter does, for
     /// example during a [free turn](crate::backend::FreeTurns).

@@ -58,7 +58,7 @@ fn read(address: &mut Address) -> Result<Etcd> {
             .with_advice("use a URL such as etcd://etcd1,etcd2,etcd3/app"));
     }
     let mut etcd = Etcd::hosts(&hosts)?;
-    refuse_url_in_path(address.url.path())?;
+    address.check_path_after_hosts()?;
     let segments = address.segments()?;
     if !segments.is_empty() {
         etcd = etcd.prefix(format!("/{}/", segments.join("/")));
@@ -103,20 +103,6 @@ fn read(address: &mut Address) -> Result<Etcd> {
             .with_advice("write etcds:// instead of etcd://"));
     }
     Ok(etcd)
-}
-
-/// The path becomes a part of every key, so a password in it would be stored and shown.
-///
-/// `path` is still percent-encoded, which leaves a way to write any prefix.
-fn refuse_url_in_path(path: &str) -> Result<()> {
-    let has_credentials = path.rsplit_once('@').is_some_and(|(before, _)| before.contains(':'));
-    if has_credentials || path.contains("://") {
-        return Err(Error::misconfigured("the path of this etcd:// URL contains another URL or a password").with_advice(
-            "list all members before the prefix, as in etcd://user:password@etcd1,etcd2/app, and change all machines \
-             together, because that changes the keys; to keep the prefix, write each : in it as %3A",
-        ));
-    }
-    Ok(())
 }
 
 /// Returns `etcd://a,b/app` for `etcd://a/app,b/app`, or `None` if the path has no comma.

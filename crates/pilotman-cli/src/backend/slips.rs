@@ -54,7 +54,7 @@ pub(super) fn in_url(url: &str) -> Vec<Slip> {
 pub(super) fn in_host_list(url: &str) -> Option<Finding> {
     let address = pilotman::unstable::url_format(url).ok()?.address(url).ok()?;
     // The other backends take no list, refuse such a path, or have a warning of their own.
-    let schemes = ["mariadb", "mongodb", "mysql", "oracle", "postgres", "redis-sentinel", "rediss-sentinel"];
+    let schemes = ["mariadb", "mysql", "oracle", "postgres", "redis-sentinel", "rediss-sentinel"];
     let has_name_after_hosts = schemes.iter().any(|start| address.url.scheme().starts_with(start));
     address.hosts_in_path().filter(|_| has_name_after_hosts)
 }
