@@ -81,6 +81,8 @@ pub struct LockOptions {
     /// and Kubernetes get 5 s and MongoDB 6 s, or a third of the lease. It never extends a lease, and a renewal gets
     /// half of the lease at most. The value given to the builder also applies to locks that set none, and to requests
     /// that belong to no lock.
+    ///
+    /// It measures the server's silence, so it doesn't end a wait behind this process's other requests.
     pub operation_timeout: Option<Duration>,
     /// Whether the caller goes on to wait if a single attempt fails. Such an attempt stands back as a waiter does, for
     /// example during a [free turn](crate::backend::FreeTurns).
