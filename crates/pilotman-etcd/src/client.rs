@@ -153,7 +153,10 @@ impl Cluster {
             let (options, environment) = (options.clone(), environment.clone());
             let token = token.clone();
             // The member may be waiting for an election to end, and a load balancer may choose another one next time.
-            async move { repeat(&environment, || Connection::open(&options, &environment, &token, &host, address)).await }
+            async move {
+                let open = || Connection::open(&options, &environment, &token, &host, address);
+                repeat(&environment, open).await
+            }
         };
         let explain = move |error: Error| match error.advice() == connect_timed_out(&"", limit).advice() {
             true => failure::explain_silence(error, "connect-timeout"),
