@@ -26,7 +26,7 @@ const DEFAULT_LEASE: Duration = Duration::from_secs(15);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// An election takes 1 to 2 s, and as long again after each split vote. A login that the old leader has swallowed then
 /// costs a connect timeout.
-const FAILOVER: Duration = Duration::from_secs(15);
+pub(crate) const FAILOVER: Duration = Duration::from_secs(15);
 
 /// A backend that keeps locks in an etcd cluster. See the [crate documentation](crate).
 pub struct EtcdBackend {

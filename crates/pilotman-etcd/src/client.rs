@@ -10,10 +10,12 @@ use futures_util::future::{FutureExt, Shared, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use pilotman_connect::{Host, connect_any, connect_timed_out, first_success};
 use pilotman_core::backend::{BoxFuture, Budget, Environment, within};
+use pilotman_core::clock::Time;
 use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{Error, Result};
 use tonic::{Code, Status};
 
+use crate::backend::FAILOVER;
 use crate::connection::Connection;
 use crate::login::SharedToken;
 use crate::messages::{CreateWatch, Found, KeyValue, Keys, Range, Request, RevokeLease, WatchRequest};
@@ -44,11 +46,13 @@ struct State {
     /// The members, in the order in which to try them.
     hosts: Vec<Host>,
     current: Option<Connecting>,
+    /// When the last working connection was given up.
+    connecting_since: Time,
 }
 
 impl Cluster {
     pub(crate) fn new(options: Etcd) -> Self {
-        let state = Mutex::new(State { hosts: options.hosts.clone(), current: None });
+        let state = Mutex::new(State { hosts: options.hosts.clone(), current: None, connecting_since: Time::ZERO });
         Self {
             options,
             environment: OnceLock::new(),
@@ -114,16 +118,21 @@ impl Cluster {
 
     /// Returns the current connection, or opens one. All callers share one attempt.
     pub(crate) fn connection(&self) -> Connecting {
-        let State { hosts, current } = &mut *locked(&self.state);
+        let State { hosts, current, connecting_since } = &mut *locked(&self.state);
         if let Some(connecting) = current {
             match connecting.peek() {
                 Some(Ok(old)) if old.is_retired() => {
                     // The members before this one had failed to connect, so they go to the back too.
                     let position = hosts.iter().position(|host| *host == old.host).unwrap_or(0);
                     hosts.rotate_left(position + usize::from(!old.is_blameless()));
+                    *connecting_since = self.environment().clock.now();
                 }
-                // The token may be the cause: a cluster that was restored doesn't answer one from its future.
-                Some(Err(_)) => self.token.forget(),
+                // The token may be the cause: a cluster that was restored doesn't answer one from its future. But
+                // an election must not make all clients log in together, late in their leases.
+                Some(Err(_)) if self.environment().clock.now().since(*connecting_since) >= FAILOVER => {
+                    self.token.forget()
+                }
+                Some(Err(_)) => {}
                 Some(Ok(_)) | None => return connecting.clone(),
             }
         }

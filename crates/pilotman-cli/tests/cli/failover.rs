@@ -35,7 +35,7 @@ fn mongodb_loses_its_primary_in_real_time() {
     let primary = set.primary().unwrap();
     machines.survive("hang", || set.process(primary).freeze().unwrap());
     machines.survive("return", || set.process(primary).thaw().unwrap());
-    machines.release_holds();
+    machines.release_holds(60 * SECOND);
 }
 
 /// The hung leader never returns here, because etcd itself may then revoke leases. Its page says so.
@@ -55,7 +55,7 @@ fn etcd_loses_its_leader_in_real_time() {
 
     let leader = cluster.leader().unwrap();
     machines.survive("hang", || cluster.freeze(leader).unwrap());
-    machines.release_holds();
+    machines.release_holds(15 * SECOND);
 }
 
 /// ZooKeeper has no command for stepping down.
@@ -70,7 +70,7 @@ fn zookeeper_loses_its_leader_in_real_time() {
     let mut machines = Machines::with_holders(ensemble.url());
     let leader = ensemble.leader().unwrap();
     machines.survive("kill", || ensemble.members[leader].kill().unwrap());
-    machines.release_holds();
+    machines.release_holds(10 * SECOND);
     ensemble.members[leader].restart().unwrap();
 
     // The followers wait 10 s for a hung leader, which is all of the default session timeout.
@@ -78,7 +78,7 @@ fn zookeeper_loses_its_leader_in_real_time() {
     let leader = ensemble.leader().unwrap();
     machines.survive("hang", || ensemble.members[leader].freeze().unwrap());
     machines.survive("return", || ensemble.members[leader].thaw().unwrap());
-    machines.release_holds();
+    machines.release_holds(40 * SECOND);
 }
 
 #[test]
@@ -179,9 +179,9 @@ impl Machines {
         holder
     }
 
-    /// Waits first, so that a holder whose renewals haven't resumed notices its loss.
-    fn release_holds(mut self) {
-        sleep(30 * SECOND);
+    /// Waits for a lease first, so that a holder whose renewals haven't resumed notices its loss.
+    fn release_holds(mut self, lease: Duration) {
+        sleep(lease);
         for (name, holder) in std::mem::take(&mut self.holders) {
             self.end_work(&name);
             expect_success(holder);

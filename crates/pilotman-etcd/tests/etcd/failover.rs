@@ -79,7 +79,7 @@ async fn slow_login_is_not_repeated_on_other_members() {
 
 /// A token names an entry of the Raft log, and a member waits for that entry before it answers.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long: a connect timeout"]
+#[ignore = "long: the failover time"]
 async fn token_from_before_a_restore_is_given_up() {
     let Some(old) = start_with_login(&[]) else { return };
     let Some(restored) = start_with_login(&[]) else { return };

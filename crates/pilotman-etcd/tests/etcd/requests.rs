@@ -11,19 +11,23 @@ use pilotman_testkit::wait;
 
 use crate::common::*;
 
-/// Returns the numbers of reads, writes and revisions so far.
-fn totals(cluster: &EtcdCluster) -> [u64; 3] {
-    let (mut stream, mut metrics) =
-        (TcpStream::connect((Ipv4Addr::LOCALHOST, cluster.ports()[0])).unwrap(), String::new());
+fn metric(cluster: &EtcdCluster, name: &str) -> u64 {
+    let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, cluster.ports()[0])).unwrap();
+    let mut metrics = String::new();
     stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
     stream.read_to_string(&mut metrics).unwrap();
-    let value = |name: &str| -> u64 {
-        let line = metrics.lines().find(|line| line.starts_with(name)).unwrap_or_else(|| panic!("no {name}"));
-        line.rsplit_once(' ').unwrap().1.parse().unwrap()
-    };
-    let calls = |method: &str| value(&format!("grpc_server_started_total{{grpc_method=\"{method}\""));
-    let writes = ["LeaseGrant", "LeaseRevoke", "Txn", "Put", "DeleteRange"].map(calls).iter().sum();
-    [calls("Range"), writes, value("etcd_debugging_mvcc_current_revision")]
+    let line = metrics.lines().find(|line| line.starts_with(name)).unwrap_or_else(|| panic!("no {name}"));
+    line.rsplit_once(' ').unwrap().1.parse().unwrap()
+}
+
+fn calls(cluster: &EtcdCluster, method: &str) -> u64 {
+    metric(cluster, &format!("grpc_server_started_total{{grpc_method=\"{method}\""))
+}
+
+/// Returns the numbers of reads, writes and revisions so far, without the deletions of late releases.
+fn totals(cluster: &EtcdCluster) -> [u64; 3] {
+    let writes = ["LeaseGrant", "LeaseRevoke", "Txn", "Put"].map(|method| calls(cluster, method)).iter().sum();
+    [calls(cluster, "Range"), writes, metric(cluster, "etcd_debugging_mvcc_current_revision")]
 }
 
 /// Returns what the totals have grown by since `before`.
@@ -35,7 +39,7 @@ fn since(cluster: &EtcdCluster, before: [u64; 3]) -> [u64; 3] {
 #[tokio::test(flavor = "multi_thread")]
 async fn locks_take_the_documented_requests_in_real_time() {
     let Some(cluster) = start(1, &[]) else { return };
-    // A request that takes a third of the timeout is sent again. A release whose read takes 100 ms adds a write.
+    // A request that takes a third of the timeout is sent again.
     let options = LockOptions::default().operation_timeout(wait::LIMIT * 3);
     let backend = || EtcdBackend::new(Etcd::from_url(&cluster.url()).unwrap());
     let [first, second] = [(); 2].map(|()| Locks::builder(backend()).options(options.clone()).build());
@@ -60,6 +64,8 @@ async fn locks_take_the_documented_requests_in_real_time() {
     granted(waiter).await.finish().await.unwrap();
     let (release, free_lock, wait) = ([1, 1, 1], [1, 3, 2], [1, 1, 1]);
     assert_eq!(since(&cluster, before), [0, 1, 2].map(|index| release[index] + free_lock[index] + wait[index]));
+    // A release deletes its key only if its read takes 100 ms, which a stall of this machine can cause.
+    assert!(calls(&cluster, "DeleteRange") <= 1, "most releases have deleted their key");
 }
 
 /// Without a new revision, there was no key that could have kept anybody out.

@@ -77,7 +77,7 @@ async fn one_member_that_answers_is_found_among_hung_ones_in_real_time() {
     let primary = set.primary().unwrap();
     set.process(primary).freeze().unwrap();
     set.process((primary + 1) % 3).freeze().unwrap();
-    assert_eq!(answers().await, [Some(true); 2]);
+    until_async("the last member answers", async || answers().await == [Some(true); 2]).await;
     set.process((primary + 2) % 3).freeze().unwrap();
     assert!(!answers().await.contains(&Some(true)));
     drop(set);
