@@ -13,6 +13,8 @@ use jiff::{Timestamp, ZonedDateTime};
 use crate::error::printable_name;
 use crate::{Error, Result};
 
+mod dialect;
+
 /// A start this long before a due time counts for it, because this clock may be behind the scheduler's.
 pub(crate) const MAX_LEAD: Duration = Duration::from_secs(5);
 /// A job's record has to hold the expression.
@@ -30,6 +32,9 @@ const EXAMPLE: &str = "write five fields as in a crontab, and then a time zone: 
 ///
 /// The five fields are those of a crontab: minute, hour, day of the month, month, and day of the week. `@hourly`,
 /// `@daily`, `@weekly`, `@monthly` and `@yearly` can stand for them. Without a zone, the times are in UTC.
+///
+/// Some forms of other schedulers are accepted too, and shown in the plain form: `0/15` for `0-59/15`, whole names of
+/// days and months, and the zone as a prefix, as in `CRON_TZ=Europe/Berlin 0 3 * * *`.
 ///
 /// Clock changes follow the rules of Debian's cron. A fixed time that a change skips is due at the end of the gap, and
 /// one that it repeats is due only the first time. A schedule whose minute or hour begins with `*` follows the clock,
@@ -95,7 +100,8 @@ impl Schedule {
     }
 
     /// Returns the due time that a tick names.
-    pub(crate) fn due_of(tick: &str) -> Option<SystemTime> {
+    #[doc(hidden)]
+    pub fn due_of(tick: &str) -> Option<SystemTime> {
         tick.parse::<Timestamp>().ok()?.try_into().ok()
     }
 
@@ -115,25 +121,57 @@ impl Schedule {
         Ok(Self { zone: Some(zone), ..self.clone() })
     }
 
-    /// Parses an expression without a zone.
+    /// Returns a time as the clocks in the schedule's zone show it.
+    #[doc(hidden)]
+    pub fn local_time(&self, time: SystemTime) -> String {
+        self.local(time).map_or_else(|| Self::tick(time), |local| local.strftime("%a %Y-%m-%d %H:%M:%S %Z").to_string())
+    }
+
+    /// Returns why the schedule probably doesn't mean what its author thinks.
+    #[doc(hidden)]
+    pub fn warning(&self) -> Option<String> {
+        dialect::overlong_step(&self.expression)
+    }
+
+    /// Parses an expression that may not name a zone.
+    #[doc(hidden)]
+    pub fn without_zone(expression: &str) -> Result<Self> {
+        Self::from_fields(&expression.split_whitespace().collect::<Vec<_>>())
+    }
+
+    /// An expression that needs no translation keeps its text, because records compare that.
     fn from_fields(fields: &[&str]) -> Result<Self> {
-        let expression = fields.join(" ").to_ascii_lowercase();
-        let refuse = |why: &str, advice: &'static str| {
-            let text = printable_name(&expression);
-            Error::misconfigured(format!("the schedule '{text}' {why}")).with_advice(advice)
-        };
-        let follows_clock = match *fields {
-            _ if expression.len() > MAX_EXPRESSION_BYTES => {
-                let why = format!("has more than {MAX_EXPRESSION_BYTES} bytes");
-                return Err(refuse(&why, "use ranges and steps instead of lists"));
+        Self::from_plain_fields(fields).or_else(|error| {
+            let translated = dialect::translate(fields);
+            if translated == fields {
+                return Err(error);
             }
+            Self::from_plain_fields(&translated.iter().map(String::as_str).collect::<Vec<_>>())
+        })
+    }
+
+    fn from_plain_fields(fields: &[&str]) -> Result<Self> {
+        let expression = fields.join(" ").to_ascii_lowercase();
+        if expression.len() > MAX_EXPRESSION_BYTES {
+            return Err(Error::misconfigured(format!("the schedule has more than {MAX_EXPRESSION_BYTES} bytes"))
+                .with_advice("use ranges and steps instead of lists"));
+        }
+        let refuse = |why: &str, advice: &'static str| {
+            Error::misconfigured(format!("the schedule '{}' {why}", expression.escape_debug())).with_advice(advice)
+        };
+        if let Some((why, advice)) = dialect::foreign_syntax(&expression) {
+            return Err(refuse(why, advice));
+        }
+        let follows_clock = match *fields {
             [nickname] if nickname.starts_with('@') => expression == "@hourly",
             [minute, hour, day, _, weekday] | [_, minute, hour, day, _, weekday] => {
                 // Debian's cron then demands both days, and Kubernetes either.
                 let days = [day, weekday];
                 if days.iter().any(|it| it.starts_with("*/")) && !days.iter().any(|it| ["*", "?"].contains(it)) {
                     let why = "has a day and a weekday, one with '*/', which schedulers read in different ways";
-                    return Err(refuse(why, "write a range instead, such as 1-31/2, to be due when either matches"));
+                    let advice = "to be due when either matches, write a range such as 1-31/2; to need both, as cron \
+                                  does here, leave one out and test it in the job";
+                    return Err(refuse(why, advice));
                 }
                 minute.starts_with('*') || hour.starts_with('*')
             }
@@ -142,8 +180,8 @@ impl Schedule {
         let rule = if follows_clock { FixedTimeRule::NoWildcard } else { FixedTimeRule::All };
         let cron = CronParser::builder().year(Year::Disallowed).fixed_time_rule(rule).build().parse(&expression);
         let cron = cron.map_err(|error| {
-            let error = error.to_string();
-            refuse(&format!("is invalid ({})", printable_name(error.trim_end_matches('.'))), EXAMPLE)
+            let error = error.to_string().replace(char::is_control, "?");
+            refuse(&format!("is invalid ({})", error.trim_end_matches('.')), EXAMPLE)
         })?;
         let schedule = Self { cron: Arc::new(cron), expression: expression.clone(), zone: None };
         match schedule.next_after(SystemTime::UNIX_EPOCH) {
@@ -163,6 +201,11 @@ impl FromStr for Schedule {
 
     fn from_str(text: &str) -> Result<Self> {
         let words: Vec<_> = text.split_whitespace().collect();
+        if let Some((first, fields)) = words.split_first()
+            && let Some(("CRON_TZ" | "TZ", zone)) = first.split_once('=')
+        {
+            return Self::from_fields(fields)?.in_zone(zone);
+        }
         // No field looks like a zone, so the last word is one if the words before it are complete without it.
         Self::from_fields(&words).or_else(|error| match words.split_last() {
             Some((zone, fields)) if find_zone(zone).is_some() => Self::from_fields(fields)?.in_zone(zone),
@@ -240,6 +283,32 @@ mod tests {
     }
 
     #[test]
+    fn forms_of_other_schedulers_are_shown_in_plain_syntax() {
+        for (text, shown) in [
+            ("0/15 * * * *", "0-59/15 * * * * UTC"),
+            ("5/10 0 2/6,3 1/7 JAN/3 ?", "5-59/10 0 2-23/6,3 1-31/7 jan-12/3 ? UTC"),
+            ("0 3 * January,June Monday-Friday Europe/Berlin", "0 3 * jan,jun mon-fri Europe/Berlin"),
+            ("0 0 3 * * Sunday", "0 0 3 * * sun UTC"),
+            ("0 3 */1 * mon", "0 3 * * mon UTC"),
+            ("*/1 * * * *", "*/1 * * * * UTC"),
+            ("CRON_TZ=Europe/London 0 3 * * *", "0 3 * * * Europe/London"),
+            ("TZ=Asia/Tokyo @daily", "@daily Asia/Tokyo"),
+        ] {
+            assert_eq!(text.parse::<Schedule>().unwrap().to_string(), shown);
+        }
+    }
+
+    #[test]
+    fn step_beyond_its_field_gets_a_warning() {
+        let warning = |text: &str| text.parse::<Schedule>().unwrap().warning();
+        assert!(warning("*/90 * * * *").unwrap().contains("once in each hour"));
+        assert!(warning("0 0 */48 * * *").unwrap().contains("once in each day"));
+        for text in ["*/60 * * * *", "0 */24 * * *", "*/45 * * * *", "@daily"] {
+            assert_eq!(warning(text), None, "{text}");
+        }
+    }
+
+    #[test]
     fn bad_text_is_refused_with_its_reason() {
         for (text, reason) in [
             ("", "needs five fields"),
@@ -248,6 +317,12 @@ mod tests {
             ("0 25 * * *", "is invalid"),
             ("0 25 * * * UTC", "'0 25 * * *' is invalid"),
             ("@reboot", "not a time"),
+            ("@every 5m", "uses @every"),
+            ("*-*-* 03:00:00", "systemd"),
+            ("Mon..Fri 20:00 Europe/Berlin", "systemd"),
+            ("weekly", "systemd"),
+            ("CRON_TZ=Europe/Berln 0 3 * * *", "'Europe/Berln' is unknown"),
+            ("/15 * * * *", "is invalid"),
             ("@dayly", "is invalid"),
             ("0 3 * * * Europe/Berln", "'Europe/Berln' is unknown"),
             ("@daily UTC+2", "'UTC+2' is unknown"),
@@ -258,6 +333,7 @@ mod tests {
         ] {
             let error = text.parse::<Schedule>().unwrap_err();
             assert!(error.to_string().contains(reason), "{text}: {error}");
+            assert!(!error.to_string().contains('…'), "{error}");
         }
     }
 }

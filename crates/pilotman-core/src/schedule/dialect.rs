@@ -1,0 +1,94 @@
+//! Translates what other schedulers accept.
+//!
+//! A job's record holds its schedule, and 0.1.4 must be able to parse it. So these forms are rewritten, and the parser
+//! itself accepts nothing new.
+
+const WEEKDAYS: [&str; 7] = ["sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday"];
+const MONTHS: [&str; 12] = [
+    "january",
+    "february",
+    "march",
+    "april",
+    "may",
+    "june",
+    "july",
+    "august",
+    "september",
+    "october",
+    "november",
+    "december",
+];
+const SYSTEMD_NAMES: [&str; 8] =
+    ["minutely", "hourly", "daily", "weekly", "monthly", "quarterly", "yearly", "annually"];
+
+/// One field of an expression.
+struct Field {
+    first: u32,
+    last: u32,
+    /// The time after which the field starts over.
+    cycle: &'static str,
+}
+
+/// From the last field to the first, because the second is optional.
+const FIELDS_BACKWARDS: [Field; 6] = [
+    Field { first: 0, last: 6, cycle: "week" },
+    Field { first: 1, last: 12, cycle: "year" },
+    Field { first: 1, last: 31, cycle: "month" },
+    Field { first: 0, last: 23, cycle: "day" },
+    Field { first: 0, last: 59, cycle: "hour" },
+    Field { first: 0, last: 59, cycle: "minute" },
+];
+
+/// Returns the same five or six fields in plain syntax.
+pub(super) fn translate(texts: &[&str]) -> Vec<String> {
+    let mut translated: Vec<_> = texts.iter().map(|text| text.to_ascii_lowercase()).collect();
+    if matches!(texts.len(), 5 | 6) {
+        for (text, field) in translated.iter_mut().rev().zip(&FIELDS_BACKWARDS) {
+            *text = text.split(',').map(|item| field.translate(item)).collect::<Vec<_>>().join(",");
+        }
+    }
+    translated
+}
+
+impl Field {
+    /// Translates one item of a list.
+    fn translate(&self, item: &str) -> String {
+        let mut item = item.to_owned();
+        for name in WEEKDAYS.iter().chain(&MONTHS) {
+            item = item.replace(name, &name[..3]);
+        }
+        match item.split_once('/') {
+            Some(("*", "1")) => "*".to_owned(),
+            Some((start, step)) if !start.is_empty() && start.chars().all(char::is_alphanumeric) => {
+                format!("{start}-{}/{step}", self.last)
+            }
+            _ => item,
+        }
+    }
+}
+
+/// Returns why an expression is in the syntax of another scheduler, and what to write instead.
+pub(super) fn foreign_syntax(expression: &str) -> Option<(&'static str, &'static str)> {
+    let first = expression.split(' ').next()?;
+    if first == "@every" {
+        let why = "uses @every, which counts from the start of a process, so machines would not agree on it";
+        return Some((why, "write fixed times, such as '*/15 * * * *' for every quarter of an hour"));
+    }
+    let is_systemd = expression.contains(':') || expression.contains("*-") || SYSTEMD_NAMES.contains(&first);
+    is_systemd.then_some((
+        "is in the syntax of systemd's OnCalendar",
+        "write it as in a crontab: 'Mon *-*-* 03:30' is '30 3 * * mon', and 'daily' is '@daily'",
+    ))
+}
+
+/// Returns a warning if a step is longer than its field, as in `*/90` for the minute.
+pub(super) fn overlong_step(expression: &str) -> Option<String> {
+    expression.rsplit(' ').zip(&FIELDS_BACKWARDS).find_map(|(text, Field { first, last, cycle })| {
+        let step: u32 = text.split_once('/')?.1.parse().ok()?;
+        (step > last - first + 1).then(|| {
+            format!(
+                "'{text}' in the schedule matches once in each {cycle}, because a step starts over with the {cycle}"
+            )
+        })
+    })
+}
