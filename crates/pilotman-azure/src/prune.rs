@@ -7,9 +7,11 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use pilotman_core::Result;
 use pilotman_core::backend::Leftover;
+use pilotman_core::unstable::is_job_record_needed;
 
 use crate::blob::{Properties, RECORD_KEY};
 use crate::inspect::{INSPECT_TIMEOUT, LIST_TIMEOUT, list_blobs, properties};
+use crate::records::parse_record;
 use crate::retry::retry;
 use crate::store::{Store, with_timeout};
 use crate::{failure, names};
@@ -44,6 +46,9 @@ async fn prune_blob(store: &Store, name: &str, older_than: Duration, is_dry_run:
     // The service reports whole seconds. Round the change up, so that the age is never too high.
     let age = found.reported_at.checked_sub(found.modified + 1).map(Duration::from_secs);
     let Some((age, lock)) = age.filter(|age| *age >= older_than).zip(lock_of(name, &found)) else { return Ok(None) };
+    if parse_record(&found).is_some_and(|record| is_job_record_needed(&record.value, age)) {
+        return Ok(None);
+    }
     let Some(lock_blob) = store.blob_by_raw_name(lock.to_owned()) else { return Ok(None) };
     if lock != name && properties(store, &lock_blob).await?.is_some_and(|lock| lock.is_leased()) {
         return Ok(None);

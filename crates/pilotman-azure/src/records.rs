@@ -47,7 +47,7 @@ impl Content {
     }
 }
 
-fn parse_record(properties: &Properties) -> Option<Record> {
+pub(crate) fn parse_record(properties: &Properties) -> Option<Record> {
     let Content { version, since, value } = Content::parse(properties)?;
     // The service reports whole seconds. Round the start up, so that the age is never too high.
     let since = Duration::from_secs(since.saturating_add(1));

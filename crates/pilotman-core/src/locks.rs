@@ -424,7 +424,8 @@ impl Locks {
     /// awaited locks, fences, and token counters that could go back are never removed.
     ///
     /// **A job whose record is pruned can run again**, so `older_than` must be longer than every job's period and
-    /// [`at_least`](crate::Job::at_least) interval.
+    /// [`at_least`](crate::Job::at_least) interval. Only a job with a schedule is safe: unless it is retired, its record
+    /// stays for two periods and 100 days.
     ///
     /// # Errors
     ///

@@ -11,4 +11,6 @@ pub use password::explain_refusal;
 
 pub use crate::calls::slots::{SlotPermit, Slots};
 pub use crate::error::spell_duration;
-pub use crate::primitives::{Acquisition, JobClaim, LoopRetries};
+pub use crate::primitives::{Acquisition, JobClaim, LoopRetries, is_job_record_needed};
+#[cfg(feature = "schedule")]
+pub use crate::primitives::{Scheduler, SchedulerStep};

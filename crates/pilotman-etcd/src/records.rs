@@ -6,6 +6,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use pilotman_core::backend::{
     BoxFuture, Leftover, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
 };
+use pilotman_core::unstable::is_job_record_needed;
 use pilotman_core::{Error, Name, Result};
 
 use crate::EtcdBackend;
@@ -74,7 +75,7 @@ pub(crate) async fn prune(cluster: &Cluster, older_than: Duration, is_dry_run: b
     for kind in [RecordKind::Election, RecordKind::Job] {
         for (name, content, revision) in all(cluster, kind).await? {
             let age = wall_time(cluster.environment()).saturating_sub(content.written);
-            if age >= older_than {
+            if age >= older_than && !is_job_record_needed(&content.value, age) {
                 deletes.push(prune_record(cluster, RecordKey { name, kind }, revision, age, is_dry_run));
             }
         }

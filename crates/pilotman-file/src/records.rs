@@ -17,6 +17,7 @@ use crate::disk::lock_path::LockPath;
 use crate::disk::open::{self, Access};
 use crate::disk::sys;
 use crate::holding::token::{flush, lock_briefly};
+use crate::shared::Shared;
 use crate::{FileOptions, names};
 
 /// The length of the first line: token, revision, microseconds since 1970, and the length of the text.
@@ -82,7 +83,7 @@ impl FileBackend {
     pub(crate) fn read_record(&self, key: &RecordKey, mutex: &Target) -> Result<Option<Record>> {
         let mut records = Vec::new();
         for path in self.record_paths(key, mutex)? {
-            records.extend(self.read_record_file(&path)?);
+            records.extend(read_record_file(&self.shared, &path)?);
         }
         Ok(records.into_iter().max_by_key(|record| record.version))
     }
@@ -105,14 +106,6 @@ impl FileBackend {
         Ok(jobs)
     }
 
-    fn read_record_file(&self, lock_path: &LockPath) -> Result<Option<Record>> {
-        let Some(file) = open::open_existing(lock_path, self.shared.trust, Access::Lock)? else { return Ok(None) };
-        lock_briefly(&file, lock_path, LockMode::Shared)?;
-        let content = read(&file, lock_path)?;
-        let age = |since| Record::age_at(Duration::from_micros(since), Duration::from_micros(now()));
-        Ok(content.map(|Content { version, since, value }| Record { version, value, age: age(since) }))
-    }
-
     fn write_record_file(&self, lock_path: &LockPath, record: &NewRecord) -> Result<bool> {
         let file = open::open_or_create(lock_path, self.shared.trust, Access::Write, None)?;
         lock_briefly(&file, lock_path, LockMode::Exclusive)?;
@@ -128,6 +121,14 @@ impl FileBackend {
         flush(&file, lock_path, &self.shared)?;
         Ok(true)
     }
+}
+
+pub(crate) fn read_record_file(shared: &Shared, lock_path: &LockPath) -> Result<Option<Record>> {
+    let Some(file) = open::open_existing(lock_path, shared.trust, Access::Lock)? else { return Ok(None) };
+    lock_briefly(&file, lock_path, LockMode::Shared)?;
+    let content = read(&file, lock_path)?;
+    let age = |since| Record::age_at(Duration::from_micros(since), Duration::from_micros(now()));
+    Ok(content.map(|Content { version, since, value }| Record { version, value, age: age(since) }))
 }
 
 fn read(file: &LockFile, lock_path: &LockPath) -> Result<Option<Content>> {

@@ -7,6 +7,7 @@ use std::future::Future;
 use std::time::Duration;
 
 use pilotman_core::backend::{BoxFuture, Leftover, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordVersion};
+use pilotman_core::unstable::is_job_record_needed;
 use pilotman_core::{Error, ErrorKind, Name, Primitive, Result, Target};
 
 use crate::{Driver, Request, Session, Sessions, listed_job, record_id};
@@ -121,7 +122,8 @@ impl Row {
         let (name, version) = (Name::new(self.name.as_str()).ok()?, self.version()?);
         let age = Duration::from_micros(self.numbers[3]?.checked_sub(self.numbers[2]?)?);
         let has_id = |kind| record_id(&RecordKey { name: name.clone(), kind }) == self.id;
-        let is_prunable = age >= limit && [RecordKind::Job, RecordKind::Election].into_iter().any(has_id);
+        let is_needed = self.value.as_ref().is_some_and(|value| is_job_record_needed(value, age));
+        let is_prunable = age >= limit && !is_needed && [RecordKind::Job, RecordKind::Election].into_iter().any(has_id);
         is_prunable.then_some(OldRecord { id: self.id, name, version, age })
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use pilotman_core::backend::{Holder, Inspection, Leftover, ListedJob, Page};
+use pilotman_core::unstable::is_job_record_needed;
 use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{Name, Result, Target};
 
@@ -113,7 +114,8 @@ impl<S: Store> StoreBackend<S> {
             record.remove_expired(self.requests.now());
             // A key without a nonce is another program's. After the delete, the next token is the store's time.
             let is_unused = record.entries().next().is_none() && !record.nonce.is_empty();
-            (is_unused && age >= older_than && record.token < store_time)
+            let is_needed = record.job.as_ref().is_some_and(|job| is_job_record_needed(&job.value, age));
+            (is_unused && !is_needed && age >= older_than && record.token < store_time)
                 .then(|| (holds, ((key.clone(), version), Leftover::new(record.name, key, age))))
         };
         let Page { mut items, next, .. } = self.page(cursor, leftover).await?;

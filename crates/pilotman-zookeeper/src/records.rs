@@ -159,6 +159,11 @@ fn next_data(node: &str, found: Option<&(Vec<u8>, Stat)>, record: &NewRecord) ->
     Ok(Some(format!("{token} {revision} {since} {}", record.value).into_bytes()))
 }
 
+/// Returns the text of the record in a node's data.
+pub(crate) fn value_of(data: &[u8]) -> Option<String> {
+    Content::parse(data, 0).map(|content| content.value)
+}
+
 fn not_a_record(node: &str) -> Error {
     Error::misconfigured(format!("{node} is not a record of an election or a job"))
         .with_advice("remove the node to reset the election's value or the job's last run")

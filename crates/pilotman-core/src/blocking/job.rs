@@ -78,7 +78,7 @@ impl Job {
         mut work: impl FnMut(crate::ScheduledRun, CancelToken) -> R,
         mut report: impl FnMut(std::time::SystemTime, Result<JobOutcome<R::Value>>),
     ) -> Result<()> {
-        use crate::primitives::{Scheduler, Step, catch_panic};
+        use crate::primitives::{Scheduler, SchedulerStep, catch_panic};
 
         struct CancelOnWake(CancelToken);
 
@@ -93,8 +93,8 @@ impl Job {
         let mut scheduler = Scheduler::new(&self.inner, async move { signal.cancelled().await })?;
         loop {
             let result = match block_on(scheduler.next())? {
-                Step::Shutdown => return Ok(()),
-                Step::Run(guard, run, handle) => self.do_work(guard, run, |_, cancel| {
+                SchedulerStep::Shutdown => return Ok(()),
+                SchedulerStep::Run(guard, run, handle) => self.do_work(guard, run, |_, cancel| {
                     let waker = Waker::from(Arc::new(CancelOnWake(cancel.clone())));
                     let mut signal = pin!(shutdown.cancelled());
                     if signal.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
@@ -102,7 +102,7 @@ impl Job {
                     }
                     catch_panic(|| work(handle, cancel).into_result()).flatten()
                 }),
-                Step::Report(result) => result,
+                SchedulerStep::Report(result) => result,
             };
             report(scheduler.conclude(&result)?, result);
         }

@@ -9,6 +9,7 @@ use crate::backend::{
     BoxFuture, Leftover, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
 };
 use crate::clock::Time;
+use crate::primitives::is_job_record_needed;
 use crate::sync::lock;
 use crate::{Primitive, Result, Target};
 
@@ -31,6 +32,7 @@ impl MemoryBackend {
             let (name, age) = (key.name.as_str(), now.since(stored.since));
             let mutex = Key::for_target(&Target { name: key.name.clone(), primitive: Primitive::Mutex });
             let is_leftover = age >= older_than
+                && !is_job_record_needed(&stored.value, age)
                 && stored.expires_at > now
                 && self.space.with(&mutex, now, |entry| entry.state.is_idle());
             if is_leftover {

@@ -34,12 +34,15 @@ mod status;
 
 pub(crate) use begin::BeginOutcome;
 pub use claim::JobClaim;
+pub use history::is_job_record_needed;
 use history::{History, MAX_TICK_BYTES, RecordedSchedule, is_tick};
 pub use run::JobRun;
 #[cfg(feature = "schedule")]
 pub use scheduler::ScheduledRun;
 #[cfg(feature = "schedule")]
-pub(crate) use scheduler::{Scheduler, Step, catch_panic};
+pub(crate) use scheduler::catch_panic;
+#[cfg(feature = "schedule")]
+pub use scheduler::{Scheduler, SchedulerStep};
 pub use status::{JobState, JobStatus, LastRun};
 
 /// An error returned by a job.

@@ -25,9 +25,13 @@ pub use guard::{Guard, Held, Lost};
 pub(crate) use job::BeginOutcome;
 #[cfg(feature = "schedule")]
 pub use job::ScheduledRun;
-pub use job::{Job, JobClaim, JobOutcome, JobReturn, JobRun, JobStart, JobState, JobStatus, LastRun};
 #[cfg(feature = "schedule")]
-pub(crate) use job::{Scheduler, Step, catch_panic};
+pub(crate) use job::catch_panic;
+pub use job::{
+    Job, JobClaim, JobOutcome, JobReturn, JobRun, JobStart, JobState, JobStatus, LastRun, is_job_record_needed,
+};
+#[cfg(feature = "schedule")]
+pub use job::{Scheduler, SchedulerStep};
 pub use lease::LeaseId;
 pub use lock::{Lock, Mutex, Semaphore};
 pub use observer::{Leader, Observer};

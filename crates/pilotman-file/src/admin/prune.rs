@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pilotman_core::backend::Leftover;
+use pilotman_core::unstable::is_job_record_needed;
 use pilotman_core::{Error, NameRule, Primitive, Result};
 
 use crate::admin::holders::Holders;
@@ -20,6 +21,7 @@ use crate::disk::open::{self, Access};
 use crate::disk::sys::{self, Errno};
 use crate::names::{self, ELECTION, FREE_TURN, GATE, JOB, OWNER, RW, TOKEN};
 use crate::order::queue::Queue;
+use crate::records::read_record_file;
 use crate::shared::Shared;
 
 /// The file that keeps two prunes apart. Otherwise the slower one could remove a new lock file in place of an old one.
@@ -128,6 +130,10 @@ impl Prune<'_> {
         // Check the age first, so that a lock with recent writes is not even probed.
         let Some(age) = skip_unusable(self.age(files.traces().chain([&files.lock])))? else { return Ok(Vec::new()) };
         if was_missing && files.lock.is_user_chosen {
+            return Ok(Vec::new());
+        }
+        let job = skip_unusable(read_record_file(self.shared, &files.lock.with_suffix(JOB)?))?;
+        if job.is_some_and(|job| is_job_record_needed(&job.value, age)) {
             return Ok(Vec::new());
         }
         let name = stored_name(self.shared, &files.lock);

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use pilotman_core::backend::{Leftover, ListedJob, RecordKind};
+use pilotman_core::backend::{Leftover, ListedJob, RecordKey, RecordKind};
+use pilotman_core::unstable::is_job_record_needed;
 use pilotman_core::{Name, Primitive, Result, Target};
 use redis::Value;
 
@@ -32,22 +33,25 @@ pub(crate) struct StoredRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum State {
     Missing,
-    /// The record is recent, or its mutex is held or awaited.
+    /// The record is recent or needed, or its mutex is held or awaited.
     InUse,
     Old(Duration),
 }
 
 impl StoredRecord {
+    fn mutex(&self) -> Result<Name> {
+        if self.is_physical { Name::physical(self.name.as_str()) } else { Name::new(self.name.as_str()) }
+    }
+
     /// Returns the record's key, and the keys of its mutex.
     fn keys(&self, node: &Node, is_quorum: bool) -> Result<(String, Keys)> {
         let (format, is_clustered) = (&node.spec.key_format, node.spec.is_clustered());
-        let name = if self.is_physical { Name::physical(self.name.as_str()) } else { Name::new(self.name.as_str()) };
-        let target = Target { name: name?, primitive: Primitive::Mutex };
+        let target = Target { name: self.mutex()?, primitive: Primitive::Mutex };
         let record = Keys::for_target(format, is_clustered, false, &target)?.record(format, self.kind);
         Ok((record, Keys::for_target(format, is_clustered, is_quorum, &target)?))
     }
 
-    /// Checks the record on one node and, unless this is a dry run, removes it in the same step if it is old.
+    /// Checks the record on one node and, unless this is a dry run, removes it if it is old and not needed.
     pub(crate) async fn prune(
         self,
         node: Arc<Node>,
@@ -55,7 +59,27 @@ impl StoredRecord {
         older_than: Duration,
         is_dry_run: bool,
     ) -> Result<State> {
-        let (record, keys) = self.keys(&node, is_quorum)?;
+        let state = self.prune_by_age(&node, is_quorum, older_than, true).await?;
+        let State::Old(age) = state else { return Ok(state) };
+        if self.kind == RecordKind::Job.as_str() {
+            let record = super::records::read(&node, &RecordKey { name: self.mutex()?, kind: RecordKind::Job }).await?;
+            if record.is_some_and(|record| is_job_record_needed(&record.value, age)) {
+                return Ok(State::InUse);
+            }
+        }
+        // A run that has started since the first check leaves a younger record.
+        if is_dry_run { Ok(state) } else { self.prune_by_age(&node, is_quorum, age, false).await }
+    }
+
+    /// Checks and removes the record in one step.
+    async fn prune_by_age(
+        &self,
+        node: &Arc<Node>,
+        is_quorum: bool,
+        older_than: Duration,
+        is_dry_run: bool,
+    ) -> Result<State> {
+        let (record, keys) = self.keys(node, is_quorum)?;
         let (least_age, removes) = (older_than.as_micros().to_string(), if is_dry_run { "0" } else { "1" });
         let answer = node.run(&PRUNE, keys.slot, &[&record, &keys.lock, &keys.queue], &[&least_age, removes]).await?;
         match answer.value {

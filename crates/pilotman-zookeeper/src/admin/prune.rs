@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::try_join_all;
 use pilotman_core::Result;
 use pilotman_core::backend::Leftover;
+use pilotman_core::unstable::is_job_record_needed;
 use zookeeper_client::{Client, Error as DriverError};
 
 use crate::failure;
@@ -73,8 +74,9 @@ impl Candidate {
         let Ok(age) = u64::try_from(now - stat.mtime).map(Duration::from_millis) else { return Ok(None) };
         // A lock node without the marker may be another program's data.
         let is_foreign = self.node == self.lock && (data != LOCK_MARKER || stat.version != 0);
+        let is_needed = crate::records::value_of(&data).is_some_and(|value| is_job_record_needed(&value, age));
         // Each holder and waiter is a child. One that arrives later changes the record's version when it writes.
-        if age < older_than || is_foreign || !children(client, &self.lock).await?.is_empty() {
+        if age < older_than || is_foreign || is_needed || !children(client, &self.lock).await?.is_empty() {
             return Ok(None);
         }
         if is_dry_run {

@@ -39,6 +39,8 @@ mod released_mongodb;
 mod released_on_servers;
 #[cfg(all(unix, feature = "file", feature = "postgres", feature = "redis", feature = "schedule"))]
 mod replicas;
+#[cfg(all(target_os = "linux", feature = "redis", feature = "schedule"))]
+mod scheduled_prune;
 #[cfg(all(target_os = "linux", feature = "redis"))]
 #[allow(dead_code, reason = "the tests of busy programs use the rest")]
 #[path = "../busy/server.rs"]

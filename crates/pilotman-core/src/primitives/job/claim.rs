@@ -10,7 +10,7 @@ use super::status::read_history;
 use super::{Job, JobRun, JobStart, JobState, LastRun};
 use crate::backend::{Record, RecordKind, RecordVersion};
 use crate::clock::{Sleep, Time};
-use crate::error::with_causes;
+use crate::error::{spell_duration, with_causes};
 use crate::primitives::election::newer_record_error;
 use crate::primitives::records::Records;
 use crate::{Error, ErrorKind, Guard, LossReason, Result};
@@ -218,7 +218,8 @@ impl JobClaim {
                     Verdict::Start { attempts } => attempts,
                 };
                 if self.job.due.as_ref().is_some_and(|due| records.engine.clock.now() >= due.start_by) {
-                    return Err(self.missed("it could not start within the limit of start_within"));
+                    let limit = spell_duration(self.job.start_within.unwrap_or_default());
+                    return Err(self.missed(&format!("it could not start within {limit} of its due time")));
                 }
                 (history, records.engine.clock.now(), attempts)
             }

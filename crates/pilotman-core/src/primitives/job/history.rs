@@ -59,9 +59,12 @@ pub(super) struct History {
 
 impl History {
     pub(super) fn of(record: Option<&Record>) -> Self {
-        let Some(Record { value, age, .. }) = record else { return Self::default() };
+        record.map(|record| Self::of_text(&record.value, record.age)).unwrap_or_default()
+    }
+
+    fn of_text(value: &str, age: Duration) -> Self {
         if !value.starts_with(WITHDRAWN) {
-            return Self::parse(value, *age);
+            return Self::parse(value, age);
         }
         let carried = || {
             let (offset, text) = value.split_once(SEPARATOR)?.1.split_once(SEPARATOR)?;
@@ -191,6 +194,13 @@ impl History {
         let mark = if self.text.ends_with(RETIRED) && self.is_retired { "" } else { RETIRED };
         format!("{}{gap}{mark}", self.text_withdrawn(owner))
     }
+}
+
+/// Returns whether pruning must spare a job's record of this age. Without its record, a scheduled job would repeat its
+/// current tick and vanish from the alert.
+pub fn is_job_record_needed(text: &str, age: Duration) -> bool {
+    let history = History::of_text(text, age);
+    !history.is_retired && history.schedule.is_some_and(|schedule| age < schedule.keep)
 }
 
 pub(super) fn is_tick(text: &str) -> bool {

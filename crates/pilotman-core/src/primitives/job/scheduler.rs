@@ -1,4 +1,4 @@
-//! Runs a job at each due time of its schedule. The async and the blocking loop share every decision.
+//! Runs a job at each due time of its schedule. The async loop, the blocking one and the command share every decision.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -142,8 +142,8 @@ impl Job {
             let mut scheduler = Scheduler::new(self, shutdown)?;
             loop {
                 let result = match Box::pin(scheduler.next()).await? {
-                    Step::Shutdown => return Ok(()),
-                    Step::Run(guard, run, handle) => {
+                    SchedulerStep::Shutdown => return Ok(()),
+                    SchedulerStep::Run(guard, run, handle) => {
                         let work = async |_| {
                             let mut running = pin!(async { work(handle).await.into_result() });
                             let poll = poll_fn(|cx| {
@@ -154,7 +154,7 @@ impl Job {
                         };
                         self.do_work(guard, run, work).await
                     }
-                    Step::Report(result) => result,
+                    SchedulerStep::Report(result) => result,
                 };
                 report(scheduler.conclude(&result)?, result);
             }
@@ -171,15 +171,19 @@ pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, JobError> {
 }
 
 /// What the loop does next.
-pub(crate) enum Step<T> {
+#[derive(Debug)]
+pub enum SchedulerStep<T> {
+    /// A start is on record. The loop does the work, records the end, and releases the lock.
     Run(Guard, JobRun, ScheduledRun),
     /// An attempt has ended without a run.
     Report(Result<JobOutcome<T>>),
+    /// The loop ends.
     Shutdown,
 }
 
-/// Decides when to try which due time. The loop passes the result of each [`Step`] to [`Self::conclude`].
-pub(crate) struct Scheduler {
+/// Decides when to try which due time. The loop passes the result of each [`SchedulerStep`] to [`Self::conclude`].
+#[derive(Debug)]
+pub struct Scheduler {
     job: Job,
     schedule: Schedule,
     clock: Arc<dyn Clock>,
@@ -198,9 +202,11 @@ pub(crate) struct Scheduler {
     outlasted: Option<SystemTime>,
     /// The claim of the last attempt, if that has failed. Its start may be on record, and would look like a crash.
     failed_claim: Option<JobClaim>,
+    logs_results: bool,
 }
 
 /// The attempts for one due time.
+#[derive(Debug)]
 struct Attempts {
     due: SystemTime,
     next: Time,
@@ -218,7 +224,8 @@ impl Attempts {
 }
 
 impl Scheduler {
-    pub(crate) fn new(job: &Job, shutdown: impl Future<Output = ()> + Send + 'static) -> Result<Self> {
+    /// Checks the job. Sends nothing.
+    pub fn new(job: &Job, shutdown: impl Future<Output = ()> + Send + 'static) -> Result<Self> {
         job.check()?;
         let schedule = job.schedule.clone().ok_or_else(|| {
             Error::misconfigured("the job has no schedule")
@@ -240,18 +247,27 @@ impl Scheduler {
             refusal_log: OutageLog::default(),
             outlasted: None,
             failed_claim: None,
+            logs_results: true,
             clock,
         })
     }
 
+    /// Leaves it to the caller to log failed and missed runs.
+    #[must_use]
+    pub fn without_logged_results(self) -> Self {
+        Self { logs_results: false, ..self }
+    }
+
     /// Waits for a due time, and tries to start its run.
-    pub(crate) async fn next<T>(&mut self) -> Result<Step<T>> {
+    pub async fn next<T>(&mut self) -> Result<SchedulerStep<T>> {
         if let Some(due) = self.outlasted.take()
             && !self.has_run_elsewhere(due).await
         {
             self.current = Attempts::new(due);
             self.job.metrics().count("missed");
-            return Ok(Step::Report(Err(self.job.missed(&Schedule::tick(due), "the run before it took too long"))));
+            return Ok(SchedulerStep::Report(Err(self
+                .job
+                .missed(&Schedule::tick(due), "the run before it took too long"))));
         }
         let job = self.job.clone();
         let job = match either(pin!(job.interrupted()), pin!(self.wait_for_turn())).await {
@@ -259,7 +275,8 @@ impl Scheduler {
             Either::Second(job) => job?,
         };
         let begun = match job {
-            Ok(job) => self.attempt(job).await,
+            // Boxed, so that a job needs little memory between its due times.
+            Ok(job) => Box::pin(self.attempt(job)).await,
             Err(error) => Err(error),
         };
         Ok(match begun {
@@ -267,11 +284,11 @@ impl Scheduler {
                 self.current.worked = run.start.as_ref().map(|start| start.attempts);
                 let (due, shutdown) = (self.current.due, self.shutdown.clone());
                 let handle = ScheduledRun { held: guard.held(), token: run.token, due, shutdown };
-                Step::Run(guard, run, handle)
+                SchedulerStep::Run(guard, run, handle)
             }
-            Ok(BeginOutcome::Skipped(outcome)) => Step::Report(Ok(outcome)),
-            Err(error) if error.kind() == ErrorKind::Cancelled => Step::Shutdown,
-            Err(error) => Step::Report(Err(error)),
+            Ok(BeginOutcome::Skipped(outcome)) => SchedulerStep::Report(Ok(outcome)),
+            Err(error) if error.kind() == ErrorKind::Cancelled => SchedulerStep::Shutdown,
+            Err(error) => SchedulerStep::Report(Err(error)),
         })
     }
 
@@ -355,7 +372,10 @@ impl Scheduler {
             if !(due..next).contains(&wall_time) || self.clock.now() >= end {
                 return;
             }
-            let pause = next.duration_since(wall_time).unwrap_or_default().min(WALL_CLOCK_INTERVAL);
+            // Counting back from the due time lets the jobs of a process wake together, instead of one by one.
+            let left = next.duration_since(wall_time).unwrap_or_default();
+            let odd_part = Duration::new(left.as_secs() % WALL_CLOCK_INTERVAL.as_secs(), left.subsec_nanos());
+            let pause = if odd_part.is_zero() { WALL_CLOCK_INTERVAL } else { odd_part };
             Sleep::until(self.clock.clone(), end.min(self.clock.now().after(pause))).await;
         }
     }
@@ -377,7 +397,7 @@ impl Scheduler {
     }
 
     /// Decides whether the current due time gets another attempt, and returns that time. Fails if the loop must end.
-    pub(crate) fn conclude<T>(&mut self, result: &Result<JobOutcome<T>>) -> Result<SystemTime> {
+    pub fn conclude<T>(&mut self, result: &Result<JobOutcome<T>>) -> Result<SystemTime> {
         let pause = match self.current.worked.take() {
             Some(attempts) => self.pause_after_work(result, attempts),
             None => self.pause_without_work(result)?,
@@ -395,6 +415,7 @@ impl Scheduler {
         self.outlasted = self.schedule.next_after(self.current.due).filter(|next| Some(*next) < latest);
         match result {
             Ok(JobOutcome::Ran(_)) => return None,
+            Ok(_) if !self.logs_results => {}
             Ok(outcome) => {
                 let tick = Schedule::tick(self.current.due);
                 tracing::warn!(lock.name = self.job.mutex.name(), "the run of {tick} has not succeeded: {outcome}");
@@ -438,6 +459,9 @@ impl Scheduler {
     }
 
     fn log_failure(&self, error: &Error) {
+        if !self.logs_results {
+            return;
+        }
         let tick = Schedule::tick(self.current.due);
         let error = with_causes(error);
         tracing::warn!(lock.name = self.job.mutex.name(), %error, "the run of {tick} has not succeeded");

@@ -105,6 +105,12 @@ pub struct JobStatus {
 }
 
 impl JobStatus {
+    /// Returns the last run and the remembered ticks before it, newest first.
+    #[doc(hidden)]
+    pub fn runs(&self) -> impl Iterator<Item = &LastRun> {
+        self.history.last.iter().chain(&self.history.earlier)
+    }
+
     pub(super) fn new(name: String, history: History) -> Self {
         let schedule = history.schedule.as_ref().map(|schedule| schedule.text.clone());
         let History { last_success, is_retired, .. } = history;
