@@ -12,11 +12,13 @@ use crate::labels::LabelOptions;
 use crate::on_lost::OnLost;
 use crate::period::Period;
 
+mod cron;
 mod help;
 mod jobs;
 mod lease;
 mod pair;
 
+pub(crate) use cron::Cron;
 pub(crate) use jobs::Jobs;
 pub(crate) use lease::{Acquire, Release};
 
@@ -80,6 +82,11 @@ impl Cli {
 pub(crate) enum Command {
     /// Run COMMAND while holding the lock NAME
     Run(Box<Run>),
+    /// Run a crontab, each due time on one machine
+    ///
+    /// Start it with the same file on every machine. It stays in the foreground. After TERM or Ctrl-C it starts nothing,
+    /// and exits once the running jobs have finished. A second signal is passed on to them.
+    Cron(Cron),
     /// Run COMMAND while leading the election NAME
     ///
     /// One candidate leads at a time. When COMMAND ends, the leader resigns and exits with the status of COMMAND.
@@ -107,8 +114,8 @@ pub(crate) enum Command {
     Release(Release),
     /// Remove the records and files of locks that are no longer used
     ///
-    /// Held and awaited locks, fences and token counters always stay. A job whose record is pruned can run again, so
-    /// DURATION must be longer than the period or --at-least of every job on the backend.
+    /// Held and awaited locks, fences and token counters always stay, and so do the jobs that have a schedule. Any other
+    /// job can run again once its record is pruned, so DURATION must be longer than its period or --at-least.
     Prune(Prune),
     /// Check that the backend is configured safely, and suggest fixes
     ///
@@ -183,7 +190,7 @@ fn parse_listed_name(name: &str) -> Result<String, std::convert::Infallible> {
     Ok(name.trim().to_owned())
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(
     after_help = exit::table(),
     group = ArgGroup::new("record").multiple(true).conflicts_with_all(["shared", "exclusive", "permits", "all"]),
@@ -206,15 +213,22 @@ pub(crate) struct Run {
     #[arg(long, conflicts_with_all = ["conflict_exit_code"])]
     pub(crate) skip_if_held: bool,
 
-    /// Run COMMAND once for the latest due time of this cron expression, on all machines. Give it the schedule that
-    /// starts pilotman, such as '0 3 * * * Europe/Berlin'. The default zone is the machine's. Waits until the next due
-    /// time at most, unless -w is set
+    /// Run COMMAND at once, unless the latest due time of this cron expression has run on some machine. It doesn't wait
+    /// for a due time, as `pilotman cron` does. Give it the schedule that starts pilotman, such as
+    /// '0 3 * * * Europe/Berlin'. The default zone is the machine's. Waits for the lock until the next due time at most,
+    /// unless -w is set
     #[arg(long, value_name = "TEXT", group = "record", conflicts_with_all = ["once_per", "tick"])]
     #[arg(help_heading = "Scheduled jobs")]
     pub(crate) schedule: Option<Schedule>,
 
+    /// With --schedule, don't start COMMAND later than this after its due time. The run is then missed (exit 75)
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(requires = "schedule", conflicts_with_all = ["once_per", "tick"], help_heading = "Scheduled jobs")]
+    pub(crate) start_within: Option<Duration>,
+
     /// Run COMMAND once in each minute, hour, day, week or month, or in a part of a day such as 15m, on all machines.
-    /// Days follow TZ. Waits for one period at most, unless -w or --skip-if-held is set
+    /// Days follow TZ. Waits for one period at most, unless -w or --skip-if-held is set. For a new job, prefer
+    /// --schedule
     #[arg(long, value_name = "PERIOD", group = "record", conflicts_with = "tick", help_heading = "Scheduled jobs")]
     pub(crate) once_per: Option<Period>,
 
@@ -223,7 +237,7 @@ pub(crate) struct Run {
     pub(crate) tick: Option<String>,
 
     /// Skip COMMAND if it started less than this long ago on any machine, even if it failed. Must be shorter than the
-    /// schedule's period. A skip exits with 75, or with 0 if --skip-if-held is set
+    /// schedule's period. A skip exits with 75, or with 0 if --skip-if-held is set. For a new job, prefer --schedule
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     #[arg(group = "record", help_heading = "Scheduled jobs")]
     pub(crate) at_least: Option<Duration>,
@@ -241,7 +255,7 @@ pub(crate) struct Run {
     #[arg(long, requires = "record", help_heading = "Scheduled jobs")]
     pub(crate) force: bool,
 
-    /// Keep the lock at least this long, even if COMMAND ends sooner
+    /// Keep the lock at least this long, even if COMMAND ends sooner. To run a job only once, prefer --schedule
     #[arg(long, value_name = "DURATION", value_parser = parse_duration, help_heading = "Scheduled jobs")]
     pub(crate) hold_at_least: Option<Duration>,
 
@@ -291,6 +305,10 @@ pub(crate) struct Run {
 
     #[command(flatten)]
     pub(crate) label_options: LabelOptions,
+
+    /// The variables that a crontab sets for COMMAND.
+    #[arg(skip)]
+    pub(crate) variables: Vec<(String, String)>,
 
     /// Whether NAME came after `--`. That is valid, but the user has probably left the name out.
     #[arg(skip)]
@@ -402,32 +420,19 @@ impl Elect {
     pub(crate) fn as_run(&self) -> Run {
         Run {
             name: Some(self.name.clone().into()),
-            all: None,
             wait_options: WaitOptions {
                 retry_unreachable: self.retry_unreachable || self.restart,
                 ..WaitOptions::default()
             },
-            kind: Kind::default(),
             lease: self.lease,
-            hold_at_least: None,
-            hold_at_most: None,
-            skip_if_held: false,
-            schedule: None,
-            once_per: None,
-            tick: None,
-            at_least: None,
-            retry_failed: false,
-            max_attempts: None,
-            force: false,
-            on_lost: OnLost::Kill,
             grace: self.grace,
             token: true,
             close: true,
-            status_fd: None,
             label_options: self.label_options.clone(),
             verbosity: self.verbosity,
             command: self.command.clone(),
             has_name_after_dashes: self.has_name_after_dashes,
+            ..Run::default()
         }
     }
 }
@@ -521,7 +526,7 @@ pub(crate) struct Wait {
 #[derive(Debug, Args)]
 pub(crate) struct Prune {
     /// Remove what was last used this long ago, such as 90d. It must be longer than the period or --at-least of
-    /// every job, or that job can run again too early
+    /// every job without a schedule, or that job can run again too early
     #[arg(long, value_name = "DURATION", value_parser = parse_age)]
     pub(crate) older_than: Duration,
 

@@ -159,6 +159,16 @@ impl Backend {
         }
     }
 
+    /// Returns a warning for a scheduled job whose records would be private to its container, and vanish with it.
+    pub(crate) fn container_warning(&self) -> Option<String> {
+        (self.origin == Origin::Default && default::is_in_container()).then(|| {
+            format!(
+                "the default backend keeps its files inside this container, so each container runs the job for itself; \
+                 set {VARIABLE} to a server or a shared directory"
+            )
+        })
+    }
+
     /// Decides whether the job inherits [`VARIABLE`]. The variable must name this backend and contain no secret.
     pub(crate) fn inheritance(&self) -> Inheritance {
         match self.origin {

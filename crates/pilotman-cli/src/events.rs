@@ -13,9 +13,13 @@ use crate::exit::{Ending, Failure};
 use crate::holder::owner;
 use crate::records::run_json;
 
+#[cfg(unix)]
+mod cron;
 mod reporter;
 mod sink;
 
+#[cfg(unix)]
+pub(crate) use cron::CronEvent;
 pub(crate) use reporter::Reporter;
 
 /// An event to report.
@@ -40,14 +44,17 @@ pub(crate) enum Event<'a> {
     /// The lock was not acquired in time.
     NotAcquired { waited: Duration, inspection: Option<&'a Inspection> },
     /// The job was skipped for this run. `is_failure` means that its tick has failed, and the exit status says so.
-    /// `is_exhausted` means that the run has reached `--max-attempts`.
-    Skipped { run: &'a LastRun, is_failure: bool, is_exhausted: bool },
+    /// `is_exhausted` means that the run has reached `--max-attempts`. `is_late` means that it ended long ago.
+    Skipped { run: &'a LastRun, is_failure: bool, is_exhausted: bool, is_late: bool },
     /// Others kept the lock until the wait ended, and none of them ran this tick.
     Missed { tick: &'a str, waited: Duration, inspection: Option<&'a Inspection> },
     /// `pilotman wait` found the lock free.
     Free { waited: Duration },
     /// The command has ended, and `elect --restart` campaigns again after `pause`.
     Restarting { ending: Ending, pause: Duration },
+    /// Something has happened in `pilotman cron`.
+    #[cfg(unix)]
+    Cron(CronEvent<'a>),
     /// Something may not work as the user expects, but `pilotman` continues.
     Warning(&'a str),
     /// A warning that is also shown with `-q`: why the lock was lost, or that a job may run more often than it should.
@@ -83,6 +90,8 @@ impl Event<'_> {
                 ("missed", json!({ "tick": tick, "waited_ms": millis(*waited), "holders": inspection.map(holders) }))
             }
             Self::Free { waited } => ("free", json!({ "waited_ms": millis(*waited) })),
+            #[cfg(unix)]
+            Self::Cron(event) => event.json(),
             Self::Warning(message) | Self::Notice(message) => ("warning", json!({ "message": message })),
             Self::Failed(failure) => ("error", json!({ "code": failure.code as u8, "message": failure.message })),
             Self::Restarting { ending, pause } => {

@@ -1,5 +1,6 @@
 //! `pilotman jobs`: shows each job's last run and last success, alerts on problems, and retires a job.
 
+mod history;
 mod problems;
 mod prometheus;
 mod text;
@@ -17,7 +18,7 @@ use crate::events::{printable, say};
 use crate::exit::{Ending, Failure};
 use crate::output::{print, print_json};
 use crate::records::add_job;
-use problems::Rule;
+use problems::{DEFAULT_GRACE, Rule};
 
 /// The exit status of an alert.
 const ALERT: Ending = Ending::Own(1);
@@ -34,6 +35,9 @@ pub(crate) fn jobs(args: &Jobs, backend: Option<String>) -> Result<Ending, Failu
     if let Some(name) = &args.forget {
         return forget(&locks, name, args.quiet);
     }
+    if let Some(name) = &args.history {
+        return history::show(&locks, name, args.json);
+    }
     // A due time that passes during the reads must not count.
     let (now, rule) = (SystemTime::now(), Rule::of(args));
     let check = |job| Checked { problem: rule.and_then(|rule| rule.problem(&job, now)), job };
@@ -48,7 +52,8 @@ pub(crate) fn jobs(args: &Jobs, backend: Option<String>) -> Result<Ending, Failu
         let shown = jobs.iter().filter(|checked| !args.quiet || checked.problem.is_some());
         print_json(&shown.map(|checked| as_json(checked, rule.is_some())).collect())?;
     } else if !args.quiet && !jobs.is_empty() {
-        print(&text::render_jobs(&Vec::from_iter(jobs.iter().map(|checked| &checked.job))))?;
+        let shown: Vec<_> = jobs.iter().map(|checked| &checked.job).collect();
+        print(&text::render_jobs(&shown, args.grace.unwrap_or(DEFAULT_GRACE), now))?;
     }
     if jobs.is_empty() {
         let what = "no job has run with --schedule, --once-per, --tick or --at-least, or all are retired";
@@ -106,5 +111,6 @@ fn as_json(Checked { job, problem }: &Checked, has_rule: bool) -> Value {
     let (host, is_overdue) = (job.last_run.as_ref().and_then(host), has_rule.then_some(problem.is_some()));
     let mut value = json!({ "name": job.name, "state": state(job), "host": host, "overdue": is_overdue });
     add_job(Some(job), &mut value);
+    value["problem"] = problem.as_deref().into();
     value
 }

@@ -8,10 +8,14 @@ pub(crate) fn columns() -> usize {
     size.map_or(usize::MAX, |(width, _)| usize::from(width.0))
 }
 
-/// Formats a message for standard error. A terminal would break its lines in the middle of a word. A log gets one line.
+/// Formats a message for standard error. A terminal would break its lines in the middle of a word. A log gets them whole.
 pub(crate) fn message(text: &str) -> String {
     let size = terminal_size::terminal_size_of(std::io::stderr());
-    wrap("pilotman: ", text, 2, size.map_or(usize::MAX, |(width, _)| usize::from(width.0)))
+    let columns = size.map_or(usize::MAX, |(width, _)| usize::from(width.0));
+    let (first, list) = text.split_once('\n').unwrap_or((text, ""));
+    let mut page = wrap("pilotman: ", first, 2, columns);
+    page.extend(list.lines().map(|item| wrap("", item, 4, columns)));
+    page
 }
 
 /// Breaks `text` at spaces into lines of at most `columns`. The first line starts with `first`, and the others are

@@ -1,11 +1,15 @@
 //! The `pilotman` command. See the README for its manual.
 
+use std::ffi::OsString;
+
 use clap::error::ErrorKind;
 
 mod args;
 mod backend;
 mod backends;
 mod connection;
+#[cfg(unix)]
+mod crontab;
 mod doctor;
 mod duration;
 mod elect;
@@ -40,7 +44,18 @@ use exit::{Code, Ending, Failure};
 fn main() {
     panics::silence();
     platform::init();
-    let ending = panics::catch(|| match Cli::read(std::env::args_os()) {
+    let ending = panics::catch(|| execute(std::env::args_os().collect()));
+    platform::exit(ending.unwrap_or_else(report))
+}
+
+fn execute(line: Vec<OsString>) -> Ending {
+    #[cfg(unix)]
+    if let [_, first, command @ ..] = &line[..]
+        && first == run::cron::runner::ARGUMENT
+    {
+        return run::cron::runner::run(command).unwrap_or_else(report);
+    }
+    match Cli::read(line) {
         Ok(cli) => dispatch(cli),
         Err(error) => {
             // If printing fails, there is nowhere to report that.
@@ -50,9 +65,7 @@ fn main() {
                 _ => Code::Usage.into(),
             }
         }
-    });
-    let ending = ending.unwrap_or_else(report);
-    platform::exit(ending)
+    }
 }
 
 fn report(failure: Failure) -> Ending {
@@ -67,6 +80,13 @@ fn dispatch(cli: Cli) -> Ending {
         Command::Wait(args) => return wait::wait(args, backend),
         Command::Elect(args) => return elect::elect(*args, backend),
         Command::Acquire(args) => return run::detach::acquire(&args, backend),
+        #[cfg(unix)]
+        Command::Cron(args) => run::cron::cron(&args, backend),
+        #[cfg(windows)]
+        Command::Cron(_) => Err(Failure::new(
+            Code::Misconfigured,
+            "`pilotman cron` is not available on Windows; let the Task Scheduler start `pilotman run --schedule`",
+        )),
         Command::Jobs(args) => jobs::jobs(&args, backend),
         Command::Status(args) => status::status(&args, backend),
         Command::List(args) => list::list(&args, backend),

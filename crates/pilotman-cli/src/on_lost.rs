@@ -5,8 +5,9 @@ use std::str::FromStr;
 use crate::platform::{Signal, parse_signal};
 
 /// What to do to the job when the lock is lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum OnLost {
+    #[default]
     Kill,
     Signal(Signal),
     Ignore,

@@ -22,13 +22,26 @@ pub(crate) fn with_machine_zone(schedule: &Schedule) -> Result<Schedule, Failure
     if schedule.names_zone() {
         return Ok(schedule.clone());
     }
-    let machine = Machine {
-        localtime: cfg!(unix).then_some(Path::new("/etc/localtime")),
-        variables: ["CRON_TZ", "TZ"].into_iter().filter_map(|name| Some((name, env::var_os(name)?))).collect(),
-        database: tz::db(),
-        now: Timestamp::now(),
-    };
-    machine.localize(schedule)
+    Machine::this().localize(schedule)
+}
+
+/// Returns the zone of a crontab without `CRON_TZ`, by the same rule. `tz` is the crontab's `TZ`.
+#[cfg(unix)]
+pub(crate) fn for_crontab(tz: Option<&str>) -> Result<String, String> {
+    let mut machine = Machine::this();
+    if let Some(tz) = tz {
+        machine.variables.retain(|(name, _)| *name != "TZ");
+        machine.variables.push(("TZ", tz.into()));
+    }
+    machine.certain_zone().map_err(|Doubt { problem, candidates }| {
+        format!("{problem}; say which zone counts, with CRON_TZ={} above the job", candidates.join(" or CRON_TZ="))
+    })
+}
+
+/// Why the user must name the zone, and the zones that may be meant.
+struct Doubt {
+    problem: String,
+    candidates: Vec<String>,
 }
 
 /// The inputs that decide the zone.
@@ -42,26 +55,43 @@ struct Machine<'a> {
 }
 
 impl Machine<'_> {
+    fn this() -> Self {
+        Self {
+            localtime: cfg!(unix).then_some(Path::new("/etc/localtime")),
+            variables: ["CRON_TZ", "TZ"].into_iter().filter_map(|name| Some((name, env::var_os(name)?))).collect(),
+            database: tz::db(),
+            now: Timestamp::now(),
+        }
+    }
+
     fn localize(&self, schedule: &Schedule) -> Result<Schedule, Failure> {
-        let ask_for_zone = |problem: String, example: &str| match schedule.in_zone(example) {
-            Ok(example) => Failure::new(
-                Code::Misconfigured,
-                format!("{problem}; add the scheduler's time zone to the schedule, as in --schedule '{example}'"),
-            ),
-            Err(error) => error.into(),
+        let Doubt { problem, candidates } = match self.certain_zone() {
+            Ok(name) => return Ok(schedule.in_zone(&name)?),
+            Err(doubt) => doubt,
         };
-        let (name, rules) = self.zone().map_err(|problem| ask_for_zone(problem, "Europe/Berlin"))?;
+        let examples = candidates.iter().map(|zone| Ok(format!("--schedule '{}'", schedule.in_zone(zone)?)));
+        let examples = examples.collect::<pilotman::Result<Vec<_>>>()?.join(" or ");
+        let message = format!("{problem}; add the scheduler's time zone to the schedule, as in {examples}");
+        Err(Failure::new(Code::Misconfigured, message))
+    }
+
+    /// Returns the name of the machine's zone, unless a variable names another one.
+    fn certain_zone(&self) -> Result<String, Doubt> {
+        let (name, rules) =
+            self.zone().map_err(|problem| Doubt { problem, candidates: vec!["Europe/Berlin".into()] })?;
         // Some schedulers follow these variables, and others only pass them on.
         for (variable, value) in self.variables.iter().filter(|(_, value)| !value.is_empty()) {
             let shown = printable(&value.to_string_lossy());
-            let problem = match zone_of_variable(value) {
-                Some(zone) if self.has_same_rules(&zone, &rules) => continue,
+            let named = zone_of_variable(value);
+            let problem = match &named {
+                Some(zone) if self.has_same_rules(zone, &rules) => continue,
                 Some(_) => format!("{variable} names the time zone '{shown}', but this machine is in {name}"),
                 None => format!("{variable} names the unknown time zone '{shown}'"),
             };
-            return Err(ask_for_zone(problem, &name));
+            let named = named.as_ref().and_then(TimeZone::iana_name).filter(|named| TimeZone::get(named).is_ok());
+            return Err(Doubt { problem, candidates: named.map(str::to_owned).into_iter().chain([name]).collect() });
         }
-        Ok(schedule.in_zone(&name)?)
+        Ok(name)
     }
 
     /// Returns the machine's rules, and a name by which other machines know them.
@@ -255,6 +285,12 @@ mod tests {
             fs::write(root.localtime(), data).unwrap();
             assert!(root.zone(&[]).unwrap_err().contains(problem));
         }
+    }
+
+    #[test]
+    fn refusal_offers_the_zone_of_the_variable_first() {
+        let message = Root::linked_to("Etc/UTC").zone(&[("CRON_TZ", "Europe/London")]).unwrap_err();
+        assert!(message.ends_with("--schedule '0 3 * * * Europe/London' or --schedule '0 3 * * * UTC'"), "{message}");
     }
 
     #[test]

@@ -19,8 +19,8 @@ If the lock is held (default: wait without a limit):
   -n, --no-wait            Exit with 75
   -w, --wait DURATION      Wait at most this long, such as 10s; then exit 75
   --skip-if-held           Exit with 0
-Scheduled jobs:
-  --schedule TEXT          Run each due time of a cron expression only once
+Scheduled jobs (or let `pilotman cron` run a whole crontab):
+  --schedule TEXT          Run at once, unless its latest due time has run
   --at-most DURATION       Stop COMMAND after this long, and exit with 76
 Which lock (default: a mutex in a per-user directory):
   --backend URL            Such as redis://10.0.0.5 [env: PILOTMAN_BACKEND]

@@ -118,6 +118,12 @@ pub(crate) fn is_isolated(_: &str) -> bool {
     false
 }
 
+/// Looks for the marks of Docker, Podman, Kubernetes and systemd's container interface.
+pub(crate) fn is_in_container() -> bool {
+    ["/.dockerenv", "/run/.containerenv"].iter().any(|file| Path::new(file).exists())
+        || ["KUBERNETES_SERVICE_HOST", "container"].iter().any(|name| std::env::var_os(name).is_some())
+}
+
 /// Returns whether the default directory leads into the private `AppData` that Windows gives a Store application and
 /// the programs that it starts. A directory that doesn't exist yet shows nothing.
 pub(crate) fn is_redirected(url: &str) -> bool {

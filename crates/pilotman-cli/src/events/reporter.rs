@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 
 use super::sink::Sink;
-use super::{Event, held_by, printable};
+use super::{Event, escape, held_by, printable};
 use crate::args::Verbosity;
 use crate::duration::format_duration;
 use crate::exit::{Ending, Failure};
@@ -73,9 +73,19 @@ impl Reporter {
         self.report(&Event::Warning(message));
     }
 
+    #[cfg(unix)]
+    pub(crate) fn verbosity(&self) -> Verbosity {
+        self.verbosity
+    }
+
     pub(crate) fn report(&self, event: &Event<'_>) {
+        self.report_for(&self.name, event);
+    }
+
+    /// Reports an event of the lock `name`, which need not be this reporter's own.
+    pub(crate) fn report_for(&self, name: &str, event: &Event<'_>) {
         if self.verbosity.json || self.status.is_some() {
-            let line = format!("{}\n", event.json(&self.name));
+            let line = format!("{}\n", event.json(name));
             if let Some(status) = &self.status {
                 status.send(line.clone());
             }
@@ -85,7 +95,7 @@ impl Reporter {
             }
         }
         if !self.verbosity.json
-            && let Some(text) = self.message_of(event)
+            && let Some(text) = self.message_of(name, event)
         {
             self.say(&text);
         }
@@ -133,9 +143,9 @@ impl Reporter {
         self.stderr_sink.send(crate::layout::message(message));
     }
 
-    fn message_of(&self, event: &Event<'_>) -> Option<String> {
+    fn message_of(&self, name: &str, event: &Event<'_>) -> Option<String> {
         let Verbosity { quiet, verbose, .. } = self.verbosity;
-        let name = printable(&self.name);
+        let name = printable(name);
         match event {
             Event::Waiting { inspection, .. } if !quiet && (self.on_terminal || verbose) => {
                 Some(format!("waiting for '{name}', {}", held_by(*inspection)))
@@ -170,14 +180,17 @@ impl Reporter {
                     if waited.is_zero() { String::new() } else { format!(" within {}", format_duration(*waited)) };
                 Some(format!("could not acquire '{name}'{waited}: {}", held_by(*inspection)))
             }
-            Event::Skipped { run, is_failure: true, is_exhausted: true } => {
-                let run = printable(&run.to_string());
-                Some(format!("skipped '{name}': {run}; it has reached --max-attempts, but --force runs it again"))
+            &Event::Skipped { run, is_failure, is_exhausted, is_late } if is_failure || is_late => {
+                let advice = if run.succeeded == Some(true) {
+                    "--schedule may differ from the schedule that starts pilotman"
+                } else if is_exhausted {
+                    "it has reached --max-attempts, but --force runs it again"
+                } else {
+                    "--retry-failed runs it again"
+                };
+                Some(format!("skipped '{name}': {}; {advice}", escape(&run.to_string())))
             }
-            Event::Skipped { run, is_failure: true, .. } => {
-                Some(format!("skipped '{name}': {}; --retry-failed runs it again", printable(&run.to_string())))
-            }
-            Event::Skipped { run, .. } if !quiet => Some(format!("skipped '{name}': {}", printable(&run.to_string()))),
+            Event::Skipped { run, .. } if !quiet => Some(format!("skipped '{name}': {}", escape(&run.to_string()))),
             Event::Missed { tick, waited, inspection } => {
                 let (tick, waited) = (printable(tick), format_duration(*waited));
                 Some(format!(
@@ -194,6 +207,8 @@ impl Reporter {
                 };
                 Some(format!("the command {how}; campaigning again in {}", format_duration(*pause)))
             }
+            #[cfg(unix)]
+            Event::Cron(event) => event.message(&name, self.verbosity),
             Event::Warning(message) if !quiet => Some(format!("warning: {message}")),
             Event::Notice(message) => Some((*message).to_owned()),
             Event::Failed(failure) => Some(failure.message.clone()),

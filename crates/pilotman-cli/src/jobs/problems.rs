@@ -2,14 +2,15 @@
 
 use std::time::{Duration, SystemTime};
 
-use pilotman::{JobState, JobStatus, Schedule};
+use pilotman::{JobState, JobStatus, LastRun, Schedule};
 
+use super::host;
 use crate::args::Jobs;
 use crate::duration::format_duration;
-use crate::events::printable;
+use crate::events::{escape, printable};
 use crate::records::describe_ago;
 
-const DEFAULT_GRACE: Duration = Duration::from_secs(5 * 60);
+pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5 * 60);
 
 /// What is expected of each job.
 #[derive(Clone, Copy)]
@@ -35,17 +36,43 @@ impl Rule {
             Self::Check { grace, are_named } => {
                 let Some(last) = &job.last_run else { return are_named.then(|| "has never run".into()) };
                 match job.overdue(grace, now) {
-                    Ok(Some(due)) => format!("is overdue: the run due at {} has not succeeded", Schedule::tick(due)),
+                    Ok(Some(due)) => describe_overdue(job, &Schedule::tick(due)),
                     Ok(None)
                         if job.schedule.is_none() && matches!(last.state, JobState::Failed | JobState::Crashed) =>
                     {
-                        format!("has {} in its last run", last.state.as_str())
+                        format!("has {} in its last run; it {}", last.state.as_str(), describe_run(last))
                     }
                     Ok(None) => return None,
-                    Err(error) => return Some(format!("can't be checked: {}", printable(&error.to_string()))),
+                    Err(error) => return Some(format!("can't be checked: {}", escape(&error.to_string()))),
                 }
             }
         };
         Some(format!("{problem}; last success: {}", job.last_success.map_or("none on record".into(), describe_ago)))
+    }
+}
+
+/// Says what has become of the due time `tick`.
+fn describe_overdue(job: &JobStatus, tick: &str) -> String {
+    // The record has the details only of the last run, and a job that runs often has had several since `tick`.
+    let is_due_since =
+        |run: &&LastRun| run.tick.as_deref().is_some_and(|its| its >= tick && Schedule::due_of(its).is_some());
+    let reason = match job.runs().find(is_due_since) {
+        None => "it never started".to_owned(),
+        Some(run) if run.tick.as_deref() == Some(tick) => format!("it {}", describe_run(run)),
+        Some(run) => format!("the latest run {}", describe_run(run)),
+    };
+    format!("is overdue: the run due at {tick} has not succeeded; {reason}")
+}
+
+/// Includes the status and the machine, as far as they are on record.
+fn describe_run(run: &LastRun) -> String {
+    let status = run.exit_status.map(|status| format!(" with status {status}")).unwrap_or_default();
+    let machine = host(run).map(|host| format!(" on {}", printable(&host))).unwrap_or_default();
+    match run.state {
+        JobState::Failed => format!("failed{status}{machine}"),
+        JobState::Crashed => format!("crashed{machine}, without recording its end"),
+        // Any other success would have ended the alert.
+        JobState::Succeeded => "is dated in the future".to_owned(),
+        _ => format!("is running{machine}, after a run that did not succeed"),
     }
 }

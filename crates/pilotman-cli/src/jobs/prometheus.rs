@@ -11,12 +11,16 @@ use crate::records::{known, next_due};
 /// A gauge with a sample for each job: its name after `pilotman_job_`, its help, and its value if that is known.
 type Gauge = (&'static str, &'static str, fn(&Checked, SystemTime) -> Option<f64>);
 
-const GAUGES: [Gauge; 5] = [
+const GAUGES: [Gauge; 6] = [
     ("overdue", "Whether `pilotman jobs --check` reports the job.", |checked, _| {
         Some(f64::from(checked.problem.is_some()))
     }),
     ("running", "Whether the job is running.", |checked, _| {
         Some(f64::from(checked.job.last_run.as_ref().is_some_and(|last| last.state == JobState::Running)))
+    }),
+    ("running_since_timestamp_seconds", "When the job that is running started.", |checked, now| {
+        let running = checked.job.last_run.as_ref().filter(|last| last.state == JobState::Running)?;
+        timestamp(now.checked_sub(known(running.ago)?)?)
     }),
     ("last_duration_seconds", "How long the last run took.", |checked, _| {
         Some(checked.job.last_run.as_ref()?.duration?.div_duration_f64(Duration::from_secs(1)))

@@ -17,14 +17,18 @@ const COLUMNS: usize = 80;
 /// Long names leave a host this many columns.
 const MIN_HOST_COLUMNS: usize = 12;
 
-fn row(job: &JobStatus) -> [String; 6] {
+fn row(job: &JobStatus, is_overdue: bool) -> [String; 6] {
     let last = job.last_run.as_ref();
     let ago = |ago: Duration| known(ago).map_or("unknown".into(), |ago| format_compact(ago) + " ago");
-    let status =
-        last.filter(|last| last.state == JobState::Failed && !job.is_retired).and_then(|last| last.exit_status);
+    let state = match last.filter(|_| !job.is_retired).map(|last| (last.state, last.exit_status)) {
+        Some((JobState::Failed, Some(status))) => format!("failed ({status})"),
+        // An old success would look as if all were well.
+        Some((JobState::Succeeded, _)) if is_overdue => "overdue".to_owned(),
+        _ => state(job).to_owned(),
+    };
     [
         Some(escape(&job.name)),
-        Some(status.map_or(state(job).into(), |status| format!("failed ({status})"))),
+        Some(state),
         last.map(|last| ago(last.ago)),
         last.and_then(|last| last.duration).map(format_compact),
         last.and_then(host).map(|host| host.escape_default().to_string()),
@@ -43,10 +47,17 @@ fn detail_line(job: &JobStatus, now: SystemTime) -> Option<String> {
     (!parts.is_empty()).then(|| wrap("  ", &parts.join(", "), 2, COLUMNS))
 }
 
+fn schedule_line(job: &JobStatus, overdue: Option<SystemTime>) -> Option<String> {
+    let overdue = overdue.map(|due| format!(", overdue for {}", Schedule::tick(due))).unwrap_or_default();
+    Some(wrap("  ", &format!("schedule {}{overdue}", escape(job.schedule.as_deref()?)), 2, COLUMNS))
+}
+
 /// Shortens long hosts. A long name gets a line of its own, because users pass it to other commands.
-pub(super) fn render_jobs(jobs: &[&JobStatus]) -> String {
+pub(super) fn render_jobs(jobs: &[&JobStatus], grace: Duration, now: SystemTime) -> String {
+    // `--check` reports a schedule that can't be read here.
+    let overdue = |job: &JobStatus| job.overdue(grace, now).ok().flatten();
     let header = ["NAME", "STATE", "LAST RUN", "TOOK", "HOST", "LAST SUCCESS"];
-    let rows: Vec<_> = jobs.iter().copied().map(row).collect();
+    let rows: Vec<_> = jobs.iter().map(|job| row(job, overdue(job).is_some())).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].width()).fold(header[column].len(), Ord::max);
     let room = COLUMNS.saturating_sub([1, 2, 3, 5].map(width).iter().sum::<usize>() + 2 * (header.len() - 1));
     let host_room = room.saturating_sub(width(0)).max(MIN_HOST_COLUMNS).min(width(4));
@@ -62,9 +73,10 @@ pub(super) fn render_jobs(jobs: &[&JobStatus]) -> String {
         Some(name) => format!("{name}\n{}\n", line.replacen('…', " ", 1)),
         None => format!("{line}\n"),
     };
-    let now = SystemTime::now();
-    let details = std::iter::once(None).chain(jobs.iter().map(|job| detail_line(job, now)));
+    let details_of =
+        |job: &&JobStatus| detail_line(job, now).into_iter().chain(schedule_line(job, overdue(job))).collect();
+    let details = std::iter::once(String::new()).chain(jobs.iter().map(details_of));
     let page = render(&table);
     let lines = page.lines().zip(long_names).map(with_name);
-    lines.zip(details).map(|(line, details)| line + &details.unwrap_or_default()).collect()
+    lines.zip(details).map(|(line, details)| line + &details).collect()
 }

@@ -35,7 +35,7 @@ pub(crate) struct Launch<'a> {
     /// The program's name and its arguments.
     pub(crate) command: &'a [OsString],
     /// The variables to set, or to remove (`None`).
-    pub(crate) variables: &'a [(&'static str, Option<String>)],
+    pub(crate) variables: &'a [(&'a str, Option<String>)],
     /// The locks that the job inherits, if their backend allows that.
     pub(crate) inherited: &'a [Guard],
     /// When to give up on a program that doesn't load, for example because its file system hangs.
@@ -59,8 +59,7 @@ pub(crate) enum Request {
     End,
     /// Perhaps to end. After `HUP` or `QUIT`, many programs only reload their configuration or print their threads.
     Ambiguous { signal: i32 },
-    /// The wrapper was killed, so the job must die too.
-    #[cfg_attr(windows, expect(dead_code, reason = "the system kills the job"))]
+    /// The wrapper or `pilotman cron` was killed, so the job must die too.
     Die,
 }
 

@@ -17,3 +17,5 @@ pub(crate) use system::{
     DEFAULT_PATH, Host, Job, Notice, Signal, advise_on_secret, check_executable, executable_names, exit, init,
     is_descendant_of, kill_leftovers, open_status_output, parse_signal, wait_until_output_is_unread, wake,
 };
+#[cfg(unix)]
+pub(crate) use system::{Runner, Runners};

@@ -107,6 +107,25 @@ impl<'a> Client<'a> {
         })
     }
 
+    /// Fails if the backend can't keep the record of a job or an election.
+    pub(super) fn check_records(&self) -> Result<(), Failure> {
+        if self.capabilities.records {
+            return Ok(());
+        }
+        let message = format!(
+            "the {} backend can't store records, which elections, ticks and --at-least need; \
+             `pilotman backends --json` shows which backends have 'records'",
+            self.locks.backend_kind()
+        );
+        Err(Failure::new(Code::Misconfigured, message))
+    }
+
+    pub(super) fn warn_if_process_local(&self) {
+        if !self.capabilities.cross_process {
+            self.reporter.warn(&format!("a {} lock doesn't exclude other processes", self.locks.backend_kind()));
+        }
+    }
+
     /// Reports what the backend has noticed since the last call.
     pub(super) fn report_warnings(&self) {
         let warnings = self.locks.warnings();

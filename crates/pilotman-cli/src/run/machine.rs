@@ -8,11 +8,12 @@ use std::time::Duration;
 use pilotman::clock::Time;
 use pilotman::random::{Random, SystemRandom};
 use pilotman::unstable::{JobClaim, LoopRetries};
-use pilotman::{Error, ErrorKind, Guard, LastRun, LossReason, Release};
+use pilotman::{Error, ErrorKind, Guard, JobState, LastRun, LossReason, Release, Schedule};
 
 use super::acquire::acquire;
 use super::client::{Client, Stop, interruptible};
 use super::hold::Hold;
+use super::limits::Limits;
 use super::loss::Watchdog;
 use super::main_loop::MainLoop;
 use super::nested::{self, OuterHolds};
@@ -22,12 +23,14 @@ use super::record::{self, Record};
 use super::release::Cleanup;
 use super::supervise::{Outcome, Rules, Supervisor};
 use super::tick::Tick;
-use crate::backend::{Backend, CHOSEN_VARIABLE, Inheritance, Origin, VARIABLE, WITHHELD_VARIABLE};
+use super::variables;
+use super::watch::OwnHold;
+use crate::backend::Backend;
 use crate::events::{Event, Reporter};
 use crate::exit::{Code, Ending, Failure};
 use crate::holder::holders_of_lock;
 use crate::on_lost::OnLost;
-use crate::platform::{self, Job, Launch, StartError, Suspend, now};
+use crate::platform::{self, Job, Launch, Suspend, now};
 
 /// The minimum time allowed for recording the start, even if the wait or hold limit ends sooner. Giving up early is
 /// risky: the server may still record the start, and then every machine skips a job that never ran.
@@ -38,6 +41,9 @@ const WINNER_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// The library sends the first renewal of a short lease within 100 ms of the grant.
 const FIRST_RENEWAL_TIMEOUT: Duration = Duration::from_millis(150);
+
+/// Machines that one schedule starts skip soon after the run. A later skip has another cause, which the user must hear.
+const LATE_SKIP: Duration = Duration::from_secs(5 * 60);
 
 /// The usual pause before `elect --restart` campaigns again.
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
@@ -94,12 +100,7 @@ struct Setup<'a> {
     file: PathBuf,
     tick: Option<String>,
     job: Option<pilotman::Job>,
-    lease: Option<Duration>,
-    /// The hold limit in the URL, which the library enforces.
-    url_limit: Option<Duration>,
-    /// The shorter of that and `--hold-at-most`.
-    at_most: Option<Duration>,
-    grace: Duration,
+    limits: Limits,
 }
 
 impl<'a> Setup<'a> {
@@ -118,37 +119,24 @@ impl<'a> Setup<'a> {
         let backend = Backend::choose_for_job(backend, name, labels)?;
         let mut slips = backend.slips(plan.request.names.iter().map(String::as_str));
         slips.extend(crate::backend::tick_warning(args.tick.as_deref(), args.once_per));
+        slips.extend(args.schedule.as_ref().and_then(Schedule::warning));
+        if args.schedule.is_some() || args.once_per.is_some() {
+            slips.extend(backend.container_warning());
+        }
         backend.warning().iter().chain(&slips).for_each(|warning| reporter.warn(warning));
         nested::check_size(&plan.request)?;
         let file = program::resolve(name).map_err(|failure| plan.explain_missing_program(failure))?;
         main_loop.host.track_descendants(|warning| reporter.warn(warning));
         let wait = plan.wait(now(), tick.as_ref());
         let client = Client::open(main_loop, reporter, backend, args.kind, wait).await?;
-        let (kind, url_limit) = (client.locks.backend_kind(), client.locks.default_options().hold_at_most);
-        // A conflict with the URL's hold limit is only a warning, because an error would break existing scripts.
-        if let Err(conflict) = plan.check_hold_limit(url_limit, "the URL's hold-at-most") {
-            reporter.warn(&conflict);
+        if plan.leader_value.is_some() || args.has_record() {
+            client.check_records()?;
         }
-        if (plan.leader_value.is_some() || args.has_record()) && !client.capabilities.records {
-            let message = format!(
-                "the {kind} backend can't store records, which elections, ticks and --at-least need; \
-                 `pilotman backends --json` shows which backends have 'records'"
-            );
-            return Err(Failure::new(Code::Misconfigured, message).into());
-        }
-        if args.lease.is_some() && client.capabilities.lease.is_none() {
-            let error = Error::unsupported("this backend's locks don't expire, so a lease can't be set");
-            let advice = "remove --lease; `run --at-most` limits how long a job may take";
-            return Err(error.with_advice(advice).with_lock(&plan.request.shown()).with_backend(kind).into());
-        }
-        if !client.capabilities.cross_process {
-            reporter.warn(&format!("a {kind} lock doesn't exclude other processes"));
-        }
-        let (lease, at_most) = (client.lease(args.lease), args.hold_at_most.into_iter().chain(url_limit).min());
-        let grace = plan.grace(lease, at_most)?;
+        let limits = Limits::new(plan, &client)?;
+        client.warn_if_process_local();
         let job = record::job(plan, tick.as_ref(), &client.locks, main_loop.host.pid())?;
         let tick = tick.map(|tick| tick.text);
-        Ok((Self { plan, client, file, tick, job, lease, url_limit, at_most, grace }, wait))
+        Ok((Self { plan, client, file, tick, job, limits }, wait))
     }
 }
 
@@ -199,22 +187,22 @@ impl<'a> Round<'a> {
 
     /// All phases but the release.
     async fn work(&mut self) -> Result<Outcome, Stop> {
-        let Setup { plan, client, grace, .. } = self.setup;
+        let Setup { plan, client, limits: Limits { grace, url_limit, .. }, .. } = self.setup;
         interruptible(client.main_loop, client.main_loop.sleep(self.wait.start)).await?;
         let Started { job, waited, at_most } = self.start().await.inspect_err(|_| self.report_warning())?;
 
         let on_lost = plan.args.on_lost;
-        let watchdog =
-            Watchdog::new(on_lost, *grace, at_most).with_url_limit_after(self.setup.url_limit.map(|_| waited));
+        let watchdog = Watchdog::new(on_lost, *grace, at_most).with_url_limit_after(url_limit.map(|_| waited));
         let allows_daemons = plan.leader_value.is_none();
         let rules = Rules { watchdog, on_lost, grace: *grace, allows_daemons, acquired: self.acquired };
-        let mut outcome = Supervisor::new(client, job, &mut self.hold, rules).run().await?;
+        let mut hold = OwnHold::new(client, &mut self.hold, self.acquired);
+        let mut outcome = Supervisor::new(client.main_loop, client.reporter, job, &mut hold, rules).run().await?;
         self.is_loss_reported = outcome.lost;
         if outcome.was_asked_to_end || outcome.wrapper_died {
             self.cleanup.hurry();
         }
 
-        self.record_end(Some(ending(outcome)), "the end of the command").await;
+        self.record_end(Some(outcome.final_ending()), "the end of the command").await;
         if let Some(least) = plan.args.hold_at_least.filter(|_| !outcome.lost && !outcome.wrapper_died) {
             self.keep_lock(self.acquired.after(least), &mut outcome).await?;
         }
@@ -263,9 +251,12 @@ impl<'a> Round<'a> {
 
         // The library measures the URL's hold limit from the grant of the first lock, and with `--all` that grant can
         // be long ago. The supervisor doesn't poll the deadlines of local holds, so pass it the time that is left.
-        let is_polled = !client.capabilities.local || self.setup.lease.is_some();
-        let at_most =
-            self.setup.at_most.map(|most| if is_polled { most } else { self.hold.remaining().fold(most, Ord::min) });
+        let is_polled = !client.capabilities.local || self.setup.limits.lease.is_some();
+        let at_most = self
+            .setup
+            .limits
+            .at_most
+            .map(|most| if is_polled { most } else { self.hold.remaining().fold(most, Ord::min) });
         let limit_end = self.acquired.after(at_most.unwrap_or(Duration::MAX));
         interruptible(client.main_loop, self.await_full_lease()).await??;
         self.record_start(limit_end).await?;
@@ -301,15 +292,11 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Waits for the first renewal if the lease is so short that the job would be signalled at once. A hand-off may
-    /// grant only a part of the lease.
+    /// Waits for the first renewal if the lease is so short that the job would be signalled at once.
     async fn await_full_lease(&self) -> Result<(), Failure> {
-        let Setup { client, lease: Some(lease), grace, url_limit, .. } = self.setup else { return Ok(()) };
-        // The time left also counts the URL's hold limit, which no renewal extends.
-        let hold_limit = url_limit.unwrap_or(Duration::MAX);
-        // A full lease is renewed only when two thirds of it are left, so don't ask for that much. With `--all`, the
-        // first lock can be old enough for this to matter.
-        let needed = grace.saturating_add(*grace / 2).min(hold_limit / 2).min(*lease / 5 * 3);
+        let Setup { client, limits, .. } = self.setup;
+        let Some(needed) = limits.lease_needed_to_start() else { return Ok(()) };
+        let hold_limit = limits.url_limit.unwrap_or(Duration::MAX);
         let deadline = self.wait.overrun(3);
         loop {
             // With `--all`, the wait may have used up the hold limit of the earlier locks, which looks like a short
@@ -356,19 +343,9 @@ impl<'a> Round<'a> {
         let (backend, token, owner) = (client.locks.backend_kind(), self.hold.token(), self.hold.list(Guard::owner_id));
         client.reporter.report(&Event::Acquired { backend, waited, token, owner: &owner });
         client.reporter.flush_briefly();
-        // Set or remove each variable, so that no value of an outer `pilotman run` remains. None contains a secret.
-        let inheritance = client.backend.inheritance();
-        let mut variables = vec![
-            ("PILOTMAN_NAME", Some(self.hold.list(|guard| guard.name().into()))),
-            ("PILOTMAN_TOKEN", token.map(|token| token.to_string())),
-            ("PILOTMAN_TICK", self.setup.tick.clone()),
-            ("PILOTMAN_OWNER", Some(owner)),
-            ("PILOTMAN_BACKEND_KIND", Some(backend.into())),
-            (nested::VARIABLE, Some(held_variable)),
-            (CHOSEN_VARIABLE, (client.backend.origin != Origin::Default).then(|| "1".into())),
-            (WITHHELD_VARIABLE, (inheritance == Inheritance::Withheld).then(|| "1".into())),
-        ];
-        variables.extend((inheritance != Inheritance::Kept).then_some((VARIABLE, None)));
+        let own_variables = plan.args.variables.iter().map(|(name, value)| (name.as_str(), Some(value.clone())));
+        let mut variables: Vec<_> = own_variables.collect();
+        variables.append(&mut variables::for_job(client, &self.hold, self.setup.tick.clone(), held_variable));
         // This process may have been stopped, or recording the start may have been slow.
         if let Some(reason) = self.hold.loss().or((now() >= limit_end).then_some(LossReason::HoldLimit)) {
             let failure = not_started(Code::Lost, &reason.to_string());
@@ -377,10 +354,8 @@ impl<'a> Round<'a> {
         let (command, may_restart) = (&plan.args.command, plan.restarts);
         let inherited = if plan.args.close { &[] } else { self.hold.guards() };
         let launch = Launch { file, command, variables: &variables, inherited, deadline: limit_end, may_restart };
-        let job = Job::start(&client.main_loop.host, &launch).map_err(|error| match error {
-            StartError::Program(error) => program::spawn_failure(&command[0], &error),
-            StartError::Other(failure) => failure,
-        })?;
+        let job =
+            Job::start(&client.main_loop.host, &launch).map_err(|error| program::start_failure(&command[0], error))?;
         self.has_started = true;
         self.cleanup.restart();
         Ok(job)
@@ -473,7 +448,7 @@ impl<'a> Round<'a> {
         if is_last {
             self.cleanup.close(matches!(result, Err(Stop::NotAcquired { .. }))).await;
         }
-        result.map_or_else(|stop| stop.conclude(reporter), |outcome| Ok(ending(outcome)))
+        result.map_or_else(|stop| stop.conclude(reporter), |outcome| Ok(outcome.final_ending()))
     }
 }
 
@@ -483,13 +458,12 @@ fn skip(setup: &Setup<'_>, wait: WaitPlan, run: &LastRun) -> Stop {
     let ending = if is_own_tick && run.succeeded == Some(true) { Ending::Own(0) } else { wait.conflict };
     let is_failure = is_own_tick && ending.status() != 0;
     let is_exhausted = setup.plan.args.max_attempts.is_some_and(|most| run.attempts >= most);
-    setup.client.reporter.report(&Event::Skipped { run, is_failure, is_exhausted });
+    let has_ended = !matches!(run.state, JobState::Running | JobState::Unfinished);
+    // A crashed run has no duration, so its start counts.
+    let since_end = run.ago.saturating_sub(run.duration.unwrap_or_default());
+    let is_late = is_own_tick && setup.plan.args.schedule.is_some() && has_ended && since_end > LATE_SKIP;
+    setup.client.reporter.report(&Event::Skipped { run, is_failure, is_exhausted, is_late });
     Stop::Exit(ending)
-}
-
-/// A lost lock outweighs the job's own status.
-fn ending(outcome: Outcome) -> Ending {
-    if outcome.lost { Code::Lost.into() } else { outcome.ending }
 }
 
 fn not_started(code: Code, why: &str) -> Failure {

@@ -39,19 +39,24 @@ use crate::platform::{self, Host};
 
 pub(crate) mod acquire;
 pub(crate) mod client;
+#[cfg(unix)]
+pub(crate) mod cron;
 pub(crate) mod detach;
 mod hold;
+mod limits;
 pub(crate) mod lock_request;
 mod loss;
 mod machine;
 pub(crate) mod main_loop;
 pub(crate) mod nested;
 pub(crate) mod plan;
-mod program;
+pub(crate) mod program;
 mod record;
 pub(crate) mod release;
 mod supervise;
 mod tick;
+mod variables;
+mod watch;
 
 use main_loop::MainLoop;
 use plan::Plan;
@@ -65,6 +70,12 @@ pub(crate) fn run(args: Run, backend: Option<String>) -> Ending {
 pub(crate) fn run_elected(args: Elect, backend: Option<String>) -> Ending {
     let value = args.value.clone().unwrap_or_else(pilotman::backend::host_name);
     execute(Plan::new(args.as_run(), Some(value), args.restart), backend).unwrap_or_else(crate::report)
+}
+
+/// Refuses option values that contradict each other on any backend.
+#[cfg(unix)]
+pub(crate) fn check_options(args: Run) -> Result<(), Failure> {
+    Plan::new(args, None, false)?.check()
 }
 
 /// Fails only before there can be events, which need the name and the status descriptor.

@@ -102,8 +102,14 @@ impl Plan {
 
     /// Refuses contradictory option values, which clap can't detect.
     pub(super) fn check(&self) -> Result<(), Failure> {
-        let Run { hold_at_most, at_least, lease, on_lost, grace, .. } = self.args;
-        for (option, value) in [("--at-least", at_least), ("--hold-at-most", hold_at_most), ("--lease", lease)] {
+        let Run { hold_at_most, at_least, lease, start_within, on_lost, grace, .. } = self.args;
+        let durations = [
+            ("--at-least", at_least),
+            ("--hold-at-most", hold_at_most),
+            ("--lease", lease),
+            ("--start-within", start_within),
+        ];
+        for (option, value) in durations {
             if value == Some(Duration::ZERO) {
                 return Err(Failure::usage(format!("{option} must be greater than 0")));
             }

@@ -7,11 +7,20 @@ use std::path::{Path, PathBuf};
 
 use crate::events::printable;
 use crate::exit::{Code, Failure};
-use crate::platform;
+use crate::platform::{self, StartError};
 
 /// Resolves `program` to an executable file, searching `PATH` like `execvp`.
 pub(super) fn resolve(program: &OsStr) -> Result<PathBuf, Failure> {
     find(program, &env::var_os("PATH").unwrap_or_else(|| platform::DEFAULT_PATH.into()))
+}
+
+/// Returns whether a shell would find the program, in `path` or else in this process's `PATH`.
+#[cfg(unix)]
+pub(crate) fn exists(program: &str, path: Option<&str>) -> bool {
+    match path {
+        Some(path) => find(program.as_ref(), path.as_ref()).is_ok(),
+        None => resolve(program.as_ref()).is_ok(),
+    }
 }
 
 fn find(program: &OsStr, path: &OsStr) -> Result<PathBuf, Failure> {
@@ -42,8 +51,15 @@ fn find(program: &OsStr, path: &OsStr) -> Result<PathBuf, Failure> {
     Err(refusal.map_or_else(|| not_found(program), |why| not_executable(program, &why)))
 }
 
+pub(super) fn start_failure(program: &OsStr, error: StartError) -> Failure {
+    match error {
+        StartError::Program(error) => spawn_failure(program, &error),
+        StartError::Other(failure) => failure,
+    }
+}
+
 /// Turns a failed start of `program` into a message and a status.
-pub(super) fn spawn_failure(program: &OsStr, error: &std::io::Error) -> Failure {
+fn spawn_failure(program: &OsStr, error: &std::io::Error) -> Failure {
     match error.kind() {
         // The file existed a moment ago. Its interpreter is missing, or it was just removed.
         ErrorKind::NotFound => Failure::new(

@@ -34,14 +34,23 @@ pub(super) fn job(plan: &Plan, tick: Option<&Tick>, locks: &Locks, pid: u32) -> 
     if !(args.skip_if_held || args.has_record() || plan.leader_value.is_some() && !plan.restarts) {
         return Ok(None);
     }
+    let job = job_without_tick(plan, locks).owner_pid(pid);
+    match tick {
+        Some(tick) => tick.give_to(job).map(Some),
+        None => Ok(Some(job)),
+    }
+}
+
+pub(super) fn job_without_tick(plan: &Plan, locks: &Locks) -> Job {
+    let args = &plan.args;
     let mutex = locks.mutex(plan.request.shown());
-    let job = if let Some(lease) = args.lease { mutex.lease(lease) } else { mutex }.job().owner_pid(pid);
-    let job = if let Some(tick) = tick { tick.give_to(job)? } else { job };
+    let job = if let Some(lease) = args.lease { mutex.lease(lease) } else { mutex }.job();
+    let job = if let Some(limit) = args.start_within { job.start_within(limit) } else { job };
     let job = if args.skip_if_held { job.skip_if_held() } else { job };
     let job = if let Some(interval) = args.at_least { job.at_least(interval) } else { job };
     let job = if let Some(attempts) = args.max_attempts { job.max_attempts(attempts) } else { job };
     let job = if args.force { job.force() } else { job };
-    Ok(Some(if args.retry_failed { job.retry_failed() } else { job }))
+    if args.retry_failed { job.retry_failed() } else { job }
 }
 
 /// Awaits a write, which the library may repeat for a whole lease. Says `what` it records if that takes long.

@@ -1,22 +1,16 @@
 //! The phases in which the job runs: passes signals on, watches the hold, and ends the job's processes in time.
 
-use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
-use pilotman::LossReason;
 use pilotman::clock::Time;
 
-use super::client::Client;
-use super::hold::{CHECK_INTERVAL, Hold};
 use super::loss::{Action, HoldSnapshot, Watchdog};
-use super::main_loop::spawn;
-use crate::events::Event;
-use crate::exit::{Ending, Failure};
+use super::main_loop::MainLoop;
+use super::watch::{HoldWatch, Observation};
+use crate::events::{Event, Reporter};
+use crate::exit::{Code, Ending, Failure};
 use crate::on_lost::OnLost;
 use crate::platform::{Job, Request, now};
-
-/// The delay before the thread that watches for a lost lock starts. Short jobs thus avoid the cost of a thread.
-const LOSS_WATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// How long the guardian of a nested `pilotman run` may outlive the first kill, to release its lock.
 const NESTED_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -36,6 +30,13 @@ pub(super) struct Outcome {
     pub(super) has_inherited_lock: bool,
 }
 
+impl Outcome {
+    /// A lost lock outweighs the job's own status.
+    pub(super) fn final_ending(self) -> Ending {
+        if self.lost { Code::Lost.into() } else { self.ending }
+    }
+}
+
 /// What has happened to the job, and what follows from that.
 #[derive(Debug, Default)]
 struct Progress {
@@ -50,6 +51,8 @@ struct Progress {
     /// When the first kill was due.
     killing_since: Option<Time>,
     is_overdue: bool,
+    /// Whether the job goes on without its lock.
+    is_released: bool,
 }
 
 impl Progress {
@@ -74,12 +77,12 @@ impl Progress {
 }
 
 pub(super) struct Supervisor<'a> {
-    client: &'a Client<'a>,
+    main_loop: &'a MainLoop,
+    reporter: &'a Reporter,
     job: Job<'a>,
-    hold: &'a mut Hold,
+    hold: &'a mut dyn HoldWatch,
     rules: Rules,
     progress: Progress,
-    watch: Watch,
     /// The last known state of the hold.
     snapshot: HoldSnapshot,
 }
@@ -95,30 +98,20 @@ pub(super) struct Rules {
     pub(super) acquired: Time,
 }
 
-/// How the supervisor learns of a loss.
-enum Watch {
-    NotYet,
-    Thread(Receiver<Result<LossReason, Failure>>),
-    /// No thread could start.
-    Poll,
-}
-
 impl<'a> Supervisor<'a> {
-    pub(super) fn new(client: &'a Client<'a>, job: Job<'a>, hold: &'a mut Hold, rules: Rules) -> Self {
-        Self {
-            client,
-            job,
-            hold,
-            rules,
-            progress: Progress::default(),
-            watch: Watch::NotYet,
-            snapshot: HoldSnapshot::default(),
-        }
+    pub(super) fn new(
+        main_loop: &'a MainLoop,
+        reporter: &'a Reporter,
+        job: Job<'a>,
+        hold: &'a mut dyn HoldWatch,
+        rules: Rules,
+    ) -> Self {
+        Self { main_loop, reporter, job, hold, rules, progress: Progress::default(), snapshot: HoldSnapshot::default() }
     }
 
     /// Returns when the job has ended. After an error, it has been killed.
     pub(super) async fn run(mut self) -> Result<Outcome, Failure> {
-        let main_loop = self.client.main_loop;
+        let main_loop = self.main_loop;
         loop {
             if let Some(ending) = self.job.ending()? {
                 // A signal for all processes may have ended the command before this process has read it.
@@ -138,7 +131,7 @@ impl<'a> Supervisor<'a> {
     }
 
     fn forward_notices(&mut self) -> Result<(), Failure> {
-        while let Some(notice) = self.client.main_loop.take_notice() {
+        while let Some(notice) = self.main_loop.take_notice() {
             self.job.forward(notice)?.inspect(|request| self.progress.note(*request, now()));
         }
         Ok(())
@@ -168,7 +161,7 @@ impl<'a> Supervisor<'a> {
         self.progress.were_leftovers_signalled = true;
         let action = self.job.terminate_leftovers()?;
         let warning = format!("the command has ended, but processes that it started are still running; {action}");
-        self.client.reporter.warn(&warning);
+        self.reporter.warn(&warning);
         Ok(Time::NEVER)
     }
 
@@ -179,7 +172,7 @@ impl<'a> Supervisor<'a> {
             return Ok(now().after(Job::KILL_INTERVAL));
         }
         if !std::mem::replace(&mut self.progress.is_overdue, true) {
-            self.client.reporter.report(&Event::Overdue { held: now().since(self.rules.acquired) });
+            self.reporter.report(&Event::Overdue { held: now().since(self.rules.acquired) });
         }
         Ok(now().after(KILL_TIMEOUT))
     }
@@ -198,10 +191,10 @@ impl<'a> Supervisor<'a> {
         let kills = killing_since.is_some() || lost && self.rules.on_lost == OnLost::Kill;
         let guardian_deadline = if new_loss.is_some() { Time::ZERO } else { self.guardian_deadline() };
         if let Some(warning) = self.job.finish(kills.then_some(guardian_deadline))? {
-            self.client.reporter.warn(&warning);
+            self.reporter.warn(&warning);
         }
         if let Some(reason) = &new_loss {
-            self.client.reporter.report(&Event::Lost { reason, held: now().since(self.rules.acquired) });
+            self.reporter.report(&Event::Lost { reason, held: now().since(self.rules.acquired) });
         }
         let was_asked_to_end = self.progress.was_asked_to_end(ending, self.rules.grace, now());
         Ok(Outcome { ending, lost, wrapper_died, was_asked_to_end, has_inherited_lock: self.job.has_inherited_lock() })
@@ -209,7 +202,10 @@ impl<'a> Supervisor<'a> {
 
     /// Acts on the state of the hold, and returns when to check again.
     fn check_hold(&mut self) -> Result<Time, Failure> {
-        if self.hold.guards().is_empty() {
+        if self.hold.is_abandoned() {
+            self.progress.note(Request::Die, now());
+        }
+        if self.progress.is_released {
             return Ok(Time::NEVER);
         }
         let next_look = self.update_snapshot();
@@ -217,19 +213,21 @@ impl<'a> Supervisor<'a> {
             match action {
                 Action::Notify(reason) => {
                     // The cause may be the job itself, and so end with the signal.
-                    let cause = self.client.loss_cause();
+                    let cause = self.hold.loss_cause();
                     self.progress.lost = true;
                     match self.rules.on_lost {
                         OnLost::Kill => self.job.terminate()?,
                         OnLost::Signal(signal) => self.job.signal_loss(signal)?,
                         OnLost::Ignore => {}
                     }
-                    self.client.reporter.report(&Event::Lost { reason: &reason, held: self.snapshot.held });
-                    cause.inspect(|cause| self.client.reporter.report(&Event::Notice(cause)));
+                    self.reporter.report(&Event::Lost { reason: &reason, held: self.snapshot.held });
+                    cause.inspect(|cause| self.reporter.report(&Event::Notice(cause)));
                 }
                 Action::Kill => _ = self.progress.killing_since.get_or_insert_with(now),
-                // Dropping a hold releases it without waiting for a server.
-                Action::Release => *self.hold = Hold::Nothing,
+                Action::Release => {
+                    self.hold.release();
+                    self.progress.is_released = true;
+                }
             }
         }
         let next_action = self.rules.watchdog.next_action_in(&self.snapshot).unwrap_or(Duration::MAX);
@@ -238,39 +236,20 @@ impl<'a> Supervisor<'a> {
 
     /// Looks at the hold, and returns when to look again.
     fn update_snapshot(&mut self) -> Time {
-        let Client { capabilities, reporter, .. } = self.client;
-        let watch_start = if capabilities.loss { self.rules.acquired.after(LOSS_WATCH_DELAY) } else { Time::NEVER };
-        if matches!(self.watch, Watch::NotYet) && now() >= watch_start {
-            self.watch = spawn("pilotman-loss", self.hold.watcher()).map_or_else(
-                |failure| {
-                    reporter.warn(&format!("{}; polling the lock instead of watching it", failure.message));
-                    Watch::Poll
-                },
-                Watch::Thread,
-            );
-        }
-        let (held, last) = (now().since(self.rules.acquired), std::mem::take(&mut self.snapshot));
-        let reported =
-            if let Watch::Thread(loss) = &self.watch { loss.try_recv().ok().and_then(Result::ok) } else { None };
-        // A local hold has no lease, and checking it hangs if the file system does. So that is the last resort.
-        let polls = !capabilities.local || matches!(self.watch, Watch::Poll);
-        let lost = last.lost.or(reported).or_else(|| polls.then(|| self.hold.loss())?);
-        let remaining = match lost {
+        let held = now().since(self.rules.acquired);
+        let last = std::mem::take(&mut self.snapshot);
+        let Observation { lost, mut remaining, is_at_risk, mut next } = self.hold.observe();
+        let lost = last.lost.or(lost);
+        if lost.is_some() {
             // The guards report zero after a loss, but the lease still shows when others may get the lock.
-            Some(_) => last.remaining.map(|left| left.saturating_sub(held.saturating_sub(last.held))),
-            None => polls.then(|| self.hold.remaining().min()).flatten(),
-        };
-        let is_at_risk = !capabilities.local && self.hold.is_at_risk();
+            remaining = last.remaining.map(|left| left.saturating_sub(held.saturating_sub(last.held)));
+            next = Time::NEVER;
+        }
         if is_at_risk && !last.is_at_risk {
-            reporter.report(&Event::AtRisk { remaining });
+            self.reporter.report(&Event::AtRisk { remaining });
         }
         self.snapshot = HoldSnapshot { held, remaining, is_at_risk, lost };
-        match self.watch {
-            _ if self.snapshot.lost.is_some() => Time::NEVER,
-            Watch::NotYet if capabilities.loss => watch_start,
-            Watch::Poll => now().after(CHECK_INTERVAL),
-            _ => remaining.map_or(Time::NEVER, |_| now().after(CHECK_INTERVAL)),
-        }
+        next
     }
 }
 

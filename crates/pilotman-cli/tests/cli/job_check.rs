@@ -247,6 +247,7 @@ fn prometheus_output_has_each_job_once_and_alerts_only_with_check() {
     let (took, success) = (value("pilotman_job_last_duration"), value("pilotman_job_last_success"));
     assert!(took.parse::<f64>().unwrap() < TEST_TIMEOUT.as_secs_f64(), "{took}");
     assert!((0..300).contains(&(Timestamp::now().as_second() - success.parse::<i64>().unwrap())), "{success}");
+    let start = value("pilotman_job_running_since");
     let (odd, next) = (r#"{name="a \"b\"\\é\n{c}"}"#, (&due + 1.day()).timestamp().as_second());
     let expected = format!(
         r#"# HELP pilotman_jobs The number of jobs.
@@ -260,6 +261,9 @@ pilotman_job_overdue{{name="busy"}} 0
 # TYPE pilotman_job_running gauge
 pilotman_job_running{odd} 0
 pilotman_job_running{{name="busy"}} 1
+# HELP pilotman_job_running_since_timestamp_seconds When the job that is running started.
+# TYPE pilotman_job_running_since_timestamp_seconds gauge
+pilotman_job_running_since_timestamp_seconds{{name="busy"}} {start}
 # HELP pilotman_job_last_duration_seconds How long the last run took.
 # TYPE pilotman_job_last_duration_seconds gauge
 pilotman_job_last_duration_seconds{odd} {took}
@@ -277,4 +281,67 @@ pilotman_job_next_due_timestamp_seconds{odd} {next}
     assert!(out(&run(&scratch, "jobs --prometheus --grace 2h")).contains(&format!("overdue{odd} 0\n")));
     let output = run(&Scratch::new(), "jobs --prometheus");
     assert!(code(&output) == 0 && out(&output).contains("\npilotman_jobs 0\n"), "{output:?}");
+}
+
+#[test]
+fn alert_tells_a_failure_from_a_crash_and_from_a_run_that_never_started() {
+    let scratch = Scratch::new();
+    let due = minutes_ago(12 * 60);
+    let schedule = daily_at(&due);
+    run_at(&scratch, "absent", &schedule, &(&due - 9.days()), true);
+    scratch.run(&["run", "--schedule", &schedule, "failed", "sh", "-c", "exit 3"]);
+    scratch.run(&["run", "--schedule", &schedule, "crashed", "sh", "-c", "kill -9 $PPID"]);
+    let host = pilotman::backend::host_name();
+    for (name, reason) in [
+        ("absent", "; it never started;".to_owned()),
+        ("failed", format!("; it failed with status 3 on {host};")),
+        ("crashed", format!("; it crashed on {host},")),
+    ] {
+        let message = err(&scratch.run(&["jobs", "--check", name]));
+        assert!(message.contains(&(overdue(name, &due) + &reason)), "{message}");
+    }
+    let table = out(&run(&scratch, "jobs absent"));
+    assert!(table.contains("absent  overdue "), "{table}");
+    assert!(table.contains(&format!("schedule {schedule}, overdue for {}", tick(&due))), "{table}");
+}
+
+#[test]
+fn history_lists_the_ticks_newest_first() {
+    let scratch = Scratch::new();
+    assert_eq!(code(&run(&scratch, "jobs --history x")), 1);
+    for line in ["run --tick a x true", "run --tick b x false", "run --tick b --retry-failed x false"] {
+        run(&scratch, line);
+    }
+    let table = out(&run(&scratch, "jobs --history x"));
+    let rows = table.lines().map(|line| line.split_whitespace().take(2).collect::<Vec<_>>());
+    assert_eq!(Vec::from_iter(rows), [["TICK", "STATE"], ["b", "failed"], ["a", "succeeded"]]);
+    let runs = json_of(&scratch, "jobs --json --history x");
+    assert_eq!(json!([runs[0]["exit_status"], runs[1]["tick"]]), json!([1, "a"]));
+}
+
+#[test]
+fn prometheus_gets_the_start_only_of_a_running_job() {
+    let scratch = Scratch::new();
+    let before = Timestamp::now().as_second();
+    run(&scratch, "run --tick a ended true");
+    let _running = scratch.hold("busy", &["--tick", "a"]);
+    let page = out(&run(&scratch, "jobs --prometheus"));
+    let samples: String =
+        page.lines().filter_map(|line| line.strip_prefix("pilotman_job_running_since_timestamp_seconds")).collect();
+    let start: i64 = samples.strip_prefix(r#"{name="busy"} "#).unwrap().parse().unwrap();
+    assert!((before..=Timestamp::now().as_second()).contains(&start), "{page}");
+}
+
+#[test]
+fn prune_keeps_a_scheduled_job_until_it_is_retired() {
+    let scratch = Scratch::new();
+    let due = minutes_ago(12 * 60);
+    run_at(&scratch, "x", &daily_at(&due), &due, true);
+    let state_after_prune = || {
+        assert_eq!(code(&run(&scratch, "prune --yes --older-than 0s")), 0);
+        json_of(&scratch, "jobs --json x")[0]["state"].take()
+    };
+    assert_eq!(state_after_prune(), "succeeded");
+    run(&scratch, "jobs --forget x");
+    assert_eq!(state_after_prune(), "never-ran");
 }

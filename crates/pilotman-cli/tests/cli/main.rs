@@ -10,6 +10,8 @@ mod bad_replies;
 mod common;
 #[cfg(unix)]
 mod contention;
+#[cfg(unix)]
+mod cron;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres"))]
 mod deploys;
 #[cfg(unix)]

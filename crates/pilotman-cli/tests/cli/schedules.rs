@@ -141,3 +141,55 @@ fn default_wait_ends_at_the_next_due_time() {
     let (status, rest) = waiter.finish();
     assert!(status.success() && rest.lines().any(|line| line == tick), "{status}: {rest}");
 }
+
+#[test]
+fn late_start_is_missed_unless_its_due_time_has_run() {
+    let scratch = Scratch::new();
+    let (schedule, tick) = Daily::with_zone("UTC");
+    let strict = ["-q", "--skip-if-held", "--start-within", "1h"];
+    let missed = expect(&mut job(&scratch, &schedule, &strict), 75, "");
+    assert!(err(&missed).contains("could not start within 1"), "{missed:?}");
+    expect(&mut job(&scratch, &schedule, &["--start-within", "13h"]), 0, &tick);
+    expect(&mut job(&scratch, &schedule, &strict), 0, "");
+    expect(&mut scratch.pilotman(&["run", "--start-within", "1h", "x", "true"]), 64, "");
+}
+
+#[test]
+fn step_beyond_the_hour_gets_a_warning() {
+    let output = job(&Scratch::new(), "*/90 * * * * UTC", &[]).output().unwrap();
+    assert!(code(&output) == 0 && err(&output).contains("once in each hour"), "{output:?}");
+}
+
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
+#[test]
+fn only_a_scheduled_job_warns_of_default_files_in_a_container() {
+    let script = r"export container=test
+        $PILOTMAN run x true 2>&1
+        $PILOTMAN run --backend file:///var/tmp/shared --schedule '@daily UTC' x true 2>&1
+        echo scheduled
+        $PILOTMAN run --schedule '@daily UTC' x true 2>&1";
+    let Some(text) = crate::home::run_in_namespace(script) else { return };
+    assert!(text.starts_with("scheduled\n") && text.contains("inside this container"), "{text}");
+}
+
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
+#[test]
+fn skip_long_after_the_run_is_printed_despite_quiet_on_redis() {
+    let scratch = Scratch::new();
+    let (schedule, tick) = Daily::with_zone("UTC");
+    let server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
+    let started = (Timestamp::now() - SignedDuration::from_hours(1)).as_microsecond();
+    for (state, took, advice) in [
+        ("succeeded", "took=1000", Some("--schedule may differ")),
+        ("failed", "took=1000", Some("--retry-failed")),
+        ("running", "", Some("--retry-failed")),
+        ("succeeded", "took=3540000", None),
+        ("failed", "took=3540000", None),
+    ] {
+        let record = format!("1 1 {started} {state} pid 1 on other  tick={tick} {took}");
+        server.cli(&["SET", "pilotman:record:job:{x}", &record]).unwrap();
+        let options = ["-q", "--skip-if-held", "--backend", &server.url()];
+        let message = err(&expect(&mut job(&scratch, &schedule, &options), 0, ""));
+        assert!(advice.map_or(message.is_empty(), |advice| message.contains(advice)), "{record}: {message}");
+    }
+}

@@ -41,6 +41,25 @@ pub(crate) fn check_shared(first: &Version, second: &Version, url: &str, name: &
 pub(crate) fn check(url: &str, name: &str) {
     due_time_runs_once(url, name);
     interval_covers_a_switch(url, &format!("{name}-switch"));
+    release_reads_translated_schedules(url, &format!("{name}-dialect"));
+}
+
+/// The current version accepts more forms than 0.1.4, which parses the recorded schedule.
+fn release_reads_translated_schedules(url: &str, name: &str) {
+    let [released, current] = both_versions();
+    if !released.has_option("run", "--schedule") {
+        return;
+    }
+    let crontab = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&crontab, format!("CRON_TZ=Asia/Tokyo\n# pilotman: {name}\n30/40 0 3 1 March * * true")).unwrap();
+    let from_cron = ["cron", "--now", name, crontab.path().to_str().unwrap()];
+    let from_run = ["run", "--force", "--schedule", "TZ=Asia/Tokyo 20/45 3 */1 January Monday", name, "true"];
+    for arguments in [&from_cron[..], &from_run] {
+        current.run(url, arguments).expect(0);
+        let [old, new] = [&released, &current].map(|version| version.json(url, &["jobs", "--json", name])[0].take());
+        assert!(old["next_due"].is_string(), "{old}");
+        assert_eq!(old["next_due"], new["next_due"]);
+    }
 }
 
 fn due_time_runs_once(url: &str, name: &str) {

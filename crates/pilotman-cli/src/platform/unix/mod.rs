@@ -7,6 +7,7 @@ mod host;
 mod job;
 mod job_group;
 mod procfs;
+mod runners;
 mod signals;
 mod spawn;
 mod terminal;
@@ -22,6 +23,7 @@ pub(crate) use nix::sys::signal::Signal;
 pub(crate) use procfs::is_descendant_of;
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
 pub(crate) use procfs::wrapper_of_guardian;
+pub(crate) use runners::{Runner, Runners};
 pub(crate) use signals::{exit, init, parse_signal, wake};
 pub(crate) use terminal::advise_on_secret;
 pub(crate) use tree::kill_leftovers;

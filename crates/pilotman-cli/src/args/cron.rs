@@ -1,0 +1,31 @@
+//! The options of `pilotman cron`.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+#[derive(Debug, Args)]
+pub(crate) struct Cron {
+    /// The crontab. A comment such as `# pilotman: backup --at-most 2h` names the job below it
+    pub(crate) file: PathBuf,
+
+    /// Only read the file, and print each job with its next three due times
+    #[arg(long, conflicts_with_all = ["now", "json"])]
+    pub(crate) check: bool,
+
+    /// Run the latest due time of this job at once, even if it has run, and exit with its status
+    #[arg(long, value_name = "NAME")]
+    pub(crate) now: Option<String>,
+
+    /// Don't log starts and successes; still log failures
+    #[arg(short, long, conflicts_with = "verbose")]
+    pub(crate) quiet: bool,
+
+    /// Also log the backend, and the due times that other machines have run
+    #[arg(short, long)]
+    pub(crate) verbose: bool,
+
+    /// Write events to standard error as JSON, one per line: started, ended, skipped, lost, warning, error
+    #[arg(long, conflicts_with = "verbose")]
+    pub(crate) json: bool,
+}

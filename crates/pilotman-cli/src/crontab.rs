@@ -1,0 +1,96 @@
+//! Reads the crontab of `pilotman cron`, and prints it for `--check`.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+use std::time::SystemTime;
+
+use nix::unistd::User;
+
+use crate::events::{escape, say};
+use crate::exit::{Code, Failure};
+use crate::output::print_parts;
+use crate::run::program;
+use crate::zone;
+
+mod line;
+mod options;
+mod parse;
+
+use options::JobOptions;
+
+const MAX_BYTES: usize = 1024 * 1024;
+const SHOWN_DUE_TIMES: usize = 3;
+/// System crontabs often name these, but a container may not have them.
+const COMMON_USERS: [&str; 3] = ["root", "nobody", "www-data"];
+
+pub(crate) type Crontab = parse::Crontab<JobOptions>;
+pub(crate) type CronJob = parse::Job<JobOptions>;
+
+/// Fails with one message that lists every bad line.
+pub(crate) fn read(path: &Path) -> Result<Crontab, Failure> {
+    let shown = escape(&path.to_string_lossy());
+    let refuse = |why: String| Failure::new(Code::Misconfigured, format!("the crontab {shown} {why}"));
+    let mut text = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut text));
+    read.map_err(|error| refuse(format!("can't be read: {error}")))?;
+    if text.len() > MAX_BYTES {
+        return Err(refuse("is larger than 1 MiB; split it, or move long commands into scripts".to_owned()));
+    }
+    let mut crontab = parse::parse(&text, ThisMachine::default()).map_err(|problems| {
+        let lines: Vec<_> = problems.iter().map(|problem| escape(problem)).collect();
+        refuse(format!("has errors, so no job runs:\n  {}", lines.join("\n  ")))
+    })?;
+    for warning in &mut crontab.warnings {
+        *warning = escape(warning);
+    }
+    Ok(crontab)
+}
+
+/// Prints the warnings, and each job with its next due times.
+pub(crate) fn print(crontab: &Crontab) -> Result<(), Failure> {
+    for warning in &crontab.warnings {
+        say(&format!("warning: {warning}"));
+    }
+    let now = SystemTime::now();
+    print_parts(crontab.jobs.iter().map(|job| describe(job, now)))
+}
+
+fn describe(job: &CronJob, now: SystemTime) -> String {
+    let schedule = &job.schedule;
+    let mut text = format!("{}: {schedule}\n  runs {}\n", escape(&job.name), escape(&job.command));
+    let due_times = std::iter::successors(schedule.next_after(now), |due| schedule.next_after(*due));
+    for due in due_times.take(SHOWN_DUE_TIMES) {
+        text += &format!("  due  {} ({})\n", schedule.local_time(due), pilotman::Schedule::tick(due));
+    }
+    text
+}
+
+/// Remembers its answers, because each reads files, and a crontab may have thousands of jobs.
+#[derive(Default)]
+struct ThisMachine {
+    zones: HashMap<Option<String>, Result<String, String>>,
+    users: HashMap<String, bool>,
+}
+
+impl parse::Context for ThisMachine {
+    type Options = JobOptions;
+
+    fn options(&mut self, words: &[&str]) -> Result<JobOptions, String> {
+        JobOptions::read(words)
+    }
+
+    fn default_zone(&mut self, tz: Option<&str>) -> Result<String, String> {
+        self.zones.entry(tz.map(str::to_owned)).or_insert_with(|| zone::for_crontab(tz)).clone()
+    }
+
+    fn is_user(&mut self, word: &str, path: Option<&str>) -> bool {
+        let look_up = || COMMON_USERS.contains(&word) || matches!(User::from_name(word), Ok(Some(_)));
+        // `mail`, `mysql` and `sync` are both.
+        *self.users.entry(word.to_owned()).or_insert_with(look_up) && !program::exists(word, path)
+    }
+}
+
+#[cfg(test)]
+mod tests;

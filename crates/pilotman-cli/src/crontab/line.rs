@@ -1,0 +1,159 @@
+//! The syntax of one line of a user's crontab, as cronie reads it.
+//!
+//! No message quotes a command or a value, because those often contain passwords.
+
+const BLANKS: [char; 2] = [' ', '\t'];
+const WEEKDAYS: [&str; 7] = ["sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday"];
+
+#[derive(Debug, PartialEq)]
+pub(super) enum Line<'a> {
+    /// An empty line, or an ordinary comment.
+    Ignored,
+    /// What follows `# pilotman:`: a job's name and its options.
+    Heading(&'a str),
+    Variable {
+        name: &'a str,
+        value: &'a str,
+    },
+    /// A line that begins like a schedule. [`split_job`] reads it.
+    Job(&'a str),
+    Unknown,
+}
+
+pub(super) fn classify(line: &str) -> Line<'_> {
+    let line = line.trim_start_matches(BLANKS);
+    if line.is_empty() {
+        return Line::Ignored;
+    }
+    if let Some(comment) = line.strip_prefix('#') {
+        return comment.trim_start_matches(BLANKS).strip_prefix("pilotman:").map_or(Line::Ignored, Line::Heading);
+    }
+    if let Some(variable) = variable(line) {
+        return variable;
+    }
+    // To cronie, a leading dash means that the job isn't logged.
+    let job = line.strip_prefix('-').unwrap_or(line);
+    if job.starts_with(|first: char| first.is_ascii_digit() || "*@?~".contains(first)) {
+        Line::Job(job)
+    } else {
+        Line::Unknown
+    }
+}
+
+fn variable(line: &str) -> Option<Line<'_>> {
+    let (name, value) = line.split_once('=')?;
+    let name = unquote(name).filter(|name| !name.is_empty() && !name.contains(BLANKS))?;
+    Some(Line::Variable { name, value: unquote(value)? })
+}
+
+/// Removes the blanks around `text`, and then one pair of quotes. Returns `None` if a leading quote doesn't end it.
+fn unquote(text: &str) -> Option<&str> {
+    let text = text.trim_matches(BLANKS);
+    match text.chars().next() {
+        Some(quote @ ('"' | '\'')) => text[1..].strip_suffix(quote),
+        _ => Some(text),
+    }
+}
+
+/// Returns the first word of `text`, and what follows the blanks after it.
+pub(super) fn split_word(text: &str) -> (&str, &str) {
+    let (word, rest) = text.split_once(BLANKS).unwrap_or((text, ""));
+    (word, rest.trim_start_matches(BLANKS))
+}
+
+/// Returns a job's schedule, in the syntax of `Schedule`, and its command.
+pub(super) fn split_job(line: &str) -> Result<(String, &str), &'static str> {
+    let usual_count = if line.starts_with('@') { 1 } else { 5 };
+    let mut fields = Vec::new();
+    let mut command = line;
+    while !command.is_empty() {
+        let (word, rest) = split_word(command);
+        let is_field = fields.len() < usual_count || (5..7).contains(&fields.len()) && is_weekday_or_year(word);
+        if !is_field {
+            break;
+        }
+        fields.push(word);
+        command = rest;
+    }
+    let schedule = match fields[..] {
+        ["@reboot"] => return Err("@reboot has no due time that machines could share; start that job separately"),
+        _ if command.is_empty() => return Err("the line is incomplete; write five fields and then a command"),
+        [_, _, _, _, _, _] => {
+            return Err("six fields begin with the second for some schedulers, and end with the year for others; \
+                        write five, or seven with the second first and the year * last");
+        }
+        [_, _, _, _, _, _, "*"] => fields[..6].join(" "),
+        [_, _, _, _, _, _, _] => return Err("a job can't be limited to a year; write * as the seventh field"),
+        _ => fields.join(" "),
+    };
+    if schedule.contains('~') {
+        return Err("a random time (~) would differ between machines; choose a fixed one");
+    }
+    // To cronie, this option means that only a failure sends mail.
+    if let ("-n", rest) = split_word(command) {
+        command = rest;
+    }
+    Ok((schedule, command))
+}
+
+/// Returns whether a word after the fifth is a further field, and not the command.
+fn is_weekday_or_year(word: &str) -> bool {
+    word.to_ascii_lowercase().split([',', '-', '/', '#']).all(|part| {
+        let is_number = part.trim_end_matches('l').parse::<u32>().is_ok();
+        let is_name = WEEKDAYS.iter().any(|name| part == *name || part == &name[..3]);
+        is_number || is_name || ["*", "?"].contains(&part)
+    })
+}
+
+/// A job's command, as the shell gets it.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct Command {
+    pub(super) text: String,
+    /// Cron would end the command there.
+    pub(super) has_bare_percent: bool,
+    /// supercronic leaves `\%` to the shell, which keeps the backslash between quotes.
+    pub(super) has_quoted_escape: bool,
+}
+
+/// Replaces each `\%` with `%`.
+pub(super) fn unescape(written: &str) -> Command {
+    let mut command = Command::default();
+    let mut quoting = Quoting::default();
+    let mut characters = written.chars();
+    while let Some(character) = characters.next() {
+        if character != '\\' {
+            command.has_bare_percent |= character == '%';
+            quoting.note(character, command.text.ends_with('$'));
+            command.text.push(character);
+            continue;
+        }
+        let escaped = characters.next();
+        if escaped == Some('%') {
+            command.has_quoted_escape |= quoting.is_quoted();
+        } else {
+            command.text.push('\\');
+        }
+        command.text.extend(escaped);
+    }
+    command
+}
+
+/// The characters that will close the open quotes and substitutions. It is only exact enough for a warning.
+#[derive(Default)]
+struct Quoting(Vec<char>);
+
+impl Quoting {
+    fn note(&mut self, character: char, follows_dollar: bool) {
+        match (self.0.last(), character) {
+            (Some(&closing), _) if closing == character => _ = self.0.pop(),
+            (Some('\''), _) | (Some('"'), '\'') => {}
+            (_, '\'' | '"' | '`') => self.0.push(character),
+            (_, '(') if follows_dollar => self.0.push(')'),
+            _ => {}
+        }
+    }
+
+    fn is_quoted(&self) -> bool {
+        matches!(self.0.last(), Some('\'' | '"'))
+    }
+}

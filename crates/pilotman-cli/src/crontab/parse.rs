@@ -1,0 +1,261 @@
+//! Puts the lines of a crontab together: each job gets the name above it, and the variables before it.
+//!
+//! This module does no I/O, and uses only its sibling [`line`](mod@line), so that a fuzz target can include both.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::rc::Rc;
+
+use pilotman::{BACKEND_VARIABLE, Name, Schedule};
+
+use super::line::{self, Line};
+
+const MAX_JOBS: usize = 10_000;
+/// As in cron, the variable `SHELL` of the environment doesn't count.
+const DEFAULT_SHELL: &str = "/bin/sh";
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+const NAME_EXAMPLE: &str = "'# pilotman: backup'";
+
+/// What the parser can't know by itself. Errors include their remedy.
+pub(super) trait Context {
+    type Options;
+
+    /// Parses the words after a job's name.
+    fn options(&mut self, words: &[&str]) -> Result<Self::Options, String>;
+
+    /// Returns the zone of a job without `CRON_TZ`. `tz` is the crontab's `TZ`.
+    fn default_zone(&mut self, tz: Option<&str>) -> Result<String, String>;
+
+    /// Returns whether a command's first word names a user and no program. `path` is the crontab's `PATH`.
+    fn is_user(&mut self, word: &str, path: Option<&str>) -> bool;
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) struct Crontab<Options> {
+    pub(crate) backend: Option<String>,
+    pub(crate) jobs: Vec<Job<Options>>,
+    /// Each begins with the number of its line, if it has one.
+    pub(crate) warnings: Vec<String>,
+    /// All assignments but that of the backend, in their order.
+    variables: Vec<(String, String)>,
+}
+
+impl<Options> Crontab<Options> {
+    /// Returns the assignments above a job. A later one replaces an earlier one.
+    pub(crate) fn variables_of(&self, job: &Job<Options>) -> &[(String, String)] {
+        &self.variables[..job.variable_count]
+    }
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) struct Job<Options> {
+    pub(crate) line: usize,
+    pub(crate) name: String,
+    pub(crate) options: Options,
+    /// Always names its zone.
+    pub(crate) schedule: Schedule,
+    pub(crate) shell: Rc<str>,
+    pub(crate) command: String,
+    variable_count: usize,
+}
+
+/// Fails with every problem, each of which begins with the number of its line.
+pub(super) fn parse<C: Context>(text: &[u8], context: C) -> Result<Crontab<C::Options>, Vec<String>> {
+    if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
+        return Err(vec!["line 1: the file is in UTF-16; save it as UTF-8".to_owned()]);
+    }
+    let mut parser = Parser {
+        context,
+        crontab: Crontab { backend: None, jobs: Vec::new(), warnings: Vec::new(), variables: Vec::new() },
+        problems: Vec::new(),
+        line: 0,
+        job_count: 0,
+        values: HashMap::new(),
+        name_lines: HashMap::new(),
+        heading: None,
+    };
+    for line in text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text).split(|byte| *byte == b'\n') {
+        parser.line += 1;
+        if let Err(problem) = parser.read_line(line.strip_suffix(b"\r").unwrap_or(line)) {
+            parser.refuse(&problem);
+        }
+        if parser.job_count > MAX_JOBS {
+            parser.refuse(&format!("the file has more than {MAX_JOBS} jobs; split it"));
+            break;
+        }
+    }
+    parser.drop_heading();
+    if parser.job_count == 0 {
+        parser.crontab.warnings.push("the crontab has no jobs".to_owned());
+    }
+    if parser.problems.is_empty() { Ok(parser.crontab) } else { Err(parser.problems) }
+}
+
+struct Parser<C: Context> {
+    context: C,
+    crontab: Crontab<C::Options>,
+    problems: Vec<String>,
+    /// The number of the current line.
+    line: usize,
+    /// Includes the jobs that are refused.
+    job_count: usize,
+    /// The current value of each variable.
+    values: HashMap<String, Rc<str>>,
+    /// The line in which each job got its name.
+    name_lines: HashMap<String, usize>,
+    /// The heading for the next job.
+    heading: Option<Heading<C::Options>>,
+}
+
+/// A comment that names a job.
+struct Heading<Options> {
+    line: usize,
+    /// The name and the options, unless they are refused.
+    accepted: Option<(String, Options)>,
+}
+
+impl<C: Context> Parser<C> {
+    fn read_line(&mut self, bytes: &[u8]) -> Result<(), String> {
+        let text = String::from_utf8_lossy(bytes);
+        // After a comment, it would hide the rest of the file.
+        if text.contains('\r') {
+            return Err("the line contains a carriage return; end each line with a line feed".to_owned());
+        }
+        let line = line::classify(&text);
+        if line != Line::Ignored && (matches!(text, Cow::Owned(_)) || text.contains('\0')) {
+            return Err("the line is not plain text in UTF-8; save the file in that encoding".to_owned());
+        }
+        match line {
+            Line::Ignored => Ok(()),
+            Line::Heading(words) => self.read_heading(words),
+            Line::Variable { name, value } => self.read_variable(name, value),
+            Line::Job(job) => self.read_job(job),
+            Line::Unknown => Err("this is neither a job nor NAME=value; check its quotes, leave out 'export', and \
+                                  keep each job on one line"
+                .to_owned()),
+        }
+    }
+
+    fn read_heading(&mut self, text: &str) -> Result<(), String> {
+        self.drop_heading();
+        // Even a refused heading counts, so that its job gets no second complaint.
+        self.heading = Some(Heading { line: self.line, accepted: None });
+        let words: Vec<_> = text.split_whitespace().collect();
+        let Some((name, options)) = words.split_first().filter(|(name, _)| !name.starts_with('-')) else {
+            return Err(format!("the name is missing; put it before the options, as in {NAME_EXAMPLE}"));
+        };
+        Name::new(*name).map_err(|error| error.to_string())?;
+        let accepted = Some(((*name).to_owned(), self.context.options(options)?));
+        self.heading = Some(Heading { line: self.line, accepted });
+        Ok(())
+    }
+
+    /// A heading without a job is no error, because that is what commenting out the job leaves.
+    fn drop_heading(&mut self) {
+        if let Some(Heading { line, .. }) = self.heading.take() {
+            self.crontab.warnings.push(format!("line {line}: no job follows this name"));
+        }
+    }
+
+    fn read_variable(&mut self, name: &str, value: &str) -> Result<(), String> {
+        match name {
+            BACKEND_VARIABLE if self.job_count > 0 => {
+                return Err(format!("all jobs share one backend; move {BACKEND_VARIABLE} above the first job"));
+            }
+            BACKEND_VARIABLE => {
+                self.crontab.backend = Some(value.to_owned());
+                return Ok(());
+            }
+            "CRON_TZ" if !value.is_empty() => check_zone(value).map_err(|error| error.to_string())?,
+            "MAILTO" if !value.is_empty() => {
+                self.warn("MAILTO has no effect, because no mail is sent; alert with `pilotman jobs --check`");
+            }
+            "RANDOM_DELAY" => self.warn("RANDOM_DELAY has no effect; each job starts at its due time"),
+            _ => {}
+        }
+        let previous = self.values.insert(name.to_owned(), value.into());
+        if self.job_count > 0 && previous.as_deref() != Some(value) && name != "MAILTO" {
+            self.warn(&format!("{name} counts only for the jobs below it, as in cron; supercronic applies it to all"));
+        }
+        self.crontab.variables.push((name.to_owned(), value.to_owned()));
+        Ok(())
+    }
+
+    fn read_job(&mut self, text: &str) -> Result<(), String> {
+        self.job_count += 1;
+        let heading = self.take_heading();
+        let (schedule, command) = line::split_job(text)?;
+        let schedule = self.read_schedule(&schedule)?;
+        let command = self.read_command(command)?;
+        if let Some((name, options)) = heading {
+            let shell = self.value("SHELL").unwrap_or_else(|| DEFAULT_SHELL.into());
+            let variable_count = self.crontab.variables.len();
+            self.crontab.jobs.push(Job { line: self.line, name, options, schedule, shell, command, variable_count });
+        }
+        Ok(())
+    }
+
+    /// Returns the current job's name and options, or `None` after a problem with them.
+    fn take_heading(&mut self) -> Option<(String, C::Options)> {
+        let Some(heading) = self.heading.take() else {
+            self.refuse(&format!("the job has no name; put a line such as {NAME_EXAMPLE} above it"));
+            return None;
+        };
+        let (name, options) = heading.accepted?;
+        let first = *self.name_lines.entry(name.clone()).or_insert(heading.line);
+        if first != heading.line {
+            let problem = format!("the name '{name}' is already used in line {first}; give each job its own");
+            self.problems.push(format!("line {}: {problem}", heading.line));
+        }
+        Some((name, options))
+    }
+
+    fn read_schedule(&mut self, text: &str) -> Result<Schedule, String> {
+        let schedule = Schedule::without_zone(text).map_err(|error| error.to_string())?;
+        if let Some(warning) = schedule.warning() {
+            self.warn(&warning);
+        }
+        let zone = match self.value("CRON_TZ") {
+            Some(zone) => zone,
+            None => self.context.default_zone(self.value("TZ").as_deref())?.into(),
+        };
+        schedule.in_zone(&zone).map_err(|error| error.to_string())
+    }
+
+    fn read_command(&mut self, written: &str) -> Result<String, String> {
+        let (first, rest) = line::split_word(written);
+        if !rest.is_empty() && first.starts_with(char::is_uppercase) && check_zone(first).is_ok() {
+            return Err(format!("cron would take '{first}' for the command; set CRON_TZ={first} above the job"));
+        }
+        if !rest.is_empty() && self.context.is_user(first, self.value("PATH").as_deref()) {
+            return Err(format!(
+                "'{first}' is a user and no program, but all jobs run as the user of pilotman; remove that column"
+            ));
+        }
+        let command = line::unescape(written);
+        if command.has_bare_percent {
+            self.warn("the % stays as it is, but cron would end the command there; write \\% to suit both");
+        }
+        if command.has_quoted_escape {
+            self.warn("the quoted \\% becomes %, as in cron; supercronic keeps the backslash");
+        }
+        Ok(command.text)
+    }
+
+    /// An empty value brings the default back.
+    fn value(&self, name: &str) -> Option<Rc<str>> {
+        self.values.get(name).filter(|value| !value.is_empty()).cloned()
+    }
+
+    fn warn(&mut self, warning: &str) {
+        self.crontab.warnings.push(format!("line {}: {warning}", self.line));
+    }
+
+    fn refuse(&mut self, problem: &str) {
+        self.problems.push(format!("line {}: {problem}", self.line));
+    }
+}
+
+fn check_zone(name: &str) -> pilotman::Result<()> {
+    Schedule::without_zone("@daily")?.in_zone(name).map(drop)
+}

@@ -1,0 +1,90 @@
+//! The events that only `pilotman cron` has.
+
+use std::time::Duration;
+
+use pilotman::{Error, LastRun};
+use serde_json::{Value, json};
+
+use super::{millis, printable};
+use crate::args::Verbosity;
+use crate::duration::format_duration;
+use crate::records::run_json;
+
+#[derive(Debug)]
+pub(crate) enum CronEvent<'a> {
+    /// The crontab is accepted, and its jobs wait for their due times.
+    Scheduling {
+        jobs: usize,
+    },
+    Started {
+        tick: &'a str,
+        token: Option<u64>,
+    },
+    /// A run has ended, with the status that `run` would have.
+    Ended {
+        tick: &'a str,
+        status: u32,
+        duration: Duration,
+    },
+    /// The due time already has this run.
+    Skipped(&'a LastRun),
+    /// A due time could not start in time.
+    Missed {
+        tick: &'a str,
+        error: &'a Error,
+    },
+    /// News that needs no action, such as the end of an outage.
+    Info(&'a str),
+    /// No further run starts.
+    Stopping {
+        running: usize,
+    },
+}
+
+impl CronEvent<'_> {
+    /// Returns the event's name and its fields.
+    pub(super) fn json(&self) -> (&'static str, Value) {
+        match self {
+            Self::Scheduling { jobs } => ("scheduling", json!({ "jobs": jobs })),
+            Self::Started { tick, token } => ("started", json!({ "tick": tick, "token": token })),
+            Self::Ended { tick, status, duration } => {
+                ("ended", json!({ "tick": tick, "code": status, "duration_ms": millis(*duration) }))
+            }
+            Self::Skipped(run) => ("skipped", run_json(run)),
+            Self::Missed { tick, error } => ("missed", json!({ "tick": tick, "message": error.to_string() })),
+            Self::Info(message) => ("info", json!({ "message": message })),
+            Self::Stopping { running } => ("stopping", json!({ "running": running })),
+        }
+    }
+
+    pub(super) fn message(&self, name: &str, verbosity: Verbosity) -> Option<String> {
+        let is_shown = match self {
+            Self::Ended { status: 1.., .. } | Self::Missed { .. } => true,
+            Self::Skipped(_) => verbosity.verbose,
+            _ => !verbosity.quiet,
+        };
+        is_shown.then(|| self.text(name))
+    }
+
+    fn text(&self, name: &str) -> String {
+        match self {
+            Self::Scheduling { jobs } => format!("scheduling {} from {name}", count_jobs(*jobs)),
+            Self::Started { tick, .. } => format!("'{name}' started for {tick}"),
+            Self::Ended { tick, status, duration } => {
+                let result = if *status == 0 { "succeeded" } else { "failed" };
+                format!("'{name}' {result} for {tick} with status {status} after {}", format_duration(*duration))
+            }
+            Self::Skipped(run) => format!("skipped '{name}': {}", printable(&run.to_string())),
+            Self::Missed { error, .. } => error.to_string(),
+            Self::Info(message) => (*message).to_owned(),
+            Self::Stopping { running: 0 } => "stopping".to_owned(),
+            Self::Stopping { running } => {
+                format!("stopping; waiting for {} to finish (a second signal is passed on)", count_jobs(*running))
+            }
+        }
+    }
+}
+
+fn count_jobs(count: usize) -> String {
+    if count == 1 { "1 job".to_owned() } else { format!("{count} jobs") }
+}

@@ -1,0 +1,99 @@
+//! Starts, signals and reaps the children of `pilotman cron`, each of which runs one job.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::io;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{Pid, setsid};
+use rustix::io::Errno;
+use rustix::process::{WaitOptions, wait};
+use tokio::sync::oneshot;
+
+use super::host::Host;
+use crate::exit::{Code, Ending, Failure};
+
+/// The children that have not been reaped. Their ids thus can't be reused.
+#[derive(Debug)]
+pub(crate) struct Runners<'a> {
+    host: &'a Host,
+    running: RefCell<HashMap<Pid, oneshot::Sender<u32>>>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Runner(oneshot::Receiver<u32>);
+
+impl Runner {
+    /// Returns the exit status, as a shell would give it.
+    pub(crate) async fn status(self) -> u32 {
+        self.0.await.unwrap_or(Code::Internal as u32)
+    }
+}
+
+impl<'a> Runners<'a> {
+    pub(crate) fn new(host: &'a Host) -> Self {
+        Self { host, running: RefCell::default() }
+    }
+
+    /// Returns a command that starts this program. On Linux, that works even after an update has replaced its file.
+    pub(crate) fn own_program() -> io::Result<Command> {
+        let loaded = Path::new("/proc/self/exe");
+        let mut command = if loaded.exists() { Command::new(loaded) } else { Command::new(std::env::current_exe()?) };
+        command.arg0("pilotman");
+        Ok(command)
+    }
+
+    /// Starts a child in a session of its own, so that Ctrl-C or a signal for this process's group spares it.
+    pub(crate) fn start(&self, mut command: Command) -> io::Result<Runner> {
+        let blocked = self.host.blocked;
+        let prepare = move || {
+            setsid()?;
+            Ok(blocked.restore()?)
+        };
+        #[expect(unsafe_code, reason = "the child must prepare itself before exec")]
+        // SAFETY: the closure makes only async-signal-safe calls: setsid, sigaction and sigprocmask.
+        let command = unsafe { command.pre_exec(prepare) };
+        let pid = Pid::from_raw(command.spawn()?.id().cast_signed());
+        let (sender, status) = oneshot::channel();
+        self.running.borrow_mut().insert(pid, sender);
+        Ok(Runner(status))
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.running.borrow().len()
+    }
+
+    pub(crate) fn signal_all(&self, signal: i32) {
+        for pid in self.running.borrow().keys() {
+            // A process can always signal a child of the same user.
+            let _ = kill(*pid, Signal::try_from(signal).ok());
+        }
+    }
+
+    /// Reaps the children that have ended. For process 1, those include the orphans of the whole container.
+    pub(crate) fn reap(&self) -> Result<(), Failure> {
+        // Another thread may be waiting for a child of its own, such as a program that supplies credentials.
+        #[cfg(target_os = "linux")]
+        let options = WaitOptions::NOHANG | WaitOptions::from_bits_retain(nix::libc::__WNOTHREAD.cast_unsigned());
+        #[cfg(not(target_os = "linux"))]
+        let options = WaitOptions::NOHANG;
+        loop {
+            let (pid, status) = match wait(options) {
+                Ok(Some(ended)) => ended,
+                Ok(None) | Err(Errno::CHILD) => return Ok(()),
+                Err(error) => return Err(Failure::internal("can't wait for the jobs", error)),
+            };
+            let status = match status.terminating_signal() {
+                Some(signal) => Ending::Signal(signal).status(),
+                None => status.exit_status().map_or(Code::Internal as u32, i32::cast_unsigned),
+            };
+            if let Some(runner) = self.running.borrow_mut().remove(&Pid::from_raw(pid.as_raw_nonzero().get())) {
+                // The job's loop keeps the receiver until it has the status.
+                let _ = runner.send(status);
+            }
+        }
+    }
+}

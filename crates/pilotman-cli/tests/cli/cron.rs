@@ -1,0 +1,87 @@
+//! Tests `pilotman cron`.
+
+use std::process::Command;
+
+use nix::sys::signal::Signal;
+use pilotman_testkit::wait::{LIMIT, eventually};
+use pilotman_testkit::{Process, unique};
+use serde_json::Value;
+
+use crate::common::*;
+
+mod file;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
+mod machines;
+mod runs;
+
+const EVERY_SECOND: &str = "* * * * * * *";
+
+/// Returns a directory whose file `crontab` has this text.
+fn with_crontab(text: &str) -> Scratch {
+    let scratch = Scratch::new();
+    scratch.write("crontab", text);
+    scratch
+}
+
+/// Returns a directory with a crontab whose only job is called `job`, and is due each second.
+fn with_job(options: &str, command: &str) -> Scratch {
+    with_crontab(&format!("CRON_TZ=UTC\n# pilotman: job {options}\n{EVERY_SECOND} {command}\n"))
+}
+
+fn cron(scratch: &Scratch, options: &[&str]) -> Command {
+    let mut command = scratch.pilotman(&["cron", "crontab"]);
+    command.args(options).env_remove("TZ").env_remove("CRON_TZ");
+    command
+}
+
+/// A running `pilotman cron --json`.
+struct Instance(Process);
+
+impl Instance {
+    fn start(scratch: &Scratch, url: &str) -> Self {
+        let mut command = cron(scratch, &["--json"]);
+        command.env("PILOTMAN_BACKEND", url);
+        let instance = Self(Process::spawn("pilotman", command, &scratch.path(&unique())).unwrap());
+        instance.wait_for("scheduling");
+        instance
+    }
+
+    fn log(&self) -> String {
+        std::fs::read_to_string(self.0.log()).unwrap()
+    }
+
+    fn events(&self, kind: &str) -> Vec<Value> {
+        let log = self.log();
+        log.lines().filter_map(|line| line.parse::<Value>().ok()).filter(|event| event["event"] == kind).collect()
+    }
+
+    /// Returns the first event of this kind.
+    fn wait_for(&self, kind: &str) -> Value {
+        eventually(kind, || !self.events(kind).is_empty() || !self.events("exit").is_empty());
+        self.events(kind).into_iter().next().unwrap_or_else(|| panic!("no {kind}: {}", self.log()))
+    }
+
+    fn signal(&self, sent: Signal) {
+        signal(self.0.id().cast_signed(), sent);
+    }
+
+    fn expect_exit(&mut self, status: i32) {
+        assert_eq!(self.0.wait_exit(LIMIT).unwrap().code(), Some(status), "{}", self.log());
+    }
+
+    fn stop(&mut self) {
+        self.signal(Signal::SIGTERM);
+        self.expect_exit(0);
+    }
+}
+
+/// Waits until a job has written a process id to the file `pid`.
+fn written_pid(scratch: &Scratch) -> String {
+    eventually("the job writes a process id", || scratch.read("pid").contains('\n'));
+    scratch.read("pid").lines().next().unwrap().to_owned()
+}
+
+fn is_running(pid: &str) -> bool {
+    let state = out(&Command::new("ps").args(["-o", "stat=", "-p", pid]).output().unwrap());
+    !state.trim().is_empty() && !state.trim().starts_with('Z')
+}

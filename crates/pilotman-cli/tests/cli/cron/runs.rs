@@ -1,0 +1,109 @@
+//! Tests how one instance runs, logs and stops its jobs.
+
+use std::process::Stdio;
+
+use nix::sys::signal::Signal;
+use pilotman_testkit::wait::eventually;
+use serde_json::{Value, json};
+
+use super::{Instance, cron, is_running, with_job, written_pid};
+use crate::common::*;
+
+fn last_run(scratch: &Scratch) -> Value {
+    serde_json::from_slice::<Value>(&scratch.run(&["jobs", "--json"]).stdout).unwrap()[0]["last_run"].take()
+}
+
+#[test]
+fn job_keeps_the_outputs_and_its_failure_is_logged_and_recorded() {
+    let scratch = with_job("", r#"cat; echo complaint >&2; echo "$PILOTMAN_NAME $CRON_TZ $PILOTMAN_TICK"; exit 3"#);
+    let mut command = cron(&scratch, &[]);
+    command.stdin(Stdio::piped()).stderr(std::fs::File::create(scratch.path("log")).unwrap());
+    let mut instance = Running::start(command, "job UTC ");
+    let tick = instance.ready_text.clone();
+    assert!(instance.next_line().unwrap() > format!("job UTC {tick}"), "the next due time runs after a failure");
+    signal(instance.wrapper_pid(), Signal::SIGTERM);
+    assert!(instance.finish().0.success());
+
+    let log = scratch.read("log");
+    let run = format!("'job' started for {tick}\ncomplaint\npilotman: 'job' failed for {tick} with status 3 after ");
+    assert!(log.contains(&run), "{log}");
+    assert_eq!(last_run(&scratch)["exit_status"], 3);
+    assert_eq!(code(&scratch.run(&["run", "--tick", &tick, "job", "true"])), 75);
+}
+
+#[test]
+fn first_signal_lets_the_job_finish_even_if_it_is_for_the_whole_group() {
+    let scratch = with_job("", "echo $$ >>pid; until [ -e end ]; do sleep 0.1; done; sleep 1");
+    let mut instance = Instance::start(&scratch, &scratch.url());
+    written_pid(&scratch);
+    signal(-instance.0.id().cast_signed(), Signal::SIGTERM);
+    assert_eq!(instance.wait_for("stopping")["running"], 1);
+    scratch.write("end", "");
+    instance.expect_exit(0);
+
+    assert_eq!(scratch.read("pid").lines().count(), 1, "a run has started after the signal");
+    let ended = instance.wait_for("ended");
+    assert_eq!(json!([ended["name"], ended["code"], ended["tick"]]), json!(["job", 0, last_run(&scratch)["tick"]]));
+    assert!(ended["duration_ms"].as_f64().unwrap() >= 1000.0, "{ended}");
+    assert_eq!(last_run(&scratch)["state"], "succeeded");
+}
+
+#[test]
+fn second_signal_is_passed_on() {
+    let scratch = with_job("", "echo $$ >>pid; exec sleep 100");
+    let mut instance = Instance::start(&scratch, &scratch.url());
+    written_pid(&scratch);
+    instance.signal(Signal::SIGTERM);
+    instance.wait_for("stopping");
+    instance.stop();
+    assert_eq!(last_run(&scratch)["exit_status"], 143);
+}
+
+#[test]
+fn time_limit_ends_all_processes_of_the_job_and_the_missed_due_time_is_logged() {
+    let scratch = with_job("--at-most 3s", "[ -e pid ] && exit; trap '' TERM; sleep 100 & echo $! >>pid; wait");
+    let mut instance = Instance::start(&scratch, &scratch.url());
+    let pid = written_pid(&scratch);
+    assert_eq!(instance.wait_for("ended")["code"], 76);
+    eventually("the job's child has ended", || !is_running(&pid));
+    assert_eq!(instance.wait_for("lost")["reason"], "hold_limit");
+    instance.wait_for("missed");
+    instance.stop();
+}
+
+#[test]
+fn job_that_ignores_its_time_limit_goes_on_without_the_lock() {
+    let scratch = with_job("--at-most 3s --on-lost ignore", "echo $$ >>pid; until [ -e end ]; do sleep 0.1; done");
+    let mut instance = Instance::start(&scratch, &scratch.url());
+    let pid = written_pid(&scratch);
+    assert_eq!(code(&scratch.run(&["run", "-w", "30", "job", "kill", "-0", &pid])), 0);
+    instance.wait_for("lost");
+    scratch.write("end", "");
+    assert_eq!(instance.wait_for("ended")["code"], 76);
+    instance.stop();
+}
+
+#[test]
+fn job_dies_with_its_instance() {
+    let scratch = with_job("--grace 90s", "trap '' TERM; sleep 100 & echo $! >>pid; wait");
+    let instance = Instance::start(&scratch, &scratch.url());
+    let pid = written_pid(&scratch);
+    assert!(is_running(&pid));
+    instance.signal(Signal::SIGKILL);
+    eventually("the job has died", || !is_running(&pid));
+    eventually("the run counts as crashed", || last_run(&scratch)["state"] == "crashed");
+}
+
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
+#[test]
+fn process_1_reaps_orphans_stops_on_term_and_warns_of_its_private_files() {
+    // `kill -0` succeeds for a zombie.
+    let script = r#"cat >crontab <<'END'
+CRON_TZ=UTC
+# pilotman: job
+* * * * * * * if [ ! -e pid ]; then sleep 0.5 & echo $! >pid; elif ! kill -0 $(cat pid); then kill 1; fi
+END
+        container=test timeout -s KILL 60 unshare --pid --kill-child $PILOTMAN cron crontab 2>&1"#;
+    let Some(log) = crate::home::run_in_namespace(script) else { return };
+    assert!(log.contains("pilotman: stopping") && log.contains("inside this container"), "{log}");
+}
