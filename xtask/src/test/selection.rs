@@ -34,6 +34,7 @@ const REST_TESTS: &[&str] = &[
     "pilotman-cli::cli bad_replies::",
     "pilotman-cli::cli elect::candidates_outlast_a_read_only_server",
     "pilotman-cli::cli elections::",
+    "pilotman-cli::cli failover::",
     "pilotman-cli::cli labels::",
     "pilotman-cli::cli nested::outer_lock_and_its_wrapper_are_recognized_on_stores",
     "pilotman-cli::cli nested::outer_lock_is_recognized_under_other_spellings",
