@@ -165,8 +165,11 @@ fn with_options(
         }
         (username, Some(password)) => {
             password.read()?;
-            // Read it again for each connection, because a password file may change.
-            node = node.password_from(move || password.read());
+            node = match password {
+                secret::Secret::Given(password) => node.password(password),
+                // Read it again for each connection, because a password file may change.
+                password => node.password_from(move || password.read()),
+            };
             if let Some(username) = username {
                 node = node.username(username);
             }
