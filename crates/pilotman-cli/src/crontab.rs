@@ -67,11 +67,10 @@ fn describe(job: &CronJob, now: SystemTime) -> String {
     text
 }
 
-/// Remembers its answers, because each reads files, and a crontab may have thousands of jobs.
+/// Remembers the zones, because finding one reads many files, and a crontab may have thousands of jobs.
 #[derive(Default)]
 struct ThisMachine {
     zones: HashMap<Option<String>, Result<String, String>>,
-    users: HashMap<String, bool>,
 }
 
 impl parse::Context for ThisMachine {
@@ -85,10 +84,12 @@ impl parse::Context for ThisMachine {
         self.zones.entry(tz.map(str::to_owned)).or_insert_with(|| zone::for_crontab(tz)).clone()
     }
 
-    fn is_user(&mut self, word: &str, path: Option<&str>) -> bool {
-        let look_up = || COMMON_USERS.contains(&word) || matches!(User::from_name(word), Ok(Some(_)));
-        // `mail`, `mysql` and `sync` are both.
-        *self.users.entry(word.to_owned()).or_insert_with(look_up) && !program::exists(word, path)
+    fn is_user(&mut self, word: &str) -> bool {
+        COMMON_USERS.contains(&word) || matches!(User::from_name(word), Ok(Some(_)))
+    }
+
+    fn is_program(&mut self, name: &str, path: Option<&str>) -> bool {
+        program::exists(name, path)
     }
 }
 

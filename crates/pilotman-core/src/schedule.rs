@@ -19,7 +19,8 @@ mod dialect;
 pub(crate) const MAX_LEAD: Duration = Duration::from_secs(5);
 /// A job's record has to hold the expression.
 const MAX_EXPRESSION_BYTES: usize = 200;
-const EXAMPLE: &str = "write five fields as in a crontab, and then a time zone: '0 20 * * mon-fri Europe/Berlin'";
+const EXAMPLE: &str =
+    "write minute, hour, day, month and weekday, as in '0 20 * * mon-fri'; a range must not run backwards";
 
 /// The times at which a [`Job`](crate::Job) is due: a cron expression, and the time zone in which to read it.
 ///
@@ -290,6 +291,7 @@ mod tests {
             ("0 3 * January,June Monday-Friday Europe/Berlin", "0 3 * jan,jun mon-fri Europe/Berlin"),
             ("0 0 3 * * Sunday", "0 0 3 * * sun UTC"),
             ("0 3 */1 * mon", "0 3 * * mon UTC"),
+            ("0 3 * * 5-0", "0 3 * * 5-7 UTC"),
             ("*/1 * * * *", "*/1 * * * * UTC"),
             ("CRON_TZ=Europe/London 0 3 * * *", "0 3 * * * Europe/London"),
             ("TZ=Asia/Tokyo @daily", "@daily Asia/Tokyo"),

@@ -77,7 +77,10 @@ pub(super) fn split_job(line: &str) -> Result<(String, &str), &'static str> {
     }
     let schedule = match fields[..] {
         ["@reboot"] => return Err("@reboot has no due time that machines could share; start that job separately"),
-        _ if command.is_empty() => return Err("the line is incomplete; write five fields and then a command"),
+        // Any other message would quote the field, which may be the start of the command.
+        _ if command.is_empty() || !fields.iter().all(|field| may_be_field(field)) => {
+            return Err("the line is incomplete; write five fields and then a command");
+        }
         [_, _, _, _, _, _] => {
             return Err("six fields begin with the second for some schedulers, and end with the year for others; \
                         write five, or seven with the second first and the year * last");
@@ -94,6 +97,11 @@ pub(super) fn split_job(line: &str) -> Result<(String, &str), &'static str> {
         command = rest;
     }
     Ok((schedule, command))
+}
+
+fn may_be_field(word: &str) -> bool {
+    let is_path = word.starts_with('/') || word.starts_with("~/");
+    !is_path && word.chars().all(|character| character.is_ascii_alphanumeric() || "*,-/?#~@+".contains(character))
 }
 
 /// Returns whether a word after the fifth is a further field, and not the command.

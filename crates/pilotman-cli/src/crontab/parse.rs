@@ -14,6 +14,11 @@ const MAX_JOBS: usize = 10_000;
 /// As in cron, the variable `SHELL` of the environment doesn't count.
 const DEFAULT_SHELL: &str = "/bin/sh";
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+/// Words with which a command can begin, although they are no programs.
+const SHELL_WORDS: [&str; 18] = [
+    "case", "cd", "command", "eval", "exec", "exit", "export", "for", "if", "kill", "set", "source", "time", "trap",
+    "ulimit", "umask", "until", "while",
+];
 const NAME_EXAMPLE: &str = "'# pilotman: backup'";
 
 /// What the parser can't know by itself. Errors include their remedy.
@@ -26,8 +31,10 @@ pub(super) trait Context {
     /// Returns the zone of a job without `CRON_TZ`. `tz` is the crontab's `TZ`.
     fn default_zone(&mut self, tz: Option<&str>) -> Result<String, String>;
 
-    /// Returns whether a command's first word names a user and no program. `path` is the crontab's `PATH`.
-    fn is_user(&mut self, word: &str, path: Option<&str>) -> bool;
+    fn is_user(&mut self, word: &str) -> bool;
+
+    /// Returns whether a shell would find this program. `path` is the crontab's `PATH`.
+    fn is_program(&mut self, name: &str, path: Option<&str>) -> bool;
 }
 
 #[derive(Debug, PartialEq)]
@@ -170,6 +177,10 @@ impl<C: Context> Parser<C> {
             "MAILTO" if !value.is_empty() => {
                 self.warn("MAILTO has no effect, because no mail is sent; alert with `pilotman jobs --check`");
             }
+            "SHELL" if !value.is_empty() && !self.context.is_program(value, None) => {
+                return Err("this shell is not installed here; give the whole path of one that is".to_owned());
+            }
+            "HOME" => self.warn("HOME doesn't change a job's directory, as it does in cron; use cd in the command"),
             "RANDOM_DELAY" => self.warn("RANDOM_DELAY has no effect; each job starts at its due time"),
             _ => {}
         }
@@ -215,6 +226,12 @@ impl<C: Context> Parser<C> {
         if let Some(warning) = schedule.warning() {
             self.warn(&warning);
         }
+        if let [.., day, _, weekday] = text.split(' ').collect::<Vec<_>>()[..]
+            && [day, weekday].contains(&"*/1")
+            && !(day.starts_with(['*', '?']) && weekday.starts_with(['*', '?']))
+        {
+            self.warn("*/1 counts as *, as in cron; supercronic would run this job on every day");
+        }
         let zone = match self.value("CRON_TZ") {
             Some(zone) => zone,
             None => self.context.default_zone(self.value("TZ").as_deref())?.into(),
@@ -227,10 +244,8 @@ impl<C: Context> Parser<C> {
         if !rest.is_empty() && first.starts_with(char::is_uppercase) && check_zone(first).is_ok() {
             return Err(format!("cron would take '{first}' for the command; set CRON_TZ={first} above the job"));
         }
-        if !rest.is_empty() && self.context.is_user(first, self.value("PATH").as_deref()) {
-            return Err(format!(
-                "'{first}' is a user and no program, but all jobs run as the user of pilotman; remove that column"
-            ));
+        if !rest.is_empty() && !rest.starts_with('-') {
+            self.check_for_user_column(first)?;
         }
         let command = line::unescape(written);
         if command.has_bare_percent {
@@ -240,6 +255,21 @@ impl<C: Context> Parser<C> {
             self.warn("the quoted \\% becomes %, as in cron; supercronic keeps the backslash");
         }
         Ok(command.text)
+    }
+
+    /// `mail`, `mysql` and `sync` are users and programs. A user's name may also be unknown here, as in a container.
+    fn check_for_user_column(&mut self, word: &str) -> Result<(), String> {
+        let is_name = word.chars().all(|character| character.is_ascii_alphanumeric() || "-_".contains(character));
+        if !is_name || SHELL_WORDS.contains(&word) || self.context.is_program(word, self.value("PATH").as_deref()) {
+            return Ok(());
+        }
+        if self.context.is_user(word) {
+            return Err(format!(
+                "'{word}' is a user and no program, but all jobs run as the user of pilotman; remove that column"
+            ));
+        }
+        self.warn(&format!("there is no program '{word}' here; if that is a user, remove that column"));
+        Ok(())
     }
 
     /// An empty value brings the default back.

@@ -16,8 +16,12 @@ impl Context for Plain {
         Ok("UTC".to_owned())
     }
 
-    fn is_user(&mut self, word: &str, _: Option<&str>) -> bool {
+    fn is_user(&mut self, word: &str) -> bool {
         word == "root"
+    }
+
+    fn is_program(&mut self, name: &str, _: Option<&str>) -> bool {
+        !["root", "deploy"].contains(&name)
     }
 }
 
@@ -38,6 +42,8 @@ fn line_is_split_into_schedule_and_command() {
         ("-0 3 * * Sun -n /x", "0 3 * * sun", "/x", None),
         ("*/5 0 3 * * mon-fri * x", "*/5 0 3 * * mon-fri", "x", None),
         ("0/15 * * * * x", "0-59/15 * * * *", "x", None),
+        ("@daily deploy /x", "@daily", "deploy /x", Some("if that is a user")),
+        ("0 0 */1 * 1 x", "0 0 * * 1", "x", Some("on every day")),
         ("*/90 * * * * x", "*/90 * * * *", "x", Some("once in each hour")),
         (r#"@daily x "$(date +\%F)" \\ \n"#, "@daily", r#"x "$(date +%F)" \\ \n"#, None),
         (r"@daily date '+\%F \%T'", "@daily", "date '+%F %T'", Some("supercronic")),
@@ -58,6 +64,7 @@ fn bad_job_is_refused_with_its_cause() {
         ("0 0 3 * * ? x", "six fields"),
         ("0 0 3 * * * 2030 x", "limited to a year"),
         ("0 3 * * *", "incomplete"),
+        ("0 3 * * PASSWORD=hunter2 x", "incomplete"),
         ("0 25 * * * x", "is invalid"),
         ("0~30 3 * * * x", "random"),
         ("@every 5m x", "uses @every"),

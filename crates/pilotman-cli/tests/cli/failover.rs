@@ -44,7 +44,7 @@ fn mongodb_loses_its_primary_in_real_time() {
 #[ignore = "long: waits for three elections"]
 fn etcd_loses_its_leader_in_real_time() {
     let mut cluster = pilotman_testkit::servers::etcd::EtcdCluster::start(3, &[]).unwrap();
-    cluster.require_login("app", "secret", "app/").unwrap();
+    cluster.require_login("app", "secret", "/app/").unwrap();
     let mut machines = Machines::with_holders(cluster.url().replace("://", "://app:secret@") + "/app");
     let follower = (cluster.leader().unwrap() + 1) % 3;
     machines.survive("step-down", || cluster.move_leader(follower).unwrap());

@@ -88,6 +88,8 @@ fn run_cron_job(retries: u32, statuses: &[i32]) -> Vec<i32> {
     let (_, recipe) = KUBERNETES.split_once(&format!("backoffLimit: {retries}\n")).expect("the guide has the recipe");
     let (_, command) = recipe.split_once("command: [pilotman, ").unwrap();
     let arguments = command.split_once(", backup.sh]").unwrap().0.split(", ");
+    // The test runs at any time of the day.
+    let arguments = arguments.map(|word| if word.starts_with("--start-within=") { "--start-within=26h" } else { word });
     let arguments: Vec<&str> = arguments.map(|word| word.trim_matches('"')).collect();
     let scratch = Scratch::new();
     let pod = |status| code(&scratch.run(&[&arguments[..], &["sh", "-c", &format!("exit {status}")]].concat()));

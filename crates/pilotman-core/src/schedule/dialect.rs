@@ -57,6 +57,10 @@ impl Field {
         for name in WEEKDAYS.iter().chain(&MONTHS) {
             item = item.replace(name, &name[..3]);
         }
+        // To cronie, a range of weekdays may end with Sunday as 0.
+        if let Some(start) = item.strip_suffix("-0").filter(|start| self.cycle == "week" && *start != "0") {
+            return format!("{start}-7");
+        }
         match item.split_once('/') {
             Some(("*", "1")) => "*".to_owned(),
             Some((start, step)) if !start.is_empty() && start.chars().all(char::is_alphanumeric) => {

@@ -24,8 +24,12 @@ impl parse::Context for InUtc {
         Ok("UTC".to_owned())
     }
 
-    fn is_user(&mut self, word: &str, _: Option<&str>) -> bool {
+    fn is_user(&mut self, word: &str) -> bool {
         word == "root"
+    }
+
+    fn is_program(&mut self, name: &str, _: Option<&str>) -> bool {
+        !["root", "deploy"].contains(&name)
     }
 }
 

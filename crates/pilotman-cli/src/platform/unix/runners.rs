@@ -3,10 +3,13 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, setsid};
 use rustix::io::Errno;
@@ -47,14 +50,19 @@ impl<'a> Runners<'a> {
     }
 
     /// Starts a child in a session of its own, so that Ctrl-C or a signal for this process's group spares it.
-    pub(crate) fn start(&self, mut command: Command) -> io::Result<Runner> {
+    ///
+    /// The child and its job inherit a file's `lock`, which thus outlasts them even if this process is killed.
+    pub(crate) fn start(&self, mut command: Command, lock: Option<Arc<OwnedFd>>) -> io::Result<Runner> {
         let blocked = self.host.blocked;
         let prepare = move || {
             setsid()?;
+            if let Some(lock) = &lock {
+                fcntl(lock, FcntlArg::F_SETFD(FdFlag::empty()))?;
+            }
             Ok(blocked.restore()?)
         };
         #[expect(unsafe_code, reason = "the child must prepare itself before exec")]
-        // SAFETY: the closure makes only async-signal-safe calls: setsid, sigaction and sigprocmask.
+        // SAFETY: the closure makes only async-signal-safe calls: setsid, fcntl, sigaction and sigprocmask.
         let command = unsafe { command.pre_exec(prepare) };
         let pid = Pid::from_raw(command.spawn()?.id().cast_signed());
         let (sender, status) = oneshot::channel();

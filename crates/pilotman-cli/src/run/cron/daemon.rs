@@ -43,8 +43,11 @@ pub(super) async fn run(
     let log = LibraryLog::install()?;
     let backend = Backend::choose_for_job(backend, "pilotman cron".as_ref(), Labels::new())?;
     let slips = backend.slips(crontab.jobs.iter().map(|job| job.name.as_str()));
-    for warning in backend.warning().iter().chain(&backend.container_warning()).chain(&slips) {
+    for warning in backend.warning().iter().chain(&slips) {
         reporter.warn(warning);
+    }
+    if let Some(warning) = backend.container_warning() {
+        reporter.report(&Event::Notice(&format!("warning: {warning}")));
     }
     // This plan only limits the time for opening the backend. The scheduler does the waiting.
     let no_wait = WaitPlan::new(WaitOptions { no_wait: true, ..WaitOptions::default() }, false, now());

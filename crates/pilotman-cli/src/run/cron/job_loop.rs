@@ -1,5 +1,6 @@
 //! Carries out what the library's scheduler decides for one job of the crontab.
 
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,6 +34,8 @@ pub(super) struct JobLoop<'a> {
     job: &'a CronJob,
     scheduler: Scheduler,
     limits: Limits,
+    /// The runner can't search for the shell, because it has the job's `PATH`.
+    shell: PathBuf,
     /// Tells a nested call of `pilotman` which lock its job holds.
     held_variable: String,
 }
@@ -42,13 +45,13 @@ impl<'a> JobLoop<'a> {
     pub(super) fn new(daemon: &'a Daemon<'a>, job: &'a CronJob) -> Result<Self, Failure> {
         let client = &daemon.client;
         let plan = Plan::new(as_run(job), None, false)?;
-        program::resolve((*job.shell).as_ref())?;
+        let shell = program::resolve((*job.shell).as_ref())?;
         client.locks.physical_name(&job.name, Primitive::Mutex)?;
         let limits = Limits::new(&plan, client)?;
         let scheduled = record::job_without_tick(&plan, &client.locks).schedule(job.schedule.clone());
         let scheduler = Scheduler::new(&scheduled, daemon.stopping())?.without_logged_results();
         let held_variable = OuterHolds::from_env().variable_for_job(&plan.request, &client.locks, &client.backend)?;
-        Ok(Self { daemon, job, scheduler, limits, held_variable })
+        Ok(Self { daemon, job, scheduler, limits, shell, held_variable })
     }
 
     /// Returns when the daemon stops. Fails only for a wrong configuration, such as a wrong password.
@@ -57,7 +60,13 @@ impl<'a> JobLoop<'a> {
             let result = match self.scheduler.next().await? {
                 SchedulerStep::Shutdown => return Ok(()),
                 // Boxed, so that an idle job needs little memory.
-                SchedulerStep::Run(guard, run, due) => Ok(Box::pin(self.work(guard, run, &due.tick())).await),
+                SchedulerStep::Run(guard, run, due) => match Box::pin(self.work(guard, run, &due.tick())).await {
+                    Some(outcome) => Ok(outcome),
+                    None => {
+                        self.scheduler.try_again_later();
+                        continue;
+                    }
+                },
                 SchedulerStep::Report(result) => result,
             };
             let due = self.scheduler.conclude(&result)?;
@@ -72,29 +81,28 @@ impl<'a> JobLoop<'a> {
         }
     }
 
-    /// Runs the command of a run whose start is on record, records its end, and releases the lock.
-    async fn work(&self, guard: Guard, mut run: JobRun, tick: &str) -> JobOutcome<()> {
+    /// Runs the command of a run whose start is on record, records its end, and releases the lock. Returns `None` if the
+    /// command could not start, as at a limit on processes. That doesn't use up the tick.
+    async fn work(&self, guard: Guard, mut run: JobRun, tick: &str) -> Option<JobOutcome<()>> {
         let acquired = now();
         let mut hold = Hold::One(guard);
         self.await_full_lease(&hold).await;
         self.report(&Event::Cron(CronEvent::Started { tick, token: hold.token() }));
         self.daemon.client.reporter.flush_briefly();
-        let ended = match self.start_runner(&hold, tick, acquired) {
-            Ok((runner, reports)) => Ok(self.accompany(runner, reports, &mut hold, acquired).await),
-            Err(failure) => Err(failure),
-        };
-        let duration = now().since(acquired);
-        let status = match ended {
-            Ok(status) => self.record_end_and_release(&mut run, hold, status, duration).await,
+        let (runner, reports) = match self.start_runner(&hold, tick, acquired) {
+            Ok(started) => started,
             Err(failure) => {
-                self.report(&Event::Failed(&failure));
-                // The tick is not used up, so another machine can run it.
+                let message = format!("'{}' will try again: {}", printable(&self.job.name), failure.message);
+                self.report(&Event::Failed(&Failure { message, ..failure }));
                 self.warn_unless_recorded(run.withdraw().await);
-                failure.code as u32
+                return None;
             }
         };
+        let status = self.accompany(runner, reports, &mut hold, acquired).await;
+        let duration = now().since(acquired);
+        let status = self.record_end_and_release(&mut run, hold, status, duration).await;
         self.report(&Event::Cron(CronEvent::Ended { tick, status, duration }));
-        if status == 0 { JobOutcome::Ran(()) } else { JobOutcome::Failed(format!("status {status}").into()) }
+        Some(if status == 0 { JobOutcome::Ran(()) } else { JobOutcome::Failed(format!("status {status}").into()) })
     }
 
     async fn await_full_lease(&self, hold: &Hold) {
@@ -119,7 +127,7 @@ impl<'a> JobLoop<'a> {
         let failed = |error| Failure::system("can't start the command", error);
         let (reports, runners_end) = ReportSender::open(&assignment, &HoldReport::of(hold, client)).map_err(failed)?;
         let mut command = Runners::own_program().map_err(failed)?;
-        command.args([runner::ARGUMENT, &self.job.shell, "-c", &self.job.command]).stdin(runners_end);
+        command.arg(runner::ARGUMENT).arg(&self.shell).args(["-c", &self.job.command]).stdin(runners_end);
         command.envs(crontab.variables_of(self.job).iter().cloned());
         for (name, value) in variables::for_job(client, hold, Some(tick.to_owned()), self.held_variable.clone()) {
             match value {
@@ -127,7 +135,7 @@ impl<'a> JobLoop<'a> {
                 None => command.env_remove(name),
             };
         }
-        let runner = runners.start(command).map_err(failed)?;
+        let runner = runners.start(command, hold.guards().first().and_then(Guard::descriptor)).map_err(failed)?;
         Ok((runner, reports))
     }
 

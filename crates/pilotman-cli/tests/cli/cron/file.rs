@@ -50,7 +50,7 @@ fn file_that_cannot_run_here_is_refused() {
     for (text, reason) in [
         (&*"#\n".repeat(512 * 1024 + 1), "larger than 1 MiB"),
         ("TZ=Pacific/Marquesas\n# pilotman: a\n@daily true", "CRON_TZ=Pacific/Marquesas or CRON_TZ="),
-        ("SHELL=/no/shell\n# pilotman: a\n@daily true", "line 3: "),
+        ("SHELL=/no/shell\n# pilotman: a\n@daily true", "line 1: "),
         ("# pilotman: a --lease 1m\n@daily true", "a lease can't be set"),
     ] {
         let output = cron(&with_crontab(text), &[]).output().unwrap();

@@ -90,8 +90,33 @@ fn job_dies_with_its_instance() {
     let pid = written_pid(&scratch);
     assert!(is_running(&pid));
     instance.signal(Signal::SIGKILL);
-    eventually("the job has died", || !is_running(&pid));
+    assert_eq!(code(&scratch.run(&["run", "-w", "30", "job", "true"])), 0);
+    assert!(!is_running(&pid), "the lock was free before the job had died");
     eventually("the run counts as crashed", || last_run(&scratch)["state"] == "crashed");
+}
+
+#[test]
+fn process_that_a_job_leaves_behind_keeps_no_lock() {
+    let scratch = with_job("", "[ -e pid ] && exit; sleep 100 & echo $! >>pid");
+    let mut instance = Instance::start(&scratch, &scratch.url());
+    let pid = written_pid(&scratch);
+    instance.stop();
+    let next = scratch.run(&["run", "-n", "job", "kill", &pid]);
+    assert_eq!(code(&next), 0, "{next:?}");
+}
+
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
+#[test]
+fn due_time_stays_open_if_its_command_cannot_start() {
+    // Linux refuses an argument this long.
+    let command = format!("true {}", "x".repeat(200_000));
+    let scratch = super::with_crontab(&format!("CRON_TZ=UTC\n# pilotman: job\n*/6 * * * * * * {command}"));
+    let mut instance = Instance::start(&scratch, &scratch.url());
+    eventually("a tick gets a second try", || {
+        instance.events("started").windows(2).any(|pair| pair[0]["tick"] == pair[1]["tick"])
+    });
+    instance.stop();
+    assert_eq!(last_run(&scratch), Value::Null);
 }
 
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]

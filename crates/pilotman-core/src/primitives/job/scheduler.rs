@@ -210,7 +210,7 @@ pub struct Scheduler {
 struct Attempts {
     due: SystemTime,
     next: Time,
-    /// How often the due time was skipped because it was running.
+    /// How often the due time was skipped because it was running, or was withdrawn.
     skips: u32,
     /// The number of the latest attempt, if its work has begun here.
     worked: Option<u32>,
@@ -407,6 +407,13 @@ impl Scheduler {
             None => self.pass(),
         }
         Ok(self.current.due)
+    }
+
+    /// Takes the place of [`Self::conclude`] after a start that the caller has withdrawn. The due time is still open.
+    pub fn try_again_later(&mut self) {
+        self.current.worked = None;
+        self.current.skips += 1;
+        self.current.next = self.clock.now().after(backoff(self.current.skips));
     }
 
     /// Returns the pause before the next attempt, or `None` if the due time needs none.
