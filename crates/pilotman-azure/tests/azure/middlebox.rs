@@ -23,6 +23,9 @@ use tokio::sync::Notify;
 
 use crate::common::{azurite, clock, locks_with, locks_with_clock, new_container, wait_until};
 
+/// A job repeats a failed write of its record for the length of its lease.
+const SHORTEST_LEASE: Duration = Duration::from_secs(15);
+
 /// Intercepts each `PUT` whose path ends with `suffix`, and responds with `status` and the error code `code`.
 #[derive(Debug)]
 struct Middlebox {
@@ -104,7 +107,7 @@ async fn error_for_a_failed_record_write_includes_the_cause() {
     ] {
         let locks =
             locks_with(AzureBlob::container_client(Middlebox::new(".pm-job", status, code).in_front_of(&container)));
-        let job = locks.mutex(crate::common::unique("m")).job().at_least(Duration::from_secs(60));
+        let job = locks.mutex(crate::common::unique("m")).lease(SHORTEST_LEASE).job().at_least(Duration::from_secs(60));
         let error = job.run(async |_| Ok::<_, std::io::Error>(())).await.unwrap_err();
         assert!(error.kind() == kind && error.to_string().contains(code), "{error}");
     }
@@ -304,7 +307,8 @@ async fn release_with_an_unreachable_retry_may_have_taken_effect() {
 async fn record_with_an_unreachable_retry_may_have_taken_effect() {
     let (container, _) = new_container(&azurite(), "down").await;
     let client = with_policy(&container, GoesDown::after(Method::Put, ".pm-job"));
-    let job = locks_with(AzureBlob::container_client(client)).mutex("a").job().at_least(Duration::from_secs(60));
+    let locks = locks_with(AzureBlob::container_client(client));
+    let job = locks.mutex("a").lease(SHORTEST_LEASE).job().at_least(Duration::from_secs(60));
     let error = job.run(async |_| Ok::<_, std::io::Error>(())).await.unwrap_err();
     assert!(!error.has_no_effect(), "{error}");
 }

@@ -272,7 +272,7 @@ async fn owner_is_shown_whole_and_only_control_characters_are_escaped() {
 #[tokio::test(flavor = "multi_thread")]
 async fn client_with_too_few_permissions_leaves_no_unusable_node() {
     let client = client(zookeeper()).await;
-    for layout in [Layout::DotNet, Layout::Curator] {
+    let check = async |layout: Layout| {
         let chroot = format!("/{}", unique("denied"));
         create_node(&client, &chroot).await;
         let with = |permissions: &str| {
@@ -293,7 +293,9 @@ async fn client_with_too_few_permissions_leaves_no_unusable_node() {
         // The record exists now, so the next client creates a node to read the server's clock.
         assert!(job(&unwritable).run(|_| async {}).await.is_err());
         assert_eq!(children(&client, &format!("{chroot}/pilotman-records")).await, ["job%2Fm"]);
-    }
+    };
+    // Side by side, because a job repeats a refused write for two operation timeouts.
+    tokio::join!(check(Layout::DotNet), check(Layout::Curator));
 }
 
 #[tokio::test(flavor = "multi_thread")]
