@@ -27,8 +27,18 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal --component rustfmt,clippy && rustup default 1.95
-      - run: cargo xtask lint
-      - run: cargo xtask docs --check
+      - uses: Swatinem/rust-cache@v2
+      - run: bash .ci/run xtask lint docs portable-check own-stack
+
+  deny:
+    name: Licences and sources of dependencies
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v4
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          command: check licenses bans sources
 
   test:
     name: Tests on Linux
@@ -37,12 +47,22 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
-      - run: cargo xtask test --install --require-servers
-      # For Kubernetes, MinIO and MongoDB.
+      - uses: Swatinem/rust-cache@v2
+      # The cache prunes files that aren't cargo's, which leaves the installed servers incomplete.
+      - run: rm -rf target/conda target/npm
+      # For Kubernetes, MinIO, MongoDB and mdBook.
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
-      - run: cargo xtask test --install --require-servers --rest
+      # These steps share one build, and so one job.
+      - name: Tests of all backends
+        run: bash .ci/run test
+      - name: Compatibility with the releases
+        if: ${{ !cancelled() }}
+        run: bash .ci/run compat
+      - name: Doctests, examples and the guide
+        if: ${{ !cancelled() }}
+        run: bash .ci/run guide
 
   other-systems:
     name: Tests on ${{ matrix.os }}
@@ -58,6 +78,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - uses: Swatinem/rust-cache@v2
       - run: cargo xtask test --install
 
   # Unpackaged servers run as service containers, one job each. All others (Redis, PostgreSQL, MariaDB,
@@ -81,6 +102,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - uses: Swatinem/rust-cache@v2
       # This comes first, so that its writers also race to create the table.
       - name: Racing writes of records
         run: cargo test --locked -p pilotman-mssql --test mssql latest_of_racing_first_writes_is_stored
@@ -106,6 +128,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - uses: Swatinem/rust-cache@v2
       - name: Allow as many sessions as the cases open
         run: docker exec -i oracle sqlplus -s -l / as sysdba < crates/pilotman-oracle/tests/real/processes.sql
       - name: Grant what the page of the backend lists
@@ -125,14 +148,17 @@ jobs:
       - run: bash .ci/run oldest-compiler
 
   bench:
-    name: Budgets
+    name: Benchmark
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - uses: Swatinem/rust-cache@v2
+      - run: rm -rf target/conda target/npm
       - run: cargo xtask servers install
-      - run: cargo xtask bench --check
+      # Without `--check`, because shared runners are too noisy for the budgets. `.ci/run --full` enforces them.
+      - run: cargo xtask bench --short
       - uses: actions/upload-artifact@v4
         if: always()
         with:
