@@ -7,7 +7,7 @@ use anyhow::Result;
 use clap::Args;
 use pilotman_testkit::{Package, needs};
 
-use crate::test::selection::SHARED_FEATURES;
+use crate::test::selection;
 use crate::{shell, test, workspace};
 
 /// What diesel's blocking connections link.
@@ -26,8 +26,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     if options.install {
         test::install::install(&LIBRARIES.map(Package::Debian).into())?;
     }
-    let selection = ["--package=pilotman-cli", SHARED_FEATURES, "--all-features", "--bin=pilotman"];
-    shell::run(shell::cargo().args(["build", "--quiet"]).args(selection))?;
+    shell::run(&mut selection::complete_command_build()?)?;
 
     // With the workspace's versions and build directory, the projects reuse many of its dependencies.
     let (projects, target) = (workspace::root().join("examples/clients"), workspace::metadata()?.target_directory);

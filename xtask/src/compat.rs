@@ -7,15 +7,17 @@ mod semver;
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 
+use crate::test::selection;
 use crate::{shell, workspace};
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Run all steps, including those that build the releases.
+    /// Run all steps, including those that build the releases. Build each program with only its own features.
     #[arg(long, conflicts_with = "steps")]
     full: bool,
     /// The steps to run.
@@ -35,16 +37,29 @@ enum Step {
     Semver,
 }
 
+/// Which features the dependencies of a program have.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Features {
+    /// Those of the tests, whose build is reused. Only the crate `pilotman` has the program's own.
+    Shared,
+    /// Only the program's own, as for a user. This finds a feature that a crate forgets to turn on.
+    Isolated,
+}
+
 pub(crate) fn run(options: &Options) -> Result<()> {
     #[cfg(unix)]
     restore_signals()?;
     let directory = workspace::root().join("testing/compat");
     let target = workspace::metadata()?.target_directory;
+    let features = if options.full { Features::Isolated } else { Features::Shared };
     for step in if options.full { Step::value_variants() } else { &options.steps } {
         match step {
-            Step::Programs => run_programs(&directory, &target)?,
+            Step::Programs => run_programs(&directory, &target, features)?,
             Step::Scripts => {
-                shell::run(shell::cargo().args(["build", "--package", "pilotman-cli"]))?;
+                match features {
+                    Features::Shared => shell::run(&mut selection::default_command_build()?)?,
+                    Features::Isolated => shell::run(shell::cargo().args(["build", "--package", "pilotman-cli"]))?,
+                }
                 run_scripts(&directory, &target)?;
             }
             Step::Binaries => {
@@ -58,23 +73,36 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     Ok(())
 }
 
-fn run_programs(directory: &Path, target: &Path) -> Result<()> {
+fn run_programs(directory: &Path, target: &Path, features: Features) -> Result<()> {
     inventory::check(directory)?;
+    for mut tests in prepare_programs(directory, target, features)? {
+        shell::run(&mut tests)?;
+    }
+    Ok(())
+}
+
+/// Writes the lock file of the programs, and returns the command that tests each of their packages.
+pub(crate) fn prepare_programs(directory: &Path, target: &Path, features: Features) -> Result<Vec<Command>> {
     // Reuse the main workspace's dependency versions, so that nothing is built twice.
     let lockfile = directory.join("Cargo.lock");
     fs::copy(workspace::root().join("Cargo.lock"), &lockfile)
         .with_context(|| format!("cannot write {}", lockfile.display()))?;
+    let mut commands = Vec::new();
     for package in packages(directory)? {
         // Build each package separately, or cargo would unify their features.
         let mut tests = shell::cargo();
         tests.args(["test", "--quiet", "--package", &package, "--target-dir"]).arg(target);
+        if features == Features::Shared {
+            tests.args(["--tests", "--package=compat-features"]);
+        }
         if package == "compat-core" {
             // One test reads the traces of the whole process, so no other test can run at the same time.
             tests.env("RUST_TEST_THREADS", "1");
         }
-        shell::run(tests.arg("--manifest-path").arg(directory.join("Cargo.toml")))?;
+        tests.arg("--manifest-path").arg(directory.join("Cargo.toml"));
+        commands.push(tests);
     }
-    Ok(())
+    Ok(commands)
 }
 
 /// Runs the scripts with the command that was built last.
@@ -104,7 +132,7 @@ fn packages(directory: &Path) -> Result<Vec<String>> {
     for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        if path.join("Cargo.toml").exists() && !["command", "support"].contains(&&*name) {
+        if path.join("Cargo.toml").exists() && !["command", "features", "support"].contains(&&*name) {
             packages.push(format!("compat-{name}"));
         }
     }

@@ -8,6 +8,7 @@ mod urls;
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
@@ -21,11 +22,14 @@ pub(crate) struct Options {
     check: bool,
 }
 
+pub(crate) fn rustdoc() -> Command {
+    let mut cargo = shell::cargo();
+    cargo.args(["doc", "--workspace", "--lib", "--no-deps", "--all-features"]).env("RUSTDOCFLAGS", "-D warnings");
+    cargo
+}
+
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let mut command = shell::cargo();
-    shell::run(
-        command.args(["doc", "--workspace", "--lib", "--no-deps", "--all-features"]).env("RUSTDOCFLAGS", "-D warnings"),
-    )?;
+    shell::run(&mut rustdoc())?;
     let mut stale = Vec::new();
     let mut update = |path: &Path, old: &str, new: String| -> Result<()> {
         if new != old {

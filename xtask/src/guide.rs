@@ -4,10 +4,13 @@ mod book;
 pub(crate) mod chapters;
 mod site;
 
+use std::process::Command;
+
 use anyhow::Result;
 use clap::Args;
 use pilotman_testkit::needs;
 
+use crate::test::selection;
 use crate::{shell, test};
 
 #[derive(Args)]
@@ -31,18 +34,20 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 fn run_examples(options: &Options) -> Result<()> {
     let backends: Vec<_> = ["redis", "postgres"].into_iter().filter_map(needs::of).collect();
     test::prepare(&backends, &test::Options::requiring_servers(options.install))?;
-    shell::run(shell::cargo().args(["build", "--package", "pilotman-cli"]))?;
-    shell::run(shell::cargo().args([
-        "test",
-        "--quiet",
-        "--package",
-        "examples",
-        "--test",
-        "programs",
-        "--test",
-        "guide",
-    ]))?;
-    // Select the same packages as `cargo xtask test --rest`, so that cargo can reuse their build.
-    let packages = test::selection::packages(&test::Options { rest: true, ..test::Options::default() })?;
-    shell::run(shell::cargo().args(["test", "--quiet", "--doc"]).args(&packages))
+    shell::run(&mut selection::default_command_build()?)?;
+    shell::run(&mut example_tests())?;
+    shell::run(&mut doctests()?)
+}
+
+pub(crate) fn example_tests() -> Command {
+    let mut cargo = shell::cargo();
+    cargo.args(["test", "--quiet", "--package=examples", selection::SHARED_FEATURES]);
+    cargo.args(["--test=programs", "--test=guide"]);
+    cargo
+}
+
+pub(crate) fn doctests() -> Result<Command> {
+    let mut cargo = shell::cargo();
+    cargo.args(["test", "--quiet", "--doc"]).args(selection::quick_tier()?);
+    Ok(cargo)
 }

@@ -1,7 +1,7 @@
 //! `cargo xtask lint`: runs rustfmt, clippy, and this repository's own lints.
 
 mod backends;
-mod clippy;
+pub(crate) mod clippy;
 mod code_blocks;
 mod dependencies;
 mod forbidden;

@@ -12,6 +12,8 @@ mod guide;
 mod lint;
 mod own_stack;
 mod servers;
+#[cfg(all(test, target_os = "linux"))]
+mod sharing;
 mod shell;
 mod simulate;
 mod sweep;

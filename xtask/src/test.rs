@@ -1,6 +1,7 @@
 //! `cargo xtask test`: checks the prerequisites, then runs the workspace's tests.
 //!
-//! The tests have two *tiers*. The default run and `--rest` make up the quick tier, and `--full` runs every test.
+//! The tests have two *tiers*. The default run and `--rest` make up the quick tier, which `--all-backends` runs in
+//! one go. `--full` runs every test.
 
 mod build;
 pub(crate) mod install;
@@ -38,6 +39,9 @@ pub(crate) struct Options {
     /// Test the backends that the default run leaves out.
     #[arg(long, conflicts_with_all = ["backend", "full"])]
     pub(crate) rest: bool,
+    /// Run the default tests and those of `--rest` together, from one build.
+    #[arg(long, conflicts_with_all = ["backend", "full", "rest"])]
+    pub(crate) all_backends: bool,
     /// Run the full tier: every variant of every test case on all servers, plus the slow tests.
     #[arg(long)]
     pub(crate) full: bool,
@@ -53,7 +57,7 @@ impl Options {
     }
 
     fn is_default(&self) -> bool {
-        !self.rest && !self.full && self.backend.is_empty()
+        !self.rest && !self.all_backends && !self.full && self.backend.is_empty()
     }
 
     /// Returns whether a test may be skipped for lack of this server or program.

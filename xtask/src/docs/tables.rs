@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 
 use super::backends::{self, Table};
 use super::urls;
-use crate::test::selection::SHARED_FEATURES;
+use crate::test::selection;
 use crate::{bench, shell, workspace};
 
 /// Generates and caches the blocks.
@@ -81,8 +81,7 @@ fn build_command() -> Result<&'static Path> {
     if let Some(path) = PATH.get() {
         return Ok(path);
     }
-    let selection = ["--package=pilotman-cli", SHARED_FEATURES, "--all-features", "--bin=pilotman"];
-    shell::run(shell::cargo().args(["build", "--quiet"]).args(selection))?;
+    shell::run(&mut selection::complete_command_build()?)?;
     let path = workspace::metadata()?.target_directory.join("debug/pilotman");
     Ok(PATH.get_or_init(|| path))
 }

@@ -8,7 +8,7 @@ use crate::workspace::Package;
 use crate::{fuzz, shell, workspace};
 
 /// The arguments that check all crates, targets and features at once.
-const ALL_FEATURES: &[&str] = &["--workspace", "--all-targets", "--all-features"];
+pub(crate) const ALL_FEATURES: &[&str] = &["--workspace", "--all-targets", "--all-features"];
 
 /// Extra combinations for `--full`, besides those of [`single_features`].
 const EXTRA_COMBINATIONS: [&[&str]; 10] = [

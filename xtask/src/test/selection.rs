@@ -5,13 +5,14 @@
 //! listed in [`REST_TESTS`].
 
 use std::collections::BTreeSet;
+use std::process::Command;
 
 use anyhow::{Context, Result};
 use pilotman_testkit::BackendNeeds;
 use pilotman_testkit::needs::{self, BACKENDS};
 
 use super::Options;
-use crate::{simulate, workspace};
+use crate::{shell, simulate, workspace};
 
 /// The backends, features and crates that are left to `--rest`.
 pub(super) const REST: [&str; 11] =
@@ -104,6 +105,28 @@ pub(crate) fn packages(options: &Options) -> Result<Vec<String>> {
     Ok(arguments)
 }
 
+/// Returns the package arguments of the whole quick tier. A cargo command with these reuses the build of the tests.
+pub(crate) fn quick_tier() -> Result<Vec<String>> {
+    packages(&Options { all_backends: true, ..Options::default() })
+}
+
+/// Returns a cargo command that puts the quick tier's `pilotman` into the build directory.
+pub(crate) fn default_command_build() -> Result<Command> {
+    let mut cargo = shell::cargo();
+    cargo.args(["build", "--quiet", "--bin=pilotman"]).args(quick_tier()?);
+    Ok(cargo)
+}
+
+/// Like [`default_command_build`], with every feature of the command.
+pub(crate) fn complete_command_build() -> Result<Command> {
+    let packages = workspace::metadata()?.packages;
+    let command = packages.iter().find(|package| package.name == "pilotman-cli").context("pilotman-cli is missing")?;
+    let mut cargo = default_command_build()?;
+    // `--all-features` would apply to every selected package.
+    cargo.args(command.features.keys().map(|feature| format!("--features=pilotman-cli/{feature}")));
+    Ok(cargo)
+}
+
 fn default_features_without_rest(package: &workspace::Package) -> Vec<String> {
     let Some(defaults) = package.features.get("default") else { return Vec::new() };
     let mut kept: Vec<&str> = defaults.iter().map(String::as_str).filter(|name| !is_rest(name)).collect();
@@ -128,7 +151,6 @@ pub(super) fn rest_includes(test: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::shell;
 
     fn rest() -> Options {
         Options { rest: true, ..Options::default() }
@@ -163,6 +185,7 @@ mod tests {
         let names = |options| Vec::from_iter(backends(&options).unwrap().iter().map(|needs| needs.backend));
         assert_eq!(names(Options::default()), ["memory", "file", "os", "redis", "redlock", "postgres"]);
         assert_eq!(names(rest()).len(), BACKENDS.len());
+        assert_eq!(names(Options { all_backends: true, ..Options::default() }).len(), BACKENDS.len());
         assert_eq!(names(Options { full: true, ..Options::default() }).len(), BACKENDS.len());
     }
 
