@@ -1,5 +1,5 @@
-//! Runs the conformance suite on the stand-in for SQL Server, with encryption. The full test tier also runs it on a
-//! real server, if `PILOTMAN_TEST_MSSQL_URL` names one.
+//! Runs the conformance suite on the stand-in for SQL Server, with encryption. If `PILOTMAN_TEST_MSSQL_URL` is set,
+//! the suite runs on the real server at that URL instead.
 
 mod real;
 
@@ -20,7 +20,10 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// connect to that port, and start no server.
 static SERVERS: Mutex<BTreeMap<u16, Weak<StandIn>>> = Mutex::new(BTreeMap::new());
 
-fn main() -> std::process::ExitCode {
+pub(crate) fn main() -> std::process::ExitCode {
+    if let Some(real) = real::under_test() {
+        return pilotman_conformance::main_all([real]);
+    }
     let stand_in = UnderTest::new("mssql", connect)
         .each_case(|| {
             let server = Arc::new(StandIn::start().expect("can't start the server"));
@@ -32,7 +35,7 @@ fn main() -> std::process::ExitCode {
         .settle(Duration::from_millis(400))
         .lose(lose)
         .leak_check(assert_no_locks);
-    pilotman_conformance::main_all([stand_in].into_iter().chain(real::under_test()))
+    pilotman_conformance::main_all([stand_in])
 }
 
 fn connect(namespace: &str) -> MsSqlBackend {

@@ -18,9 +18,9 @@ use pilotman_testkit_oracle::StandIn;
 /// the suite's child processes.
 static STAND_INS: Mutex<BTreeMap<String, Weak<StandIn>>> = Mutex::new(BTreeMap::new());
 
-fn main() -> ExitCode {
-    if real::url().is_some() {
-        return pilotman_conformance::main(real::under_test());
+pub(crate) fn main() -> ExitCode {
+    if let Some(real) = real::under_test() {
+        return pilotman_conformance::main(real);
     }
     if cfg!(not(feature = "thin")) {
         println!("skipped: the stand-in needs the feature 'thin'");

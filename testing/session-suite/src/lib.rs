@@ -26,6 +26,7 @@ mod helpers;
 pub mod hung;
 pub mod idle;
 pub mod loss;
+pub mod real_server;
 pub mod restarts;
 pub mod semaphores;
 pub mod sessions;

@@ -1,9 +1,12 @@
 //! A real SQL Server, given by `PILOTMAN_TEST_MSSQL_URL`. The URL's login must be allowed to see holders and to end
 //! sessions (`VIEW SERVER STATE`, `ALTER ANY CONNECTION`).
 
+use std::time::Duration;
+
 use pilotman_conformance::UnderTest;
 use pilotman_core::NameRule;
 use pilotman_mssql::{MsSql, MsSqlBackend, SessionOptions, TlsMode};
+use pilotman_session_suite::real_server;
 
 const URL_VARIABLE: &str = "PILOTMAN_TEST_MSSQL_URL";
 
@@ -29,9 +32,14 @@ fn options(url: &str, prefix: &str) -> MsSql {
 
 /// Returns the conformance fixture for the real server, if its URL is set.
 pub(crate) fn under_test() -> Option<UnderTest> {
-    let url = std::env::var(URL_VARIABLE).ok()?;
+    let url = real_server::url(URL_VARIABLE)?;
     let connect = move |namespace: &str| {
         MsSqlBackend::new(options(&url, &format!("{namespace}."))).expect("the options are invalid")
     };
-    Some(UnderTest::new("mssql-server", connect).names(2000).full_tier_only())
+    let under_test = UnderTest::new("mssql-server", connect.clone())
+        .set_up(|| real_server::set_up(URL_VARIABLE, connect))
+        .names(2000)
+        // A new waiter must log in before it joins the queue.
+        .settle(Duration::from_millis(400));
+    Some(under_test)
 }
