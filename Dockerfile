@@ -3,10 +3,12 @@
 FROM rust:1-bookworm AS build
 ARG FEATURES=default
 COPY . /source
-RUN cargo install --locked --path /source/crates/pilotman-cli --root /out --no-default-features --features "$FEATURES"
+RUN cargo install --locked --no-track --path /source/crates/pilotman-cli --root /out \
+    --no-default-features --features "$FEATURES"
 
 FROM debian:bookworm-slim
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
-COPY --from=build /out/bin/pilotman /usr/local/bin/
+# `.ci/release image` replaces the stage `build` with the released binary and its licences.
+COPY --from=build /out/ /usr/local/
 ENTRYPOINT ["pilotman"]
 CMD ["--help"]
