@@ -138,7 +138,8 @@ impl Bearer {
         scopes: Vec<String>,
         limit: Duration,
     ) -> (SharedRequest, impl Future<Output = ()> + Send + use<>) {
-        let (credential, state) = (self.credential.clone(), self.state.clone());
+        let credential = self.credential.clone();
+        let state = self.state.clone();
         let guard = RequestGuard { state, scopes: scopes.clone() };
         let (sender, receiver) = oneshot::channel();
         let task = async move {

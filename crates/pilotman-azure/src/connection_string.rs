@@ -28,7 +28,8 @@ impl ConnectionString {
             let Some((name, value)) = part.split_once('=') else {
                 return Err(invalid("has a part that is not Name=value"));
             };
-            let (name, value) = (name.trim().to_ascii_lowercase(), value.trim());
+            let name = name.trim().to_ascii_lowercase();
+            let value = value.trim();
             if seen_names.contains(&name) {
                 return Err(invalid("has the same name twice"));
             }

@@ -113,7 +113,8 @@ impl EtagStore {
     }
 
     async fn list_blobs(&self, marker: Option<String>) -> Answer<Option<ListBlobsResponse>> {
-        let (prefix, maxresults) = (Some(self.root.clone()), Some(PAGE_SIZE));
+        let prefix = Some(self.root.clone());
+        let maxresults = Some(PAGE_SIZE);
         let options = BlobContainerClientListBlobsOptions { prefix, maxresults, marker, ..Default::default() };
         let page = self.container().list_blobs(Some(options))?.into_pages().try_next().await;
         page.transpose().map(|page| require_service_reply(page)?.into_model()).transpose()
@@ -142,7 +143,8 @@ impl pilotman_store::Store for EtagStore {
     const UNVERIFIED: Option<&'static str> = Some(options::UNVERIFIED);
 
     fn key(&self, name: &Name, family: Family) -> Result<String> {
-        let (text, root) = (name.as_str(), &self.root);
+        let text = name.as_str();
+        let root = &self.root;
         match name.is_physical() {
             false => Ok(format!("{root}{}/{}.json", family.as_str(), names::strict(text))),
             true if self.is_key(text) => Ok(text.to_owned()),

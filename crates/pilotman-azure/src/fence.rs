@@ -69,7 +69,8 @@ pub async fn upload(
     content: impl Into<Bytes> + Send,
     options: Option<BlobClientUploadOptions<'_>>,
 ) -> Result<()> {
-    let (content, options) = (content.into(), options.unwrap_or_default());
+    let content = content.into();
+    let options = options.unwrap_or_default();
     try_upload(blob, fence, content, options).await.map_err(|error| error.with_lock(fence.lock()))
 }
 

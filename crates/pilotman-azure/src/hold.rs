@@ -49,7 +49,8 @@ pub(crate) async fn acquire(
     request: LeaseRequest,
     has_given_up: impl Fn() -> bool,
 ) -> Result<Option<Acquired>> {
-    let (mut created, mut create_count) = (None, 0);
+    let mut created = None;
+    let mut create_count = 0;
     // The attempt must be undone, to delete the created blob.
     let given_up = || Err(Error::unavailable("the caller has given up").may_have_taken_effect());
     // When holders delete their blobs on release, a free lock has no blob, so create the blob before trying to
@@ -195,7 +196,8 @@ async fn release_lease(store: &Store, blob: &Blob, id: &str, properties: Option<
     // If a retry finds the lease gone, the first try may have removed it. That counts as success only if the first
     // try's response is known to be missing (`has_lost_response`). `is_uncertain` is not enough: it also guesses from a
     // slow response that the SDK has retried, and a wrong guess could hide the loss of the lock.
-    let (mut may_have_deleted, mut denied) = (false, None);
+    let mut may_have_deleted = false;
+    let mut denied = None;
     if let Some(properties) = properties.filter(Properties::is_disposable).filter(|_| store.may_delete_blobs()) {
         let RetryResult { answer, has_lost_response, .. } =
             retry(store, || blob.delete(Some(id), &properties.etag)).await;

@@ -200,7 +200,8 @@ mod tests {
 
     fn managed_or_developer(hanging_managed_calls: std::ops::Range<usize>) -> FirstWorking {
         let slow = |name, hangs| Arc::new(Slow(name, hangs, AtomicUsize::new(0)));
-        let (managed, developer) = (slow("managed", hanging_managed_calls), slow("developer", 0..0));
+        let managed = slow("managed", hanging_managed_calls);
+        let developer = slow("developer", 0..0);
         FirstWorking { managed, developer, chosen: OnceLock::new(), timeout: SHORT_TIMEOUT }
     }
 

@@ -49,7 +49,8 @@ impl InFlight {
 
     /// Makes an attempt. If the future is dropped, [`Self::undo`] must follow.
     pub(crate) async fn attempt(&self, store: &Arc<Store>, attempt: &Attempt) -> Result<Option<Acquired>> {
-        let (lock, id): (&Lock, _) = (attempt.spec.prepared(), attempt.id);
+        let lock: &Lock = attempt.spec.prepared();
+        let id = attempt.id;
         store.unsettled.begin(&lock.blob, &lease_id(id), store.now());
         let (end_sender, end_receiver) = watch::channel(false);
         let previous_state = self.attempts().insert(id, AttemptState::Pending(end_receiver));
@@ -98,7 +99,8 @@ impl InFlight {
 
     /// Releases what an attempt has acquired. Fails while one of its requests can still be granted.
     pub(crate) async fn undo(&self, store: &Store, attempt: &Attempt) -> Result<()> {
-        let (Lock { blob, .. }, id) = (attempt.spec.prepared::<Lock>(), lease_id(attempt.id));
+        let Lock { blob, .. } = attempt.spec.prepared::<Lock>();
+        let id = lease_id(attempt.id);
         let began = store.unsettled.abandon(blob, &id);
         let state = self.attempts().remove(&attempt.id);
         if let (Some(AttemptState::Pending(mut end_receiver)), Some(began)) = (state, began) {
@@ -150,7 +152,8 @@ async fn run_attempt(
     reply: oneshot::Sender<Result<Option<Acquired>>>,
     end_sender: watch::Sender<bool>,
 ) {
-    let (blob, id) = (&target.blob, lease_id(attempt));
+    let blob = &target.blob;
+    let id = lease_id(attempt);
     let acquire = hold::acquire(&store, blob, &id, request, || reply.is_closed());
     // An infinite lease must be released however late it is granted, so that case has no timeout.
     let answer = match request.lease {
@@ -220,7 +223,8 @@ mod tests {
     }
 
     async fn serve(mut client: TcpStream, sender: mpsc::UnboundedSender<Received>) {
-        let (mut buffer, mut part) = (String::new(), [0; 4096]);
+        let mut buffer = String::new();
+        let mut part = [0; 4096];
         while let Ok(count @ 1..) = client.read(&mut part).await {
             buffer += &String::from_utf8_lossy(&part[..count]);
             let Some((head, _)) = buffer.split_once("\r\n\r\n") else { continue };
@@ -265,7 +269,8 @@ mod tests {
     #[tokio::test]
     async fn abandoned_attempt_releases_its_lease() {
         let (port, mut received) = silent_service().await;
-        let (store, in_flight) = (store(port), InFlight::default());
+        let store = store(port);
+        let in_flight = InFlight::default();
         let attempt = attempt(&store, 7, false);
         let mut request = Box::pin(in_flight.attempt(&store, &attempt));
         // Drop the attempt as soon as it runs, without a later `undo`.
@@ -288,7 +293,8 @@ mod tests {
         let (port, mut received) = silent_service().await;
         let endpoint = format!("http://127.0.0.1:{port}/locker");
         let azure = AzureBlob::endpoint(&endpoint, "locks").unwrap().account_key("c2VjcmV0").unwrap();
-        let (store, in_flight) = (Arc::new(Store::new(azure).unwrap()), InFlight::default());
+        let store = Arc::new(Store::new(azure).unwrap());
+        let in_flight = InFlight::default();
         let attempt = attempt(&store, 6, false);
         assert!(futures_util::poll!(Box::pin(in_flight.attempt(&store, &attempt))).is_pending());
         in_flight.undo(&store, &attempt).await.unwrap();
@@ -300,7 +306,8 @@ mod tests {
     #[tokio::test]
     async fn undo_releases_lease_after_uncertain_error() {
         let (port, mut received) = silent_service().await;
-        let (store, in_flight) = (store(port), InFlight::default());
+        let store = store(port);
+        let in_flight = InFlight::default();
         let attempt = attempt(&store, 8, true);
         let error = in_flight.attempt(&store, &attempt).await.err().expect("the response is lost");
         assert!(!error.has_no_effect() && error.is_retryable(), "{error}");
@@ -314,7 +321,8 @@ mod tests {
     #[tokio::test]
     async fn refused_attempt_is_remembered_only_for_waiters() {
         // Nothing listens on port 1, so the attempt definitely has no effect.
-        let (store, in_flight) = (store(1), InFlight::default());
+        let store = store(1);
+        let in_flight = InFlight::default();
         for (waits, expected_entries) in [(false, 0), (true, 1)] {
             let attempt = attempt(&store, 9, waits);
             let error = in_flight.attempt(&store, &attempt).await.err().expect("nothing listens");

@@ -53,7 +53,8 @@ impl LeaseBackend {
     async fn renew_one(&self, hold: &Holding) -> Result<Renewal> {
         // Read the clock here: since the engine's call, this request might have waited behind others in its batch.
         let sent_at = self.store.environment().map(|environment| environment.clock.now());
-        let (blob, id) = (&lock_of(&hold.attempt).blob, lease_id(hold.attempt.id));
+        let blob = &lock_of(&hold.attempt).blob;
+        let id = lease_id(hold.attempt.id);
         let renew = || hold::renew(&self.store, blob, &id);
         let is_renewed = match self.store.environment() {
             Some(environment) => repeat(environment, renew).await?,
@@ -66,7 +67,8 @@ impl LeaseBackend {
     }
 
     async fn release_one(&self, hold: &Holding) -> Result<Released> {
-        let (blob, id) = (&lock_of(&hold.attempt).blob, lease_id(hold.attempt.id));
+        let blob = &lock_of(&hold.attempt).blob;
+        let id = lease_id(hold.attempt.id);
         self.store.unsettled.begin(blob, &id, self.store.now());
         let was_held = hold::release(&self.store, blob, &id, lease_of(hold)?).await?;
         self.store.unsettled.settle(blob, &id);
@@ -228,7 +230,8 @@ impl Backend for LeaseBackend {
         if hold.attempt.spec.lease.is_some() {
             return;
         }
-        let (store, lock) = (self.store.clone(), lock_of(&hold.attempt).clone());
+        let store = self.store.clone();
+        let lock = lock_of(&hold.attempt).clone();
         self.in_flight.spawn(watch::watch_hold(store, lock, Arc::downgrade(hold)));
     }
 

@@ -104,7 +104,8 @@ fn dotnet(name: &str, max_units: usize) -> String {
 
 /// Replaces invalid endings and surplus slashes.
 fn make_valid(name: &str) -> String {
-    let (mut valid, mut slashes) = (String::with_capacity(name.len()), 0);
+    let mut valid = String::with_capacity(name.len());
+    let mut slashes = 0;
     let mut chars = name.chars().peekable();
     while let Some(char) = chars.next() {
         let is_last = chars.peek().is_none();

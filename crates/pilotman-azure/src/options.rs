@@ -334,7 +334,8 @@ impl AzureBlob {
     ///
     /// Returns `Misconfigured` if Azure doesn't support this lease.
     pub fn lease(mut self, lease: Duration) -> Result<Self> {
-        let (min, max) = (SHORTEST_LEASE, LONGEST_LEASE);
+        let min = SHORTEST_LEASE;
+        let max = LONGEST_LEASE;
         if lease < min || lease > max {
             let lease = pilotman_core::unstable::spell_duration(lease);
             return Err(misconfigured(format!("a lease of {lease} is outside {min:?} … {max:?}")));

@@ -31,7 +31,9 @@ impl Content {
     fn parse(properties: &Properties) -> Option<Self> {
         let mut parts = properties.value(RECORD_KEY)?.split(' ');
         let mut number = || parts.next()?.parse::<u64>().ok();
-        let (token, revision, since) = (number()?, number()?, number()?);
+        let token = number()?;
+        let revision = number()?;
+        let since = number()?;
         let version = RecordVersion { token, revision: revision.try_into().ok()? };
         let since = if since == 0 { properties.modified } else { since };
         let digits = parts.next().unwrap_or_default();

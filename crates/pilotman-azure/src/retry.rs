@@ -36,7 +36,10 @@ pub(crate) async fn retry<T, F>(store: &Store, mut request: impl FnMut() -> F) -
 where
     F: Future<Output = azure_core::Result<T>>,
 {
-    let (mut tries, mut pause, mut is_slow, mut has_lost_response) = (1, FIRST_PAUSE, false, false);
+    let mut tries = 1;
+    let mut pause = FIRST_PAUSE;
+    let mut is_slow = false;
+    let mut has_lost_response = false;
     let mut backoff = Backoff::default();
     loop {
         let sent_at = store.has_supplied_client().then(Instant::now);

@@ -127,7 +127,8 @@ fn read(address: &mut Address) -> Result<AzureBlob> {
 
 /// Removes the options that locate the container from `query`, and returns settings for that container.
 fn location(container: &str, query: &mut Query) -> Result<AzureBlob> {
-    let (account, endpoint) = (query.take(ACCOUNT), query.take(ENDPOINT));
+    let account = query.take(ACCOUNT);
+    let endpoint = query.take(ENDPOINT);
     let connection_string = secret::find(query, CONNECTION_STRING, None)?;
     let emulator = query.take_bool(EMULATOR)?.unwrap_or(false);
     match (connection_string, endpoint, account, emulator) {
@@ -168,8 +169,9 @@ fn from_connection_string(source: secret::Secret, container: &str) -> Result<Azu
 
 /// Removes the account key, the signature or `auth=entra` from `query`, and sets it as the credential.
 fn with_credential(azure: AzureBlob, query: &mut Query) -> Result<AzureBlob> {
-    let (key, sas, auth) =
-        (secret::find(query, ACCOUNT_KEY, None)?, secret::find(query, SAS, None)?, query.take_word(AUTH));
+    let key = secret::find(query, ACCOUNT_KEY, None)?;
+    let sas = secret::find(query, SAS, None)?;
+    let auth = query.take_word(AUTH);
     match (key, sas, auth.as_deref()) {
         // Validate the secret now, then read it again for each request, because its file may change.
         (Some(key), None, None) => Ok(azure.account_key(key.read()?)?.account_key_from(move || key.read())),

@@ -25,7 +25,8 @@ pub(crate) fn backends(args: &Backends) -> Result<Ending, Failure> {
 /// Two tables, so that the page fits 80 columns.
 fn as_text(all: &[BackendInfo]) -> String {
     let mut urls = with_header(&["BACKEND", "URL", "DEAD HOLDER FREED"]);
-    let (mut locks, mut notes) = (with_header(&["BACKEND", "LOCKS", "TOKENS", "LEASE", "WAITING"]), String::new());
+    let mut locks = with_header(&["BACKEND", "LOCKS", "TOKENS", "LEASE", "WAITING"]);
+    let mut notes = String::new();
     for info in all {
         let freed = info.capabilities.as_ref().map_or("-".into(), dead_holder_recovery);
         urls.add_row([info.kind, info.example_url, &freed]);

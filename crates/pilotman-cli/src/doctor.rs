@@ -38,7 +38,8 @@ pub(crate) fn doctor(args: &Doctor, backend: Option<String>) -> Result<Ending, F
 
 /// Formats each finding as a paragraph. The worst come last, so that they stay on the screen.
 fn as_text(findings: &[Finding], quiet: bool, columns: usize) -> String {
-    let (mut page, mut sorted) = (String::new(), Vec::from_iter(findings));
+    let mut page = String::new();
+    let mut sorted = Vec::from_iter(findings);
     sorted.sort_by_key(|finding| finding.severity);
     for finding in sorted {
         // `about` is the finding's short code, such as `eviction`.

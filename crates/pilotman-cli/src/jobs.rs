@@ -39,7 +39,8 @@ pub(crate) fn jobs(args: &Jobs, backend: Option<String>) -> Result<Ending, Failu
         return history::show(&locks, name, args.json);
     }
     // A due time that passes during the reads must not count.
-    let (now, rule) = (SystemTime::now(), Rule::of(args));
+    let now = SystemTime::now();
+    let rule = Rule::of(args);
     let check = |job| Checked { problem: rule.and_then(|rule| rule.problem(&job, now)), job };
     let jobs: Vec<_> = read(&locks, &args.names)?.into_iter().map(check).collect();
     locks.report_warnings();
@@ -108,7 +109,8 @@ fn host(run: &LastRun) -> Option<String> {
 }
 
 fn as_json(Checked { job, problem }: &Checked, has_rule: bool) -> Value {
-    let (host, is_overdue) = (job.last_run.as_ref().and_then(host), has_rule.then_some(problem.is_some()));
+    let host = job.last_run.as_ref().and_then(host);
+    let is_overdue = has_rule.then_some(problem.is_some());
     let mut value = json!({ "name": job.name, "state": state(job), "host": host, "overdue": is_overdue });
     add_job(Some(job), &mut value);
     value["problem"] = problem.as_deref().into();

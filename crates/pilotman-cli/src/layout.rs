@@ -21,7 +21,8 @@ pub(crate) fn message(text: &str) -> String {
 /// Breaks `text` at spaces into lines of at most `columns`. The first line starts with `first`, and the others are
 /// indented by `indent`. A long word stays whole, so that it can be copied.
 pub(crate) fn wrap(first: &str, text: &str, indent: usize, columns: usize) -> String {
-    let (mut page, mut used) = (first.to_owned(), first.width());
+    let mut page = first.to_owned();
+    let mut used = first.width();
     for (index, word) in text.split(' ').enumerate() {
         if index > 0 {
             let fits = used + 1 + word.width() <= columns;

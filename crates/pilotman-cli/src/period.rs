@@ -102,7 +102,8 @@ mod tests {
     /// Each row is one start of the same job: its period, zone and time, its tick, and whether it runs.
     #[test]
     fn job_runs_once_in_each_period() {
-        let (berlin, kathmandu) = ("Europe/Berlin", "Asia/Kathmandu");
+        let berlin = "Europe/Berlin";
+        let kathmandu = "Asia/Kathmandu";
         let job = pilotman::blocking::Locks::memory().mutex("x").job();
         for (period, zone, time, tick, runs) in [
             // A second early, and then a day of 23 hours.

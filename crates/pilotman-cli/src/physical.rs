@@ -23,7 +23,8 @@ pub(crate) fn hint(locks: &Locks, name: &str, kind: Kind) -> Option<String> {
     }
     // An error only costs the hint: most names aren't valid as physical names.
     let holders = actual_holders(primitive, &locks.with_physical_names().inspect(name, primitive).ok()?.holders);
-    let (name, held) = (printable(name), describe_holders(&holders));
+    let name = printable(name);
+    let held = describe_holders(&holders);
     (!holders.is_empty())
         .then(|| format!("'{name}' is also the physical name of a lock {held}; for that, add --physical"))
 }

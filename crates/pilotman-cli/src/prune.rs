@@ -43,7 +43,8 @@ pub(crate) fn prune(args: &Prune, backend: Option<String>) -> Result<Ending, Fai
 }
 
 fn prune_pages(locks: &Locks, older_than: Duration, is_dry_run: bool) -> pilotman::Result<Leftovers> {
-    let (mut leftovers, mut cursor) = (Leftovers::default(), None);
+    let mut leftovers = Leftovers::default();
+    let mut cursor = None;
     loop {
         let page = pollster::block_on(locks.as_async().prune_page(older_than, is_dry_run, cursor))?;
         page.items.iter().for_each(|leftover| leftovers.push(leftover));

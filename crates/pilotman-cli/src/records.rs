@@ -42,7 +42,8 @@ impl Records {
                 last.duration.map(|duration| format!(", took {}", format_duration(duration))),
                 last.exit_status.map(|status| format!(", exit status {status}")),
             ];
-            let (state, details) = (last.state.as_str(), String::from_iter(details.into_iter().flatten()));
+            let state = last.state.as_str();
+            let details = String::from_iter(details.into_iter().flatten());
             format!("last run: {state}, started {} by {}{details}", describe_ago(last.ago), printable(&last.owner))
         });
         let success =

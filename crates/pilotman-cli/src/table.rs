@@ -101,7 +101,8 @@ fn paragraph(rows: &[Row], notes: &[String], columns: usize) -> String {
             token.as_ref().map(|token| format!("token {token}")),
             waiters.as_ref().filter(|_| index + 1 == rows.len()).map(|waiters| format!("{waiters} waiting")),
         ];
-        let (holder, details) = (holder.as_deref().unwrap_or_default(), Vec::from_iter(details.into_iter().flatten()));
+        let holder = holder.as_deref().unwrap_or_default();
+        let details = Vec::from_iter(details.into_iter().flatten());
         let one_line = details.iter().fold(format!("  held by {holder}"), |line, detail| line + ", " + detail);
         page += &match one_line.width() <= columns {
             true => one_line + "\n",

@@ -295,7 +295,8 @@ mod tests {
 
     #[test]
     fn variable_must_have_the_rules_of_the_machine() {
-        let (utc, berlin) = (Root::linked_to("Etc/UTC"), Root::linked_to("Europe/Berlin"));
+        let utc = Root::linked_to("Etc/UTC");
+        let berlin = Root::linked_to("Europe/Berlin");
         for variable in ["TZ", "CRON_TZ"] {
             for value in ["UTC", "Etc/UTC", ":UTC", "GMT", "UTC0", ""] {
                 assert_eq!(utc.zone(&[(variable, value)]).unwrap(), "UTC", "{value}");

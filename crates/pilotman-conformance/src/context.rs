@@ -200,7 +200,8 @@ impl Ctx {
             Kind::MultiMutex(_) => &Kind::Mutex,
             kind => kind,
         };
-        let (name, other) = (hold.guard().name().to_owned(), self.client());
+        let name = hold.guard().name().to_owned();
+        let other = self.client();
         if self.under_test.has_lose_hook() {
             let physical = other.locks.physical_name(&name, kind.primitive()).expect("a physical name");
             let is_lost = self.under_test.lose_hold(&LoseHold {

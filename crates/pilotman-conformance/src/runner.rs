@@ -174,7 +174,8 @@ static HEAVY_CASE_MUTEX: Mutex<()> = Mutex::new(());
 static SHARED_PLACE: RwLock<()> = RwLock::new(());
 
 fn trial(under_test: &Arc<UnderTest>, place: &Place, prefix: &str, variant: Variant) -> Trial {
-    let (under_test, place) = (under_test.clone(), place.clone());
+    let under_test = under_test.clone();
+    let place = place.clone();
     let name = format!("{prefix}{}", variant.name);
     Trial::ignorable_test(name.clone(), move || {
         let is_heavy = HEAVY_CASES.iter().any(|case| variant.name.ends_with(case));
@@ -315,13 +316,15 @@ mod tests {
     #[test]
     fn case_runs_at_its_prepared_place() {
         let events = Arc::new(std::sync::Mutex::new(Vec::new()));
-        let (checked, cleaned) = (events.clone(), events.clone());
+        let checked = events.clone();
+        let cleaned = events.clone();
         let count = AtomicUsize::new(0);
         let under_test = UnderTest::new("prepared", MemoryBackend::shared)
             .each_case(move || (format!("place-{}", count.fetch_add(1, Ordering::SeqCst)), Box::new(())))
             .leak_check(move |place| checked.lock().unwrap().push(format!("checked {place}")))
             .clean_up(move |place| cleaned.lock().unwrap().push(format!("cleaned {place}")));
-        let (under_test, basic) = (Arc::new(under_test), "async::mutex::basic");
+        let under_test = Arc::new(under_test);
+        let basic = "async::mutex::basic";
         for _ in 0..2 {
             let variant = case::all_variants().into_iter().find(|variant| variant.name == basic).unwrap();
             assert_eq!(run_case(&under_test, Place::PerCase, &variant), None);

@@ -52,16 +52,19 @@ where
     F: Future<Output = Result<S>> + Send + 'static,
 {
     let try_host = |host: Host| {
-        let (clock, open) = (clock.clone(), open.clone());
+        let clock = clock.clone();
+        let open = open.clone();
         async move {
-            let (deadline, timeout_error) = (clock.now().after(limit), connect_timed_out(&host, limit));
+            let deadline = clock.now().after(limit);
+            let timeout_error = connect_timed_out(&host, limit);
             let addresses =
                 within(&clock, limit, Box::pin(resolve(&host))).await.ok_or_else(|| timeout_error.clone())??;
             // Time out each address separately. One timeout around all of them would let an unresponsive address hide
             // the error of another.
             let try_address = |address| {
-                let (clock, timeout_error, opening) =
-                    (clock.clone(), timeout_error.clone(), Box::pin(open(host.clone(), address)));
+                let clock = clock.clone();
+                let timeout_error = timeout_error.clone();
+                let opening = Box::pin(open(host.clone(), address));
                 async move { within(&clock, deadline.since(clock.now()), opening).await.unwrap_or(Err(timeout_error)) }
             };
             let opened = first_success(&clock, addresses, ADDRESS_HEAD_START, try_address).await;

@@ -186,7 +186,8 @@ mod tests {
 
     #[test]
     fn pinned_version_1_certificate_is_accepted_only_with_its_key_and_never_for_https() {
-        let (pinned, other) = (include_bytes!("../tests/version-1.pem"), include_bytes!("../tests/other-key.pem"));
+        let pinned = include_bytes!("../tests/version-1.pem");
+        let other = include_bytes!("../tests/other-key.pem");
         for version in [&TLS13, &TLS12] {
             let client = trusting(pinned).config(CertificateCheck::AuthorityAndName, &[version]).unwrap();
             assert_eq!(handshake(&client, pinned, pinned), Ok(()), "{version:?}");
@@ -215,7 +216,8 @@ mod tests {
 
     #[test]
     fn https_reloads_the_authorities_and_survives_a_failed_reload() {
-        let (old, new) = (authority(), authority());
+        let old = authority();
+        let new = authority();
         let file = Arc::new(Mutex::new(old.pem()));
         let source = file.clone();
         let authorities = Some(Source::asked(move || Ok(source.lock().unwrap().clone().into_bytes())));

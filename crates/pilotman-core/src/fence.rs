@@ -55,7 +55,8 @@ impl Fence {
     /// `InvalidName` if the lock name is invalid. `Misconfigured` if the source is empty, is longer than 64 bytes, or
     /// contains control characters.
     pub fn new(lock: impl Into<Arc<str>>, source: impl Into<Arc<str>>, token: u64) -> Result<Self> {
-        let (lock, source) = (Name::new(lock)?, source.into());
+        let lock = Name::new(lock)?;
+        let source = source.into();
         let refuse = |why: &str| {
             Err(Error::misconfigured(format!("the source of a fencing token {why}"))
                 .with_advice("name the lock service and the kind of lock, as in redis/mutex")
@@ -141,7 +142,8 @@ impl Fence {
 /// Formats the fence as a URL query in printable ASCII: `lock=NAME&source=SOURCE&epoch=EPOCH&token=TOKEN`.
 impl fmt::Display for Fence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (lock, source) = (PercentEncoded(self.lock()), PercentEncoded(&self.source));
+        let lock = PercentEncoded(self.lock());
+        let source = PercentEncoded(&self.source);
         write!(f, "lock={lock}&source={source}&epoch={}&token={}", self.epoch, self.token)
     }
 }
@@ -155,7 +157,10 @@ impl FromStr for Fence {
             Error::misconfigured(format!("invalid fence: {why}"))
                 .with_advice("write it as lock=NAME&source=SOURCE&epoch=EPOCH&token=TOKEN, percent-encoded")
         };
-        let (mut lock, mut source, mut epoch, mut token) = (None, None, None, None);
+        let mut lock = None;
+        let mut source = None;
+        let mut epoch = None;
+        let mut token = None;
         for part in text.trim().split('&') {
             let (name, value) = part.split_once('=').ok_or_else(|| refuse("a field has no '='".into()))?;
             let field = match name {
@@ -172,7 +177,9 @@ impl FromStr for Fence {
             }
         }
         let required = |value: Option<String>, name: &str| value.ok_or_else(|| refuse(format!("it has no {name}")));
-        let (lock, source, token) = (required(lock, "lock")?, required(source, "source")?, required(token, "token")?);
+        let lock = required(lock, "lock")?;
+        let source = required(source, "source")?;
+        let token = required(token, "token")?;
         let token = parse_digits(&token).ok_or_else(|| refuse("its token is not an unsigned 64-bit integer".into()))?;
         let epoch = match epoch {
             Some(epoch) => parse_digits(&epoch).and_then(|epoch| u32::try_from(epoch).ok()),
@@ -213,7 +220,8 @@ fn percent_decode(text: &str) -> Option<String> {
             b'+' => b' ',
             b'%' => {
                 let digit = |byte: Option<u8>| char::from(byte?).to_digit(16);
-                let (high, low) = (digit(bytes.next())?, digit(bytes.next())?);
+                let high = digit(bytes.next())?;
+                let low = digit(bytes.next())?;
                 (high * 16 + low) as u8
             }
             byte => byte,

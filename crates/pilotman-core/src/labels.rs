@@ -34,7 +34,8 @@ impl Labels {
         let labels = pairs.into_iter().map(|(key, value)| format_label(key.as_ref(), value.as_ref()));
         let text = labels.collect::<Result<Vec<_>>>()?.join(" ");
         if text.len() > Self::MAX_LENGTH {
-            let (length, limit) = (text.len(), Self::MAX_LENGTH);
+            let length = text.len();
+            let limit = Self::MAX_LENGTH;
             return Err(Error::misconfigured(format!("the labels have {length} characters, but the limit is {limit}"))
                 .with_advice("use fewer labels or shorter ones"));
         }

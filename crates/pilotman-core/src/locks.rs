@@ -339,7 +339,8 @@ impl Locks {
     ///
     /// One round trip.
     pub async fn inspect(&self, name: &str, primitive: Primitive) -> Result<Inspection> {
-        let (target, backend) = (self.target(name, primitive)?, self.engine.backend.clone());
+        let target = self.target(name, primitive)?;
+        let backend = self.engine.backend.clone();
         let mut inspection = self
             .engine
             .call_backend(async move { backend.inspect(&target).await })
@@ -394,7 +395,8 @@ impl Locks {
     ///
     /// A few round trips. PostgreSQL and MySQL also wait up to 5 s for the holders' sessions to end.
     pub async fn force_release(&self, name: &str, primitive: Primitive) -> Result<Vec<Holder>> {
-        let (target, backend) = (self.target(name, primitive)?, self.engine.backend.clone());
+        let target = self.target(name, primitive)?;
+        let backend = self.engine.backend.clone();
         let broken = self.engine.call_backend(async move { backend.force_release(&target).await }).await;
         broken.map_err(|error| self.add_context(error, name))
     }
@@ -414,7 +416,8 @@ impl Locks {
     ///
     /// That of [`Self::force_release`], and on some backends another inspection.
     pub async fn force_release_of(&self, name: &str, primitive: Primitive, holders: &[Holder]) -> Result<Vec<Holder>> {
-        let (target, backend) = (self.target(name, primitive)?, self.engine.backend.clone());
+        let target = self.target(name, primitive)?;
+        let backend = self.engine.backend.clone();
         let holders = holders.to_vec();
         let broken = self.engine.call_backend(async move { backend.force_release_of(&target, &holders).await }).await;
         broken.map_err(|error| self.add_context(error, name))

@@ -30,7 +30,8 @@ pub(crate) async fn either<A: Future, B: Future>(
 
 /// Runs `work` with a timeout. Drops it and returns `None` if it takes longer than `limit`.
 pub async fn within<F: Future>(clock: &Arc<dyn Clock>, limit: Duration, work: F) -> Option<F::Output> {
-    let (work, limit) = (pin!(work), pin!(Sleep::new(clock.clone(), limit)));
+    let work = pin!(work);
+    let limit = pin!(Sleep::new(clock.clone(), limit));
     match either(work, limit).await {
         Either::First(done) => Some(done),
         Either::Second(()) => None,

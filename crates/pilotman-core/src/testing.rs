@@ -85,7 +85,8 @@ impl TestLocks {
     ///
     /// Outside a tokio runtime.
     pub fn with_tokio_time() -> Self {
-        let (clock, runtime) = (TokioClock::start(), tokio::runtime::Handle::current());
+        let clock = TokioClock::start();
+        let runtime = tokio::runtime::Handle::current();
         // Paused time jumps whenever the runtime is idle, so no work may run on another thread.
         Self::build(TestClock::Tokio(clock.clone()), |builder| builder.clock(clock.clone()).runtime(runtime.clone()))
     }

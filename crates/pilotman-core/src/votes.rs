@@ -82,7 +82,8 @@ impl Votes {
 
     /// Returns the overall result.
     pub fn verdict(&self) -> Verdict {
-        let (granted, conflicted) = (self.granted(), self.conflicted());
+        let granted = self.granted();
+        let conflicted = self.conflicted();
         let pending = self.count(|vote| matches!(vote, Vote::Open));
         // The conflicts alone rule out a quorum, however the pending nodes vote.
         let is_quorum_impossible = conflicted + self.needed > self.nodes.len();

@@ -66,7 +66,8 @@ struct Waiter {
 impl Waiter {
     /// Waits until the lock is acquired. Returns `false` if the key is gone.
     async fn wait(&mut self) -> Result<bool> {
-        let (events, id) = (self.contender.cluster.environment().events.clone(), self.contender.attempt.id);
+        let events = self.contender.cluster.environment().events.clone();
+        let id = self.contender.attempt.id;
         loop {
             events.asking(id);
             let Some(ahead) = self.contender.ask().await? else { return Ok(false) };
@@ -83,7 +84,8 @@ impl Waiter {
     /// Waits until it may be this waiter's turn. Returns `false` if its key is gone.
     async fn wait_behind(&mut self, mut ahead: Vec<Vec<u8>>) -> Result<bool> {
         let Self { contender, valid_from, permits } = self;
-        let (client, clock) = (contender.client(), &contender.cluster.environment().clock);
+        let client = contender.client();
+        let clock = &contender.cluster.environment().clock;
         let interval = contender.attempt.spec.lease.map_or(LONGEST_SILENCE, |lease| LONGEST_SILENCE.min(lease / 3));
         // The release of any older key may free a permit. Other waiters need only the key in front of them, so that a
         // release wakes just one of them.

@@ -93,7 +93,8 @@ async fn end_hold(cluster: &Cluster, entry: &Entry, spares_successor: bool) -> R
         true => Condition::written_at(key, entry.stored.mod_revision),
         false => Condition::none_newer(Keys::one(key), entry.stored.create_revision),
     };
-    let (then, otherwise) = (vec![Operation::delete(key)], vec![Operation::read(Keys::one(key))]);
+    let then = vec![Operation::delete(key)];
+    let otherwise = vec![Operation::read(Keys::one(key))];
     let result = cluster.client().call(Txn { conditions: vec![condition], then, otherwise }).await?;
     // If the key is gone, an earlier copy of this request may have deleted it.
     Ok(result.into_keys().is_empty().then(|| entry.holder()))

@@ -156,10 +156,13 @@ impl Cluster {
         hosts: Vec<Host>,
         token: Arc<SharedToken>,
     ) -> BoxFuture<'static, Result<Arc<Connection>>> {
-        let (options, environment) = (self.options.clone(), self.environment().clone());
-        let (clock, limit) = (environment.clock.clone(), options.connect_timeout);
+        let options = self.options.clone();
+        let environment = self.environment().clone();
+        let clock = environment.clock.clone();
+        let limit = options.connect_timeout;
         let open = move |host: Host, address| {
-            let (options, environment) = (options.clone(), environment.clone());
+            let options = options.clone();
+            let environment = environment.clone();
             let token = token.clone();
             // The member may be waiting for an election to end, and a load balancer may choose another one next time.
             async move {
@@ -248,7 +251,8 @@ impl Client<'_> {
     where
         F: Future<Output = Result<T, Status>> + Send,
     {
-        let (mut earlier, mut is_repeat) = (FuturesUnordered::new(), false);
+        let mut earlier = FuturesUnordered::new();
+        let mut is_repeat = false;
         loop {
             let next = async {
                 let connection = self.cluster.connection().await?;
@@ -306,7 +310,8 @@ impl Client<'_> {
         prefix: &str,
         select: impl Fn(KeyValue) -> Option<T> + Send,
     ) -> Result<Vec<T>> {
-        let (mut range, mut selected) = (Range { limit: PAGE_SIZE, ..Range::of(Keys::under(prefix)) }, Vec::new());
+        let mut range = Range { limit: PAGE_SIZE, ..Range::of(Keys::under(prefix)) };
+        let mut selected = Vec::new();
         loop {
             let page = self.range(range.clone()).await?;
             if range.revision == 0 {

@@ -158,7 +158,8 @@ impl Connection {
         let origin = origin.map_err(|_| Error::misconfigured("a host of the etcd cluster is not a valid host name"))?;
         let handshake = http2::handshake(TokioExecutor::new(), TokioIo::new(stream)).await;
         let (sender, driver) = handshake.map_err(|error| not_connected(options, &host).with_source(error))?;
-        let (retired, mut tasks) = (watch::Sender::new(false), JoinSet::new());
+        let retired = watch::Sender::new(false);
+        let mut tasks = JoinSet::new();
         let ended = retired.clone();
         tasks.spawn(async move {
             if let Err(error) = driver.await {
@@ -238,7 +239,8 @@ impl Connection {
     }
 
     async fn send<Q: Request>(&self, request: Q) -> Result<Q::Response, Status> {
-        let (path, codec) = (PathAndQuery::from_static(Q::PATH), ProstCodec::<Q, Q::Response>::default());
+        let path = PathAndQuery::from_static(Q::PATH);
+        let codec = ProstCodec::<Q, Q::Response>::default();
         let sent = self.clock.now();
         let answer = self.grpc().unary(self.with_metadata(request), path, codec).await;
         let mut round_trip = locked(&self.round_trip);
@@ -357,7 +359,8 @@ impl Connection {
     /// Completes when the connection is retired, and retires it once it has answered nothing for `limit`.
     pub(crate) async fn stalled(&self, limit: Duration) {
         // Another connection would be no faster than a distant member's.
-        let (limit, mut since) = (self.round_trip().saturating_mul(2).max(limit), self.clock.now());
+        let limit = self.round_trip().saturating_mul(2).max(limit);
+        let mut since = self.clock.now();
         while !self.is_retired() {
             tokio::select! {
                 () = self.retired() => {}

@@ -79,12 +79,14 @@ impl Contender {
     /// Gets a new lease. Also returns the time from which that is valid.
     pub(crate) async fn new(cluster: &Arc<Cluster>, attempt: &Attempt) -> Result<(Self, Time)> {
         undo(cluster, attempt).await?;
-        let (environment, Prepared { lock, leases }) = (cluster.environment(), attempt.spec.prepared());
+        let environment = cluster.environment();
+        let Prepared { lock, leases } = attempt.spec.prepared();
         let seconds = attempt.spec.lease.unwrap_or_default().as_secs_f64().ceil() as i64;
         // A grant that arrives after its revoke creates the lease again, and a late write could then attach a key to
         // it. So no id is sent twice, and no key is written before the reply.
         let grant = |connection: Arc<Connection>| async move {
-            let (id, sent) = ((environment.random.next() >> 1).max(1).cast_signed(), environment.clock.now());
+            let id = (environment.random.next() >> 1).max(1).cast_signed();
+            let sent = environment.clock.now();
             locked(leases).insert(attempt.id, id);
             connection.call(GrantLease { seconds, id }).await.map(|_| (id, sent))
         };
@@ -94,7 +96,9 @@ impl Contender {
             error.no_effect(true)
         })?;
         locked(leases).insert(attempt.id, lease);
-        let (cluster, attempt, (created, written)) = (cluster.clone(), attempt.clone(), Default::default());
+        let cluster = cluster.clone();
+        let attempt = attempt.clone();
+        let (created, written) = Default::default();
         Ok((Self { cluster, attempt, lease, key: lock.key(lease), created, written }, sent))
     }
 

@@ -147,7 +147,8 @@ impl Entry {
 
     /// Returns the value for the key of `attempt`.
     pub(crate) fn value(attempt: &Attempt, environment: &Environment) -> String {
-        let (id, permits) = (attempt.id.public(), permits(attempt.spec.target.primitive));
+        let id = attempt.id.public();
+        let permits = permits(attempt.spec.target.primitive);
         format!("{MARK} {id} {} {permits} {}", wall_time(environment).as_millis(), environment.process())
     }
 
@@ -187,7 +188,8 @@ pub(crate) fn permits(primitive: Primitive) -> usize {
 /// Splits the entries of one name into its holders, oldest first, and the number of its waiters.
 pub(crate) fn holders(mut entries: Vec<Entry>) -> (Vec<Entry>, usize) {
     entries.sort_by_key(|entry| entry.stored.create_revision);
-    let (all, mut older) = (entries.len(), [0; Kind::ALL.len()]);
+    let all = entries.len();
+    let mut older = [0; Kind::ALL.len()];
     entries.retain(|entry| {
         let kind = entry.lock.kind;
         let ahead: usize =

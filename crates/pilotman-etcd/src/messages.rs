@@ -264,7 +264,9 @@ impl Condition {
 
     /// None of the keys that exist was created after `revision`.
     pub(crate) fn none_newer(keys: Keys, revision: i64) -> Self {
-        let (comparison, target, create_revision) = (Self::LESS, Self::CREATE_REVISION, Some(revision + 1));
+        let comparison = Self::LESS;
+        let target = Self::CREATE_REVISION;
+        let create_revision = Some(revision + 1);
         Self { comparison, target, key: keys.key, range_end: keys.end, create_revision, ..Self::default() }
     }
 

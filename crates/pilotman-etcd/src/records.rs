@@ -91,7 +91,8 @@ async fn prune_record(
     age: Duration,
     is_dry_run: bool,
 ) -> Result<Option<Leftover>> {
-    let (mutex, key) = (Lock::new(&cluster.options.prefix, &record.name, Kind::Mutex), key_of(cluster, &record));
+    let mutex = Lock::new(&cluster.options.prefix, &record.name, Kind::Mutex);
+    let key = key_of(cluster, &record);
     let found = cluster.client().range(mutex.read_rivals()).await?;
     let stays_unused =
         vec![Condition::written_at(&*key, revision), Condition::none_newer(mutex.rivals(), found.header().revision)];
@@ -111,7 +112,8 @@ impl RecordStore for EtcdBackend {
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async {
-            let (cluster, key) = (&self.cluster, key_of(&self.cluster, key));
+            let cluster = &self.cluster;
+            let key = key_of(&self.cluster, key);
             loop {
                 let (stored, revision) = read(cluster, &key).await?.unzip();
                 let written = wall_time(cluster.environment());

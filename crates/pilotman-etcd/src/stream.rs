@@ -70,7 +70,8 @@ impl<Q: Streamed> SharedStream<Q> {
     /// Passes responses to their listeners until the stream ends.
     pub(crate) async fn deliver(&self, opened: Result<Streaming<Q::Response>, Status>) {
         let delivery = async {
-            let (mut inbound, mut count) = (opened?, 0);
+            let mut inbound = opened?;
+            let mut count = 0;
             while let Some(response) = inbound.message().await? {
                 if let Some(listener) = locked(&self.state).listeners.get(&Q::listener(&response, count)?) {
                     // The listener may be leaving.

@@ -67,7 +67,9 @@ fn read(address: &mut Address) -> Result<Etcd> {
     if address.url.scheme() == "etcds" {
         etcd = etcd.tls();
     }
-    let (user, password, query) = (address.username()?, address.password()?, &mut address.query);
+    let user = address.username()?;
+    let password = address.password()?;
+    let query = &mut address.query;
     match (secret::take_username(query, user)?, secret::find(query, PASSWORD, password)?) {
         (Some(user), Some(password)) => {
             // Report an unreadable password file or variable now, not at the first connection.

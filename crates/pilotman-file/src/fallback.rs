@@ -474,7 +474,8 @@ struct Either(Box<dyn Watch>, Box<dyn Watch>);
 
 impl Watch for Either {
     fn changed(&mut self) -> BoxFuture<'_, ()> {
-        let (mut main, mut fallback) = (self.0.changed(), self.1.changed());
+        let mut main = self.0.changed();
+        let mut fallback = self.1.changed();
         Box::pin(std::future::poll_fn(move |cx| {
             // Poll both, so that each stores the waker.
             match (main.as_mut().poll(cx), fallback.as_mut().poll(cx)) {

@@ -150,7 +150,8 @@ impl Files {
 
     /// Locks and reads the record.
     fn lock(&self) -> Result<(File, String)> {
-        let (start, mut pause) = (Instant::now(), Duration::from_millis(1));
+        let start = Instant::now();
+        let mut pause = Duration::from_millis(1);
         loop {
             if let Some(locked) = sys::lock_fence(&self.record).map_err(io_error("can't lock", &self.record))? {
                 return Ok(locked);

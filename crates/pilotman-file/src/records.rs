@@ -44,7 +44,8 @@ impl Content {
         let mut numbers = std::str::from_utf8(head).ok()?.strip_suffix('\n')?.split(' ');
         let mut number = || numbers.next()?.parse::<u64>().ok();
         let version = RecordVersion { token: number()?, revision: number()?.try_into().ok()? };
-        let (since, length) = (number()?, number()?);
+        let since = number()?;
+        let length = number()?;
         let value = String::from_utf8(text.get(..usize::try_from(length).ok()?)?.to_vec()).ok()?;
         Some(Self { version, since, value })
     }

@@ -127,7 +127,8 @@ pub(crate) fn observe(
     lock_path: &LockPath,
     lost: impl Fn(LossReason) + Send + Sync + 'static,
 ) -> Option<Subscription> {
-    let (watched, path) = (Arc::downgrade(file), lock_path.raw.clone());
+    let watched = Arc::downgrade(file);
+    let path = lock_path.raw.clone();
     let check = Arc::new(move || {
         if let Some(reason) = watched.upgrade().and_then(|file| file.loss(&path)) {
             lost(reason);

@@ -40,7 +40,8 @@ impl Api {
 
     /// Sends a request. If the credentials are refused, it has had no effect, so it is repeated once with new ones.
     pub(crate) async fn send(&self, method: Method, path: String, body: Option<Value>) -> Result<Answer> {
-        let (request, pool) = (request(method, path, body)?, self.pool.get().await?);
+        let request = request(method, path, body)?;
+        let pool = self.pool.get().await?;
         let answer = pool.detect_silence(exchange(&pool, request.clone())).await?;
         if answer.status != 401 || !pool.expire_credentials() {
             return Ok(answer);
@@ -55,7 +56,8 @@ async fn exchange(pool: &Pool, request: Request<Vec<u8>>) -> Result<Answer> {
     let body = body.collect_bytes().await.map_err(failure)?;
     let header = |name: &'static str| head.headers.get(name)?.to_str().ok();
     let parse_date = |text: &str| httpdate::parse_http_date(text).ok();
-    let (status, date) = (head.status.as_u16(), header("date").and_then(parse_date));
+    let status = head.status.as_u16();
+    let date = header("date").and_then(parse_date);
     let retry_after = retry::is_transient(status).then(|| retry::requested_pause(header, parse_date));
     // The error page of a proxy is not JSON.
     Ok(Answer { status, date, retry_after, body: serde_json::from_slice(&body).unwrap_or_default() })
@@ -64,7 +66,8 @@ async fn exchange(pool: &Pool, request: Request<Vec<u8>>) -> Result<Answer> {
 /// Lets a request outlive its caller. It may be waiting for a slow credential plugin, and kube keeps the new token
 /// only if the request is still there. The protocol is safe against the late write.
 async fn send_detached(pool: &Pool, request: Request<Body>) -> Result<Response<Body>> {
-    let (client, (mut sender, receiver)) = (pool.client.clone(), oneshot::channel());
+    let client = pool.client.clone();
+    let (mut sender, receiver) = oneshot::channel();
     tokio::spawn(async move {
         let abandoned = async {
             sender.closed().await;

@@ -50,7 +50,8 @@ impl Login {
 
     /// Builds a client, which shares no connection with an earlier one.
     pub(crate) fn client(&self) -> Result<Client> {
-        let (mut config, auth) = (self.settings.config.clone(), self.auth.as_ref());
+        let mut config = self.settings.config.clone();
+        let auth = self.auth.as_ref();
         config.default_retry = false;
         config.connect_timeout = Some(CONNECT_TIMEOUT);
         let has_plugin_certificate = config.auth_info.exec.is_some() && auth.is_none();
@@ -61,7 +62,8 @@ impl Login {
             return Client::try_from(config).map_err(failure);
         }
         // A watch ends by closing its connection. With one pool, the write after it would need a new handshake.
-        let (requests, watches) = (transport(&config)?, transport(&config)?);
+        let requests = transport(&config)?;
+        let watches = transport(&config)?;
         let send = move |request: Request<Body>| {
             let is_watch = request.uri().query().is_some_and(|query| query.starts_with("watch="));
             let transport = reqwest::Client::clone(if is_watch { &watches } else { &requests });

@@ -22,7 +22,8 @@ const VERBS: [(&str, Severity, &str); 6] = [
 ];
 
 pub(crate) async fn diagnose(api: &Api) -> Result<Vec<Finding>> {
-    let (namespace, mut findings) = (&api.namespace, Vec::new());
+    let namespace = &api.namespace;
+    let mut findings = Vec::new();
     for (verb, severity, effect) in VERBS {
         if is_allowed(api, verb, "").await? {
             continue;

@@ -71,7 +71,8 @@ impl Store for Leases {
         // The URL doesn't name the cluster, so this has to read the configuration.
         let config = self.options.client.is_none().then(|| config::read(&self.options))?.ok()?.config;
         let server = &config.cluster_url;
-        let (host, port) = (server.host()?, server.port_u16().unwrap_or(443));
+        let host = server.host()?;
+        let port = server.port_u16().unwrap_or(443);
         Some(format!("{host}:{port}{} {}", server.path(), self.namespace(&config.default_namespace)))
     }
 
@@ -113,7 +114,8 @@ impl Store for Leases {
     }
 
     async fn list_page(&self, cursor: Option<String>) -> Result<Page<(String, Snapshot<Lease>)>> {
-        let (api, cursor) = (self.api().await?, cursor.unwrap_or_default());
+        let api = self.api().await?;
+        let cursor = cursor.unwrap_or_default();
         let path =
             format!("{}?limit={PAGE_SIZE}&continue={}", api.leases(), utf8_percent_encode(&cursor, NON_ALPHANUMERIC));
         let answer = api.send(Method::GET, path, None).await?;
@@ -122,7 +124,8 @@ impl Store for Leases {
         if answer.status == GONE && next.as_ref().is_some_and(|next| *next != cursor) {
             return Ok(Page::new(Vec::new(), next));
         }
-        let (now, list) = (answer.now(), answer.into_body()?);
+        let now = answer.now();
+        let list = answer.into_body()?;
         let now = now?;
         let items = list["items"].as_array().ok_or_else(|| Error::unavailable("the API server's answer is no list"))?;
         // Leases that pilotman has never used, or can't use, belong to other programs.
@@ -134,7 +137,8 @@ impl Store for Leases {
     }
 
     async fn changed(&self, key: &str, seen: &Lease) -> Result<Option<Object<Lease>>> {
-        let (api, seen) = (self.api().await?, seen.metadata("resourceVersion"));
+        let api = self.api().await?;
+        let seen = seen.metadata("resourceVersion");
         let query = format!("watch=true&timeoutSeconds={WATCH_SECONDS}&fieldSelector=metadata.name%3D{key}");
         // If the server has forgotten `seen`, start from its current state, which `0` selects.
         for version in [seen, "0"] {

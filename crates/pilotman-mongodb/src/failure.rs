@@ -73,7 +73,8 @@ fn has_only_ghosts(message: &str) -> bool {
 /// Returns `HOST: ERROR` for each server that has failed. The driver has them only as text.
 fn server_errors(message: &str) -> Vec<String> {
     let describe = |server: &str| {
-        let (address, error) = (server.split(',').next()?, server.split_once("Error: Kind: ")?.1);
+        let address = server.split(',').next()?;
+        let error = server.split_once("Error: Kind: ")?.1;
         Some(format!("{address}: {}", error.split(", labels: ").next()?.trim_start_matches("I/O error: ")))
     };
     message.split("Address: ").skip(1).filter_map(describe).collect()

@@ -119,7 +119,8 @@ impl Documents {
     }
 
     fn not_a_lock(&self, key: &str) -> Error {
-        let (key, namespace) = (printable(key, MAX_SHOWN_KEY_CHARS), self.connection.options.namespace());
+        let key = printable(key, MAX_SHOWN_KEY_CHARS);
+        let namespace = self.connection.options.namespace();
         Error::misconfigured(format!("the document '{key}' in {namespace} is not a lock"))
             .with_advice("use another name or collection, or remove it")
     }
@@ -228,7 +229,8 @@ impl Store for Documents {
             "singleBatch": true,
         };
         // The server also ends a batch at 16 MB, so only an empty one is sure to be the last.
-        let (mut items, mut next) = (Vec::new(), None);
+        let mut items = Vec::new();
+        let mut next = None;
         let kind = self.kind().await?;
         for document in self.read(kind, strongest_concern(kind), query).await? {
             let key = document.get_str("_id").map_err(|_| lacks("key"))?.to_owned();

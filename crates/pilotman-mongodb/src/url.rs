@@ -106,7 +106,8 @@ fn respell_options(url: &str) -> String {
 }
 
 fn read(address: &mut Address) -> Result<MongoDb> {
-    let (given_hosts, database) = (address.hosts()?, database(address)?);
+    let given_hosts = address.hosts()?;
+    let database = database(address)?;
     let mut hosts = given_hosts.iter().map(|host| normalize_host(host)).collect::<Result<Vec<_>>>()?;
     hosts.sort();
     let login = login(address)?;
@@ -151,7 +152,8 @@ fn normalize_host(host: &str) -> Result<String> {
 
 /// Returns `USER:PASSWORD@`, or as much of it as the URL has.
 fn login(address: &mut Address) -> Result<String> {
-    let (user, password) = (address.username()?, address.password()?);
+    let user = address.username()?;
+    let password = address.password()?;
     let user = address.query.take_or(USERNAME, user, "user name")?;
     match (user, secret::take(&mut address.query, PASSWORD, password)?) {
         (Some(user), Some(password)) => Ok(format!("{}:{}@", encode(&user), encode(&password))),

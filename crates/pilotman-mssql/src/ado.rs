@@ -114,7 +114,9 @@ enum Key {
 
 /// Parses a connection string. Errors never quote its values.
 pub(crate) fn read(text: &str) -> Result<MsSql> {
-    let (mut host, mut user, mut password) = (None, None, None);
+    let mut host = None;
+    let mut user = None;
+    let mut password = None;
     let mut settings: Vec<(Key, String)> = Vec::new();
     for (word, value) in parse_pairs(text)? {
         let key = parse_keyword(&word, password.is_some())?;
@@ -134,7 +136,8 @@ pub(crate) fn read(text: &str) -> Result<MsSql> {
     if let Some(user) = user {
         mssql = mssql.login(user, password.unwrap_or_default());
     }
-    let (mut trusts_certificate, mut encrypt) = (false, TlsMode::VerifyFull);
+    let mut trusts_certificate = false;
+    let mut encrypt = TlsMode::VerifyFull;
     for (key, value) in settings {
         match key {
             Key::Database => mssql = mssql.database(value),

@@ -137,7 +137,8 @@ impl Backend for MsSqlBackend {
 
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move {
-            let (resources, target) = (self.resources(target)?, target.clone());
+            let resources = self.resources(target)?;
+            let target = target.clone();
             self.sessions
                 .visit(move |session| Box::pin(async move { inspect::inspect(session, &target, &resources).await }))
                 .await

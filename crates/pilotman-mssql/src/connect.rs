@@ -141,7 +141,8 @@ impl Connector {
             // No heartbeat can be sent while the session waits for a lock.
             let period = heartbeat.min(MAX_KEEPALIVE);
             keep_alive(&stream, period / 2, (period * 2).max(MIN_DEAD_PEER_TIMEOUT)).map_err(unreachable)?;
-            let (socket, clock) = (Socket::new(stream), self.environment.get()?.clock.clone());
+            let socket = Socket::new(stream);
+            let clock = self.environment.get()?.clock.clone();
             let name = redirect.as_ref().map_or(self.mssql.host.name.as_str(), |(host, _)| without_instance(host));
             let is_federated = matches!(self.mssql.login, Login::Token(_));
             let login = async {
@@ -170,7 +171,8 @@ impl Connector {
 
     /// Opens a session within the connect timeout.
     pub(crate) async fn open_session(&self) -> Result<(Tiberius, Identity)> {
-        let (limit, mut redirect) = (self.mssql.connect_timeout, None);
+        let limit = self.mssql.connect_timeout;
+        let mut redirect = None;
         let opened = within(&self.environment.get()?.clock, limit, self.log_in_and_identify(&mut redirect)).await;
         opened.unwrap_or_else(|| Err(connect_timed_out(&self.describe(redirect.as_ref()), limit)))
     }

@@ -124,7 +124,9 @@ async fn sequence_finding(session: &mut MsSqlSession) -> Result<Finding> {
     let rights =
         session.rows(SEQUENCE_RIGHTS, &[schema, sequence.as_str().into()]).await.map_err(failure::statement_error)?;
     let is_allowed = |column: usize| rights.first().and_then(|row| row.get(column)).and_then(Value::number) == Some(1);
-    let (may_create, may_use, may_use_new) = (is_allowed(0), is_allowed(1), is_allowed(2));
+    let may_create = is_allowed(0);
+    let may_use = is_allowed(1);
+    let may_use_new = is_allowed(2);
     // One more than the last token that this client issued. Passing 0 makes `floor` ignore the session's start time.
     let min_next_token = session.tokens().floor(0).least();
     Ok(match tokens::settings(session, &sequence).await {

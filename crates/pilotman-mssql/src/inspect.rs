@@ -66,7 +66,8 @@ pub(crate) struct Resources {
 
 /// Returns all resources of a target's name.
 pub(crate) fn resources(target: &Target, naming: &Naming) -> Result<Resources> {
-    let (own, mut others) = (naming.resource(target)?, Vec::new());
+    let own = naming.resource(target)?;
+    let mut others = Vec::new();
     if !target.name.is_physical() {
         for primitive in [Primitive::Mutex, Primitive::Read, Primitive::Permit(std::num::NonZeroU32::MIN)] {
             // With `names=exact`, the name may be too long for a mutex, in which case no such mutex exists.
@@ -191,7 +192,8 @@ async fn rows_of<'a>(
     all: &'a [LockRow],
     resource: &Resource,
 ) -> Result<(Vec<&'a LockRow>, bool)> {
-    let (prefix, is_semaphore) = (visible_prefix(&resource.name), resource.gate.is_some());
+    let prefix = visible_prefix(&resource.name);
+    let is_semaphore = resource.gate.is_some();
     // Only a permit has a suffix: its number, which the view may have cut off in part or entirely.
     let is_valid_suffix = |rest: &str| rest.bytes().all(|byte| is_semaphore && byte.is_ascii_digit());
     let rows: Vec<_> =
@@ -313,7 +315,9 @@ pub(crate) async fn end_holders(
         .with_advice("use names=strict for shorter resources, or end the right session with KILL")
         .no_effect(true));
     }
-    let (mut ended, mut holders, mut last_failure) = (BTreeSet::new(), Vec::new(), None);
+    let mut ended = BTreeSet::new();
+    let mut holders = Vec::new();
+    let mut last_failure = None;
     for row in rows.into_iter().filter(|row| row.granted) {
         let mut holder = row.holder(Some(*kind));
         if only.is_some_and(|only| !holder.is_among(only)) {

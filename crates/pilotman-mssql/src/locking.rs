@@ -169,7 +169,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn waiter_reconnects_if_the_token_query_hangs() {
         let server = StandIn::start().unwrap();
-        let (holder, waiter) = (locks(&server), locks(&server));
+        let holder = locks(&server);
+        let waiter = locks(&server);
         let guard = holder.mutex("m").acquire().await.unwrap();
         let lock = waiter.mutex("m").fenced().unwrap();
         let wait = tokio::spawn(async move { lock.acquire().await });
@@ -183,7 +184,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn wait_for_a_permit_replaces_its_silent_connection() {
         let server = StandIn::start().unwrap();
-        let (holder, waiter) = (locks(&server), locks(&server));
+        let holder = locks(&server);
+        let waiter = locks(&server);
         let guard = holder.semaphore("s", 1).acquire().await.unwrap();
         let lock = waiter.semaphore("s", 1);
         let wait = tokio::spawn(async move { lock.acquire().await });

@@ -243,8 +243,9 @@ mod tests {
     fn primitives_of_one_name_have_different_resources() {
         for rule in [NameRule::DotNet, NameRule::Strict, NameRule::Exact] {
             let resource_of = |primitive| naming(rule).resource(&target("x", primitive)).unwrap();
-            let (mutex, rw, semaphore) =
-                (resource_of(Primitive::Mutex), resource_of(Primitive::Read), resource_of(permit()));
+            let mutex = resource_of(Primitive::Mutex);
+            let rw = resource_of(Primitive::Read);
+            let semaphore = resource_of(permit());
             assert_eq!(rw, resource_of(Primitive::Write));
             assert_eq!(rw, resource_of(Primitive::UpgradeableRead));
             assert_ne!(mutex.name, rw.name);

@@ -46,7 +46,8 @@ impl<'a> Permits<'a> {
     /// Runs [`any_permit`]. After an error or an invalid response, it is unknown which permit was granted, so the
     /// session must end.
     async fn acquire(&mut self, has_gate: bool, granted: Option<u32>) -> Result<Search> {
-        let (limit, granted) = (i64::from(self.limit), granted.map_or(NO_PERMIT, i64::from));
+        let limit = i64::from(self.limit);
+        let granted = granted.map_or(NO_PERMIT, i64::from);
         let parameters =
             [(&*self.resource.name).into(), Value::BigInt(limit), Value::BigInt(granted), self.gate().into()];
         let error = match self.session.query_value(&any_permit(has_gate), &parameters).await {
@@ -78,7 +79,8 @@ impl Semaphore for Permits<'_> {
     }
 
     async fn leave_gate(&mut self) -> Result<()> {
-        let (gate, (clock, timeout)) = (self.gate(), self.session.statement_timeout()?);
+        let gate = self.gate();
+        let (clock, timeout) = self.session.statement_timeout()?;
         let released = within(&clock, timeout, Box::pin(self.session.undo_grant(gate))).await;
         self.session.fail_if_timed_out(released.map(Ok))
     }

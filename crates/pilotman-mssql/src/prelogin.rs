@@ -129,13 +129,15 @@ fn encryption_offset(body: &[u8]) -> Option<usize> {
 
 /// Builds the pre-login message: an option table followed by the option values.
 fn prelogin(encryption: u8, instance: Option<&str>, is_federated: bool) -> Vec<u8> {
-    let (encryption, instance) = ([encryption], [instance.unwrap_or_default().as_bytes(), &[0]].concat());
+    let encryption = [encryption];
+    let instance = [instance.unwrap_or_default().as_bytes(), &[0]].concat();
     let mut options: Vec<(u8, &[u8])> =
         vec![(VERSION, &[0; 6]), (ENCRYPTION, &encryption), (INSTANCE, &instance), (THREAD, &[0; 4]), (MARS, &[0])];
     if is_federated {
         options.push((FEDERATED, &[1]));
     }
-    let (mut table, mut data) = (Vec::new(), Vec::new());
+    let mut table = Vec::new();
+    let mut data = Vec::new();
     for (option, value) in &options {
         // The longest value is the instance name, with up to 255 bytes.
         let offset = u16::try_from(options.len() * 5 + 1 + data.len()).unwrap_or(0);

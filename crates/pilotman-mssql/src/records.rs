@@ -145,7 +145,9 @@ impl RecordTable for MsSqlSession {
     }
 
     async fn delete(&mut self, records: &[OldRecord]) -> Result<Vec<String>> {
-        let (table, mut sql, mut parameters) = (self.mssql().quoted_record_table(), String::new(), Vec::new());
+        let table = self.mssql().quoted_record_table();
+        let mut sql = String::new();
+        let mut parameters = Vec::new();
         for record in records {
             let [id, token, revision] = [1, 2, 3].map(|n| parameters.len() + n);
             sql += &format!(

@@ -70,7 +70,9 @@ pub(crate) fn any_permit(has_gate: bool) -> String {
         )
     };
     let release = |resource: &str| format!("EXEC {RELEASE} @Resource = {resource}, @LockOwner = 'Session';");
-    let (name, own_mode, is_held) = (SET_PERMIT_NAME, OWN_MODE, is_permit_held());
+    let name = SET_PERMIT_NAME;
+    let own_mode = OWN_MODE;
+    let is_held = is_permit_held();
     // Count the holders after acquiring, so that concurrent callers see each other. If no permit above the caller's
     // limit is held, there can't be too many holders, so the lower permits aren't counted.
     let mut body = format!(

@@ -64,8 +64,10 @@ impl MsSql {
 }
 
 fn read(address: &mut Address) -> Result<MsSql> {
-    let (hosts, database) = (address.hosts()?, database_in_path(address)?);
-    let (user, password) = (address.username()?, address.password()?);
+    let hosts = address.hosts()?;
+    let database = database_in_path(address)?;
+    let user = address.username()?;
+    let password = address.password()?;
     let query = &mut address.query;
     let host = hosts.first().map(String::as_str).unwrap_or_default();
     if host.contains(',') {

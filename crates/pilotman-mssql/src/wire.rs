@@ -39,7 +39,8 @@ pub(crate) async fn log_in(
     clock: Arc<dyn Clock>,
     reply_timeout: Duration,
 ) -> Result<Tiberius, Failure> {
-    let (traffic, stream) = (socket.traffic(), socket.stream());
+    let traffic = socket.traffic();
+    let stream = socket.stream();
     // The transport does TLS, so the driver would wrongly warn that the connection is not encrypted. Mute the driver.
     let login = Inner::connect(config, transport.compat_write()).with_subscriber(Dispatch::none());
     Ok(Tiberius { inner: catch_panic(login).await?, traffic, stream, clock, reply_timeout })

@@ -114,7 +114,8 @@ impl Connector {
     }
 
     pub(crate) async fn open_session(self: Arc<Self>, server: Server) -> Result<(Server, Conn, Identity)> {
-        let (mut conn, host) = (self.log_in(&server).await?, &server.host);
+        let mut conn = self.log_in(&server).await?;
+        let host = &server.host;
         let failed = |error| failure::connect_error(&host.to_string(), &self.mysql.user_name(), error);
         // The settings go out with the identity query, for the version in the handshake. MariaDB's begin at 10.
         let announced = <[u16; 3]>::from(conn.server_version()).map(u32::from);
@@ -133,7 +134,8 @@ impl Connector {
                 .no_effect(true)
         };
         let mut row = row.ok_or_else(not_mysql)?;
-        let (id, version) = (number(&row, 0).ok_or_else(not_mysql)?, text(&row, 1).ok_or_else(not_mysql)?);
+        let id = number(&row, 0).ok_or_else(not_mysql)?;
+        let version = text(&row, 1).ok_or_else(not_mysql)?;
         let is_mariadb = version.to_ascii_lowercase().contains("mariadb");
         self.check_version(host, &version, is_mariadb)?;
         if is_on(&row, 2) || is_on(&row, 3) {

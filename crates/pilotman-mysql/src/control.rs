@@ -133,7 +133,9 @@ pub(crate) async fn until_wait_is_broken(connector: &Arc<Connector>, server: &Se
     };
     let heartbeat = connector.mysql.sessions.heartbeat;
     // A check can reuse a snapshot that is younger than `max_age`.
-    let (mut pause, mut max_age, mut failed_checks) = (heartbeat, heartbeat / 4, 0);
+    let mut pause = heartbeat;
+    let mut max_age = heartbeat / 4;
+    let mut failed_checks = 0;
     while failed_checks < MAX_FAILED_CHECKS {
         Sleep::new(clock.clone(), pause).await;
         let lookup = recent_command(connector, server, identity, max_age).await;

@@ -80,11 +80,15 @@ pub(crate) async fn diagnose(session: &mut MySqlSession, max_sessions: usize) ->
 /// acquire the same lock, so two addresses of one server count once. Otherwise reports a host that refuses sessions for
 /// a reason that a failover wouldn't remove.
 pub(crate) async fn hosts_finding(connector: &Arc<Connector>) -> Result<Option<Finding>> {
-    let (environment, mysql) = (connector.environment.get()?, &connector.mysql);
+    let environment = connector.environment.get()?;
+    let mysql = &connector.mysql;
     let sql = format!("SELECT GET_LOCK('pilotman doctor {:x}',0)", environment.random.next());
-    let (connector, (sender, mut sessions)) = (connector.clone(), mpsc::unbounded_channel());
+    let connector = connector.clone();
+    let (sender, mut sessions) = mpsc::unbounded_channel();
     let try_lock = move |host, address| {
-        let (connector, sql, sender) = (connector.clone(), sql.clone(), sender.clone());
+        let connector = connector.clone();
+        let sql = sql.clone();
+        let sender = sender.clone();
         async move {
             let attempt = async {
                 let (server, mut conn, _) = connector.open_session(Server { host, address }).await?;
@@ -97,7 +101,8 @@ pub(crate) async fn hosts_finding(connector: &Arc<Connector>) -> Result<Option<F
         }
     };
     drop(connect_any(&environment.clock, &mysql.hosts, mysql.connect_timeout, try_lock).await);
-    let (mut granting, mut refusal) = (Vec::new(), None);
+    let mut granting = Vec::new();
+    let mut refusal = None;
     while let Ok(attempt) = sessions.try_recv() {
         match attempt {
             Ok((server, conn, has_lock)) => {

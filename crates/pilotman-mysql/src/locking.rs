@@ -99,7 +99,8 @@ impl MySqlSession {
             return Ok(false);
         }
         // The session's task allows one heartbeat for the whole query, so the probe gets half of that time.
-        let (clock, limit) = (self.connector.environment.get()?.clock.clone(), self.mysql().sessions.heartbeat / 2);
+        let clock = self.connector.environment.get()?.clock.clone();
+        let limit = self.mysql().sessions.heartbeat / 2;
         let probe = async {
             Self::open(&self.connector).await?.end().await;
             Ok::<_, Error>(())
@@ -158,7 +159,8 @@ impl Session for MySqlSession {
 
     async fn lock(&mut self, request: &MySqlRequest, mut stop: Stop) -> Result<Option<Granted<()>>> {
         // The session's task sets no time limit during a wait, so the steps before and after need their own limit.
-        let (clock, limit) = (self.connector.environment.get()?.clock.clone(), self.mysql().sessions.heartbeat);
+        let clock = self.connector.environment.get()?.clock.clone();
+        let limit = self.mysql().sessions.heartbeat;
         // The server grants the lock even if this process is suspended. The short idle timeout then ends the session,
         // which has no other holds.
         let seconds = self.mysql().sessions.claim_seconds();

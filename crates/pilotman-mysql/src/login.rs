@@ -73,7 +73,8 @@ impl Connector {
         }
         let is_unencrypted = self.mysql.tls == TlsMode::Disable || matches!(server.host, Host::Unix(_));
         let first = if is_unencrypted { Transport::Plain } else { Transport::DriverTls };
-        let (mut transport, mut tls_error) = (first, None);
+        let mut transport = first;
+        let mut tls_error = None;
         loop {
             let error = match self.log_in_over(server, transport, &mut password).await? {
                 Ok(conn) => {
@@ -126,7 +127,8 @@ impl Connector {
         transport: Transport,
         sent: &mut String,
     ) -> Result<mysql_async::Result<Conn>> {
-        let (mysql, options) = (&self.mysql, self.driver_options(server, sent)?);
+        let mysql = &self.mysql;
+        let options = self.driver_options(server, sent)?;
         Ok(match transport {
             Transport::Plain => catch_panic(Conn::new(options)).await,
             Transport::DriverTls => catch_panic(Conn::new(options.ssl_opts(tls::options(mysql)?))).await,

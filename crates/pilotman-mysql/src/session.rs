@@ -171,7 +171,9 @@ impl MySqlSession {
 
     /// Runs a statement that waits for a lock, and ends the wait when `stop` is requested.
     async fn wait_unless_stopped(&mut self, sql: &str, stop: &mut Stop) -> WaitResult {
-        let (connector, server, identity) = (self.connector.clone(), self.server.clone(), self.identity.clone());
+        let connector = self.connector.clone();
+        let server = self.server.clone();
+        let identity = self.identity.clone();
         let (answer, was_cancelled) = {
             let mut work = pin!(catch_panic(self.conn.query_first::<Row, _>(sql)));
             let control_after_stop = async {

@@ -40,7 +40,8 @@ impl MySql {
             return Err(Error::misconfigured("scope=lease needs a database for its table")
                 .with_advice("set one, as in mysql://app@db.example/shop?scope=lease"));
         }
-        let (name, sessions) = (self.lock_table.clone(), self.sessions.clone());
+        let name = self.lock_table.clone();
+        let sessions = self.sessions.clone();
         driver_backend(TableConnector(Connector::new(self)), &sessions, name.as_deref())
     }
 
@@ -91,7 +92,8 @@ impl Client for TableConnection {
 
     async fn query(&mut self, sql: &str) -> Result<Rows, Failure> {
         let work = async {
-            let (mut result, mut rows) = (self.0.query_iter(sql).await?, Vec::new());
+            let mut result = self.0.query_iter(sql).await?;
+            let mut rows = Vec::new();
             while !result.is_empty() {
                 rows.extend(result.collect::<Row>().await?);
             }

@@ -71,16 +71,19 @@ pub(crate) async fn batch_statements(session: &mut MySqlSession, requests: &[&My
     if session.is_first_token() {
         check_for_lost_tokens(session).await?;
     }
-    let (table, floor) = (session.mysql().quoted_token_table(), floor_sql(session.tokens().last()));
+    let table = session.mysql().quoted_token_table();
+    let floor = floor_sql(session.tokens().last());
     let row_name = |request: &&MySqlRequest| format!("X'{}'", hex(request.name.as_str().as_bytes()));
     // The write reads the grants from variables. A replica that replays it gets their values, but has no locks.
-    let (mut variables, mut held) = (Vec::new(), Vec::new());
+    let mut variables = Vec::new();
+    let mut held = Vec::new();
     for (index, request) in requests.iter().enumerate() {
         let lock = literal(session.physical_name(request));
         variables.push(format!("@pilotman_held_{index}=IF(IS_USED_LOCK({lock})=CONNECTION_ID(),1,0)"));
         held.push(format!("SELECT {} AS held FROM DUAL WHERE @pilotman_held_{index}=1", row_name(request)));
     }
-    let (variables, held) = (variables.join(","), held.join(" UNION ALL "));
+    let variables = variables.join(",");
+    let held = held.join(" UNION ALL ");
     let names = requests.iter().map(row_name).collect::<Vec<_>>().join(",");
     Ok(vec![
         format!("SELECT {floor}"),

@@ -61,8 +61,8 @@ async fn start_relay(
     write_packet(&mut server, 1, &login[..TLS_REQUEST_LENGTH]).await?;
     let mut server = TlsConnector::from(Arc::new(tls)).connect(name, server).await?;
     write_packet(&mut server, 2, &login).await?;
-    let ((mut from_driver, mut to_driver), (mut from_server, mut to_server)) =
-        (driver.into_split(), tokio::io::split(server));
+    let (mut from_driver, mut to_driver) = driver.into_split();
+    let (mut from_server, mut to_server) = tokio::io::split(server);
     // The server has received one packet that the driver didn't send, the TLS request. So the server's sequence ids are
     // one ahead of the driver's until the login ends.
     let requests = async {

@@ -78,9 +78,12 @@ impl MySql {
 
 fn read(address: &mut Address) -> Result<MySql> {
     address.check_path_after_hosts()?;
-    let (hosts, database) = (address.hosts()?, database_in_path(address)?);
-    let (user, password) = (address.username()?, address.password()?);
-    let (is_table, query) = (address.url.scheme() == TABLE_SCHEME, &mut address.query);
+    let hosts = address.hosts()?;
+    let database = database_in_path(address)?;
+    let user = address.username()?;
+    let password = address.password()?;
+    let is_table = address.url.scheme() == TABLE_SCHEME;
+    let query = &mut address.query;
     // Other clients write `localhost` with a socket, and ignore its port.
     let is_local = matches!(&hosts[..], [host] if host.is_empty() || host.split(':').next() == Some("localhost"));
     let mut mysql = match (hosts == [""], query.take(SOCKET)) {

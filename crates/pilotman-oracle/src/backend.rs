@@ -191,7 +191,8 @@ impl Backend for OracleBackend {
 
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move {
-            let (lock, target) = (self.request(target, false)?, target.clone());
+            let lock = self.request(target, false)?;
+            let target = target.clone();
             self.sessions
                 .visit(move |session| Box::pin(async move { inspect::inspect(session, &lock, &target).await }))
                 .await

@@ -46,7 +46,8 @@ async fn transparent_failover_is_a_loss() {
 /// A busy session is never silent for long enough to be pinged.
 #[tokio::test]
 async fn busy_session_reports_transparent_failover() {
-    let (stand_in, clock) = (StandIn::start().unwrap(), ManualClock::new());
+    let stand_in = StandIn::start().unwrap();
+    let clock = ManualClock::new();
     let mut sessions = SessionOptions::default();
     // A long heartbeat, so that advancing the clock ends no session.
     sessions.heartbeat = Duration::from_secs(1_000_000);

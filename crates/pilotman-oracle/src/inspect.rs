@@ -158,7 +158,8 @@ pub(crate) async fn end_holders(
     lock: &OracleRequest,
     only: Option<&[Holder]>,
 ) -> Result<Vec<Holder>> {
-    let (mut ended, mut killed) = (Vec::new(), Vec::new());
+    let mut ended = Vec::new();
+    let mut killed = Vec::new();
     for row in rows_of(session, lock).await? {
         let (Some(_), Some(id)) = (row.held_mode, row.session) else { continue };
         let mut holder = row.holder();

@@ -67,7 +67,9 @@ impl OracleSession {
     fn table_error(&self, failure: Failure, permissions: &str) -> Error {
         let is_denied = failure::is_missing(&failure) || failure::is_forbidden(&failure);
         let is_locked = ROW_LOCKED.contains(&failure.code);
-        let (error, table, user) = (self.error(failure), self.oracle().quoted_record_table(), self.user());
+        let error = self.error(failure);
+        let table = self.oracle().quoted_record_table();
+        let user = self.user();
         match is_denied {
             true => {
                 error.with_advice(format!("ask the table's owner to run: GRANT {permissions} ON {table} TO {user}"))
@@ -100,13 +102,15 @@ impl RecordTable for OracleSession {
         if !is_checked {
             self.check_if_due().await?;
         }
-        let (table, name) = (self.oracle().quoted_record_table(), name.chars().take(NAME_CHARS).collect::<String>());
+        let table = self.oracle().quoted_record_table();
+        let name = name.chars().take(NAME_CHARS).collect::<String>();
         let call = records::upsert(&table, id, &name, numbers(record.version)?, &encode(&record.value));
         let failure = match self.change_records(call).await {
             Ok(outputs) => return Ok(Upserted::Done(has_changed(&outputs, 0)?)),
             Err(failure) => failure,
         };
-        let (is_missing, is_conflict) = (failure::is_missing(&failure), failure.code == DUPLICATE_KEY);
+        let is_missing = failure::is_missing(&failure);
+        let is_conflict = failure.code == DUPLICATE_KEY;
         match self.table_error(failure, "SELECT, INSERT, UPDATE") {
             error if is_missing => Ok(Upserted::NoTable(error)),
             error if is_conflict => Ok(Upserted::Conflict(error)),

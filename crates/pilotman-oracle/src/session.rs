@@ -217,7 +217,8 @@ impl OracleSession {
 
     /// Requests a lock, waiting up to `seconds` for it.
     pub(crate) async fn request(&mut self, request: &OracleRequest, seconds: u8) -> Result<(Handle, Answer)> {
-        let (name, mode) = (&request.name, request.mode);
+        let name = &request.name;
+        let mode = request.mode;
         if let Some(handle) = self.cached_handle(name) {
             let answer = self.run_request(name, statements::request(&handle.text, mode, seconds)).await;
             let answer = self.parse_result(answer, 0)?;

@@ -79,7 +79,8 @@ pub(crate) fn request_and_release(handle: &str, mode: Mode, seconds: u8) -> Call
 
 /// Allocates a handle for each of these names.
 pub(crate) fn allocate(names: &[&str]) -> Call {
-    let (mut text, mut call) = ("DECLARE handle VARCHAR2(128); BEGIN ".to_owned(), Call::new(""));
+    let mut text = "DECLARE handle VARCHAR2(128); BEGIN ".to_owned();
+    let mut call = Call::new("");
     for (nth, name) in (1..).zip(names) {
         text += &format!(
             "SYS.DBMS_LOCK.ALLOCATE_UNIQUE(lockname => :name{nth}, lockhandle => handle); :handle{nth} := handle; "
@@ -92,7 +93,8 @@ pub(crate) fn allocate(names: &[&str]) -> Call {
 /// Requests these locks exclusively and without waiting, until a request doesn't time out. Returns the last request's
 /// result, and the index of its handle.
 pub(crate) fn request_any<'a>(handles: impl Iterator<Item = &'a str>) -> Call {
-    let (mut text, mut call) = ("DECLARE answer NUMBER; tried NUMBER; BEGIN answer := 1; ".to_owned(), Call::new(""));
+    let mut text = "DECLARE answer NUMBER; tried NUMBER; BEGIN answer := 1; ".to_owned();
+    let mut call = Call::new("");
     for (index, handle) in handles.enumerate() {
         text += &format!(
             "IF answer = 1 THEN tried := {index}; answer := SYS.DBMS_LOCK.REQUEST(lockhandle => :handle{index}, \
@@ -356,7 +358,8 @@ mod tests {
     fn statements_match_the_snapshot() {
         const SEQUENCE: &str = "\"PILOTMAN_FENCING_TOKEN\"";
         const TABLE: &str = "\"PILOTMAN_RECORD\"";
-        let (name, handle) = ("invoice:42", "10737418241073741824187");
+        let name = "invoice:42";
+        let handle = "10737418241073741824187";
         let calls = [
             ("open a session", set_up_session("pilotman")),
             ("detect a failover", audit_id()),

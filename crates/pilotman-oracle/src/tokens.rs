@@ -43,7 +43,8 @@ pub(crate) async fn settings(session: &mut OracleSession) -> Result<Option<Setti
 
 fn parse_settings(text: &str) -> Option<Settings> {
     let [increment, maximum, cycle, order] = text.split(' ').collect::<Vec<_>>()[..] else { return None };
-    let (increment, maximum): (i128, i128) = (increment.parse().ok()?, maximum.parse().ok()?);
+    let increment: i128 = increment.parse().ok()?;
+    let maximum: i128 = maximum.parse().ok()?;
     Some(Settings {
         increment,
         is_increasing: increment > 0 && cycle == "N",

@@ -64,8 +64,10 @@ impl Oracle {
 
 fn read(address: &mut Address) -> Result<Oracle> {
     address.check_path_after_hosts()?;
-    let (hosts, path) = (address.hosts()?, address.segments()?);
-    let (user, password) = (address.username()?, address.password()?);
+    let hosts = address.hosts()?;
+    let path = address.segments()?;
+    let user = address.username()?;
+    let password = address.password()?;
     let query = &mut address.query;
     let advice = "put the certificates into ewallet.pem, and set the option wallet to its directory";
     query.refuse(&["ca-file", "cert-file", "key-file"], "Oracle's drivers read certificates from a wallet", advice)?;
@@ -129,7 +131,8 @@ fn source(secret: Secret) -> Result<Source<String>> {
 
 /// Returns the option `connect-string`, or an Easy Connect string for the hosts and the service.
 fn connect_string(hosts: Vec<String>, path: &[String], query: &mut Query) -> Result<String> {
-    let (explicit, tls) = (query.take(CONNECT_STRING), query.take_bool(TLS)?);
+    let explicit = query.take(CONNECT_STRING);
+    let tls = query.take_bool(TLS)?;
     let has_no_host = hosts.iter().all(String::is_empty);
     match (explicit, path) {
         (Some(explicit), []) if has_no_host && tls.is_none() => Ok(explicit),

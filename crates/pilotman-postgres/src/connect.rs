@@ -129,7 +129,8 @@ impl Connector {
         address: Option<SocketAddr>,
     ) -> Result<(Connection, Option<SessionKey>, Option<SocketAddr>)> {
         let mut connected = wire::connect(&self.postgres, host, address).await?;
-        let (encrypted, mut address) = (connected.encrypted, connected.address);
+        let encrypted = connected.encrypted;
+        let mut address = connected.address;
         let handshake_error = connected.tls_error.take();
         let (client, mut connection, key_slot) = match self.log_in(host, connected).await {
             // `pg_hba.conf` may accept only unencrypted connections. Retry without TLS, as libpq does.

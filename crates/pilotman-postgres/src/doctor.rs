@@ -148,7 +148,8 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
     let postgres = &session.connector.postgres;
     let mut findings = vec![pooler_finding(postgres.scope, session.identity.is_pooled())];
     // This session is one of the client's own, so its connection counts as available.
-    let (available, max_connections) = ((number(0) + 1).max(0), number(1));
+    let available = (number(0) + 1).max(0);
+    let max_connections = number(1);
     let max_sessions = i64::try_from(postgres.sessions.max_sessions).unwrap_or(i64::MAX);
     findings.push(match available < max_sessions {
         true => Finding::warning(

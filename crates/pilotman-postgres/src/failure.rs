@@ -28,7 +28,8 @@ pub(crate) fn is_duplicate(error: &tokio_postgres::Error) -> bool {
 /// Converts the error of a statement.
 pub(crate) fn statement_error(error: tokio_postgres::Error) -> Error {
     let Some(db) = error.as_db_error() else { return connection_error(error) };
-    let (code, message) = (db.code().clone(), db.message().to_owned());
+    let code = db.code().clone();
+    let message = db.message().to_owned();
     let with_cause = |summary: &str| format!("{summary}: {message} ({})", code.code());
     let error = if is_shared_session(&error) {
         shared_session()
@@ -179,7 +180,8 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
             () => Error::unavailable(format!("can't open a session on {host}")).with_source(error).no_effect(true),
         };
     };
-    let (code, message) = (db.code().clone(), db.message());
+    let code = db.code().clone();
+    let message = db.message();
     let with_cause = |summary: String| format!("{summary}: {message} ({})", code.code());
     // PgBouncer uses `PROTOCOL_VIOLATION` for all its refusals.
     let is_pooler_error = |words: &str| code == SqlState::PROTOCOL_VIOLATION && message.contains(words);

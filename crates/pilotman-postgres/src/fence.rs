@@ -124,7 +124,9 @@ pub async fn admit(transaction: &Transaction<'_>, fence: &Fence) -> Result<()> {
 }
 
 async fn admit_in(client: &Client, fence: &Fence) -> Result<()> {
-    let (lock, source, (epoch, token)) = (fence.lock(), fence.source(), shared::parameters(fence)?);
+    let lock = fence.lock();
+    let source = fence.source();
+    let (epoch, token) = shared::parameters(fence)?;
     let values: [(&(dyn tokio_postgres::types::ToSql + Sync), Type); 4] =
         [(&lock, Type::TEXT), (&source, Type::TEXT), (&epoch, Type::INT8), (&token, Type::INT8)];
     if client.execute_typed(ADMIT, &values).await.map_err(convert_error)? > 0 {

@@ -226,7 +226,8 @@ pub(crate) fn inspection(target: &Target, physical: String, found: &[LockRow]) -
 /// Reads a key from the columns `classid`, `objid` and `objsubid` of `pg_locks`, which start at `index`.
 pub(crate) fn key_at(row: &SimpleQueryRow, index: usize) -> PostgresKey {
     let number = |offset: usize| row.try_get(index + offset).ok().flatten().and_then(|text| text.parse::<u64>().ok());
-    let (high, low) = (number(0).unwrap_or(0), number(1).unwrap_or(0));
+    let high = number(0).unwrap_or(0);
+    let low = number(1).unwrap_or(0);
     match number(2) {
         Some(2) => PostgresKey::Pair((high as u32).cast_signed(), (low as u32).cast_signed()),
         _ => PostgresKey::Big((high << 32 | low).cast_signed()),

@@ -127,7 +127,8 @@ impl PostgresKey {
                 format!("objsubid=1 and {within}")
             }
             Self::Pair(first, second) => {
-                let (first, second) = (first.cast_unsigned(), second.cast_unsigned());
+                let first = first.cast_unsigned();
+                let second = second.cast_unsigned();
                 format!("objsubid=2 and classid::int8={first} and objid::int8={second}")
             }
         }

@@ -322,7 +322,9 @@ impl Session for PostgresSession {
 
     fn terminate(&self) -> BoxFuture<'static, bool> {
         let Identity { process, started, .. } = &self.identity;
-        let (connector, process, started) = (self.connector.clone(), *process, started.clone());
+        let connector = self.connector.clone();
+        let process = *process;
+        let started = started.clone();
         if self.identity.is_pooled() {
             // The server process may be serving other clients by now, so don't end it. The pooler cleans up after a
             // client disconnects.

@@ -100,7 +100,8 @@ pub(crate) async fn wait(
         true => format!("set idle_session_timeout='{seconds}s';"),
         false => String::new(),
     };
-    let (channel, seconds) = (statements::channel(gate), session.connector.postgres.sessions.claim_seconds());
+    let channel = statements::channel(gate);
+    let seconds = session.connector.postgres.sessions.claim_seconds();
     // `listen` must commit before the first attempt, or a notification could be missed.
     session.query_in_wait(&format!("{}listen \"{channel}\";{}", idle_timeout(seconds), waiting::CLAIM)).await?;
     let found = wait_at_gate(session, gate, permits, stop).await.inspect_err(|_| session.mark_lost())?;

@@ -28,7 +28,8 @@ fn parse_row(row: &SimpleQueryRow) -> Row {
 
 /// Returns the keys that a mutex may have, under any rule.
 fn keys(name: &Name) -> impl Iterator<Item = PostgresKey> {
-    let (target, name) = (Target { name: name.clone(), primitive: Primitive::Mutex }, name.as_str());
+    let target = Target { name: name.clone(), primitive: Primitive::Mutex };
+    let name = name.as_str();
     let mapped = [false, true].map(|is_strict| PostgresKey::for_target(&target, is_strict));
     mapped.into_iter().chain(name.parse::<PostgresKey>().ok()).chain(PostgresKey::from_decimal(name))
 }

@@ -31,7 +31,8 @@ impl Postgres {
             return Err(Error::misconfigured("scope=lease can't share the advisory locks of other programs")
                 .with_advice("remove rw=dotnet and names=exact, or use another scope"));
         }
-        let (name, sessions) = (self.lock_table.clone(), self.sessions.clone());
+        let name = self.lock_table.clone();
+        let sessions = self.sessions.clone();
         driver_backend(TableConnector(Connector::new(self)), &sessions, name.as_deref())
     }
 

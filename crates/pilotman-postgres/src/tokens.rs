@@ -163,7 +163,8 @@ impl PostgresSession {
             self.recreate_sequence().await?;
             return self.raise(floor).await;
         };
-        let (tokens, is_unraisable) = (&self.sequence().tokens, self.sequence().is_unraisable.load(Ordering::Acquire));
+        let tokens = &self.sequence().tokens;
+        let is_unraisable = self.sequence().is_unraisable.load(Ordering::Acquire);
         match tokens.accept(number, floor) {
             // A pooler may have moved this session to another server since the session began. So a pooled session
             // raises the sequence for every token, unless the sequence can't be raised.

@@ -137,9 +137,12 @@ fn with_ports(hosts: Vec<String>, ports: Option<&str>) -> Result<Vec<String>> {
 
 fn read(address: &mut Address) -> Result<Postgres> {
     address.check_path_after_hosts()?;
-    let (mut hosts, path_database) = (address.hosts()?, database_in_path(address)?);
-    let (url_user, password) = (address.username()?, address.password()?);
-    let (is_table, query) = (address.url.scheme() == TABLE_SCHEME, &mut address.query);
+    let mut hosts = address.hosts()?;
+    let path_database = database_in_path(address)?;
+    let url_user = address.username()?;
+    let password = address.password()?;
+    let is_table = address.url.scheme() == TABLE_SCHEME;
+    let query = &mut address.query;
     let user = secret::take_username(query, url_user)?;
     let database = query.take_or(DATABASE, path_database, "database")?;
     let mut ports = query.take(PORT);

@@ -66,7 +66,8 @@ impl Wait {
 /// Two round trips with [`Wait::No`], five with a wait. No durable write.
 pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait) -> Result<bool> {
     let with_context = |error: Error| error.with_lock(&key.to_string()).with_backend("postgres");
-    let (client, limit) = (transaction.client(), wait.millis()?);
+    let client = transaction.client();
+    let limit = wait.millis()?;
     if is_held(client, key).await.map_err(with_context)? {
         return refuse_reentry(limit).map_err(with_context);
     }

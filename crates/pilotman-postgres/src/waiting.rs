@@ -182,8 +182,9 @@ fn store_statements(key: PostgresKey, mode: Mode) -> String {
     let queue = WaitQueue::of(key);
     let WaitQueue { places, mark, writers } = queue;
     let place_base = i64::from(places) << 32;
-    let (wait, unlock, rows) =
-        (statements::wait(key, Scope::Session, mode), statements::unlock(key, mode), key.pg_locks_condition(1));
+    let wait = statements::wait(key, Scope::Session, mode);
+    let unlock = statements::unlock(key, mode);
+    let rows = key.pg_locks_condition(1);
     // Concurrent checks block each other for a moment, so check up to three times.
     let check = format!(
         "case when {} then {} else false end",

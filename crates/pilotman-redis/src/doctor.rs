@@ -103,7 +103,9 @@ pub(crate) async fn diagnose_quorum(
         return Err(error.clone());
     }
     let reached = examined.iter().filter(|examined| examined.is_ok()).count();
-    let (mut findings, mut facts, mut records) = (Vec::new(), Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut facts = Vec::new();
+    let mut records = Vec::new();
     let mut identities = Identities::default();
     for ((name, node), examined) in nodes.iter().zip(examined) {
         match examined {
@@ -222,7 +224,9 @@ async fn check_primary(setup: Setup<'_>, primary: &Primary) -> Result<(Vec<Findi
         // An existing connection doesn't reveal its address.
         async { if setup.spec.is_existing() { Vec::new() } else { cross_node::addresses(&connection.server).await } },
     );
-    let (server_info, clock, is_default_user_open) = (server_info?, clock?, is_default_user_open?);
+    let server_info = server_info?;
+    let clock = clock?;
+    let is_default_user_open = is_default_user_open?;
     let mut findings = server_info.refused_checks(setup.role);
     findings.extend(version::check(setup, &server_info));
     findings.extend(cluster::check_scheme(setup.spec, &server_info));

@@ -58,8 +58,8 @@ pub(crate) fn is_rw(node: &RedisNode, primitive: Primitive) -> bool {
 
 /// Returns the keys of a target in the configured layout.
 pub(crate) fn keys(node: &RedisNode, target: &Target) -> Result<Keys> {
-    let (is_rw, is_semaphore) =
-        (is_rw(node, target.primitive), node.dotnet_semaphore && matches!(target.primitive, Primitive::Permit(_)));
+    let is_rw = is_rw(node, target.primitive);
+    let is_semaphore = node.dotnet_semaphore && matches!(target.primitive, Primitive::Permit(_));
     let native_keys = |target: &Target| Keys::for_target(&node.key_format, node.is_clustered(), false, target);
     if !is_rw && !is_semaphore {
         return native_keys(target);
@@ -75,7 +75,8 @@ pub(crate) fn keys(node: &RedisNode, target: &Target) -> Result<Keys> {
     };
     let mutex = native_keys(&Target { name, primitive: Primitive::Mutex })?;
     // These keys must differ from those of a lock in our own layout.
-    let (prefix, kind) = (node.key_format.internal_prefix(), if is_rw { "rw" } else { "semaphore" });
+    let prefix = node.key_format.internal_prefix();
+    let kind = if is_rw { "rw" } else { "semaphore" };
     let tagged = mutex.queue.strip_prefix(&format!("{prefix}queue:mutex:")).unwrap_or(&mutex.queue);
     let auxiliary_key = |purpose: &str| format!("{prefix}dotnet:{kind}:{purpose}:{tagged}");
     let keys = Keys {
@@ -97,7 +98,8 @@ pub(crate) fn keys(node: &RedisNode, target: &Target) -> Result<Keys> {
 
 /// Returns `(keys, writer key)` for a reader-writer lock on a quorum node.
 pub(crate) fn quorum_keys(node: &RedisNode, target: &Target) -> Result<(Keys, String)> {
-    let (single_node, prefix) = (keys(node, target)?, node.key_format.internal_prefix());
+    let single_node = keys(node, target)?;
+    let prefix = node.key_format.internal_prefix();
     let tagged = slots::tagged(single_node.lock.strip_suffix(READERS_SUFFIX).unwrap_or(&single_node.lock));
     let [queue, waiters, counter, details] = ["queue:dotnet", "waiters:dotnet", "token:rw", "details:dotnet"]
         .map(|purpose| format!("{prefix}quorum:{purpose}:{tagged}"));

@@ -45,7 +45,8 @@ const MESSAGE_CODES: [(&str, &str); 13] = [
 
 /// Returns the code of a server error, even if a script error wraps it or the message has no code.
 pub(crate) fn code(error: &RedisError) -> Option<&str> {
-    let (code, detail) = (error.code(), error.detail().unwrap_or_default());
+    let code = error.code();
+    let detail = error.detail().unwrap_or_default();
     // Redis 5 and some proxies lack the command that selects RESP3. Each has its own words, some without a code.
     if names_hello(detail) {
         return Some("NOPROTO");

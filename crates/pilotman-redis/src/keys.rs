@@ -139,7 +139,8 @@ pub(crate) struct Keys {
 impl Keys {
     /// Returns a target's keys on a standalone Redis or a quorum node.
     pub(crate) fn for_target(format: &KeyFormat, clustered: bool, quorum: bool, target: &Target) -> Result<Self> {
-        let (name, primitive) = (target.name.as_str(), target.primitive);
+        let name = target.name.as_str();
+        let primitive = target.primitive;
         let keys = match target.name.is_physical() {
             true => Self::from_physical(format, clustered, name, primitive)?,
             false => Self::new(format, clustered, name, primitive),
@@ -179,7 +180,8 @@ impl Keys {
 
     fn from_key(format: &KeyFormat, clustered: bool, key: String, primitive: Primitive) -> Self {
         let internal = format.internal_prefix();
-        let (slot, tagged) = (slots::slot(&key), slots::tagged(&key));
+        let slot = slots::slot(&key);
+        let tagged = slots::tagged(&key);
         let (kind, lock, details) = match primitive {
             Primitive::Mutex => ("mutex", key, "free"),
             Primitive::Permit(_) => ("semaphore", format!("{internal}semaphore:{tagged}"), "semaphore:details"),
@@ -223,7 +225,8 @@ impl Keys {
     /// ordered differently. Each lock has its own token counter, because the grants of other locks would make a shared
     /// counter diverge between nodes.
     fn on_quorum(self, format: &KeyFormat) -> Self {
-        let (keys, internal) = (self, format.internal_prefix());
+        let keys = self;
+        let internal = format.internal_prefix();
         let kind_and_name = |key: &str| {
             key.strip_prefix(&internal).and_then(|key| key.split_once(':')).map_or("", |(_, rest)| rest).to_owned()
         };

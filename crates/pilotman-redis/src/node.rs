@@ -324,7 +324,8 @@ impl Node {
             return Ok(outcome.clone());
         }
         let (sender, outcome) = watch::channel(None);
-        let (node, own_outcome) = (self.clone(), outcome.clone());
+        let node = self.clone();
+        let own_outcome = outcome.clone();
         self.spawn(async move {
             let mut closed = node.closed.subscribe();
             let result = tokio::select! {

@@ -164,7 +164,8 @@ mod tests {
     #[tokio::test]
     async fn notification_reaches_its_waiter() {
         let pushes = Pushes::default();
-        let (one, other) = (pushes.register(AttemptId(1)), pushes.register(AttemptId(2)));
+        let one = pushes.register(AttemptId(1));
+        let other = pushes.register(AttemptId(2));
         pushes.handle(&message(format!("granted {} 7 8", format_id(AttemptId(1))).as_bytes()));
         pushes.handle(&message(format!("free {} 9", format_id(AttemptId(2))).as_bytes()));
         assert_eq!(one.mail().await, Mail { granted: vec![(7, 8)], ..Mail::default() });

@@ -54,7 +54,8 @@ impl Script {
     /// Adds a batch script with the fast path `run_all`. `keys` and `arguments` have one letter per position: `n` if
     /// each request has its own value, and `1` if all use the same one. Any further arguments count as `1`.
     pub(crate) fn with_batch(self, keys: &str, arguments: &str, run_all: &[&str]) -> Self {
-        let (run_one, run_all) = (&self.body, run_all.concat());
+        let run_one = &self.body;
+        let run_all = run_all.concat();
         let definitions = format!(
             "local KEYS, ARGV, KEY_COLUMNS, ARGUMENT_COLUMNS = KEYS, ARGV, '{keys}', '{arguments}'\n\
              local N = tonumber(table.remove(ARGV))\n\

@@ -146,7 +146,8 @@ fn with_options(
     path_db: Option<String>,
     is_tls: bool,
 ) -> Result<RedisNode> {
-    let (username, password) = (address.username()?, address.password()?);
+    let username = address.username()?;
+    let password = address.password()?;
     let query = &mut address.query;
     // Ignored, because all naming rules produce the same key on Redis.
     query.take_names(NAMES)?;
@@ -212,7 +213,8 @@ fn topology(address: &mut Address) -> Result<(RedisNode, Option<String>)> {
         return Ok((socket(address)?, None));
     }
     address.check_path_after_hosts()?;
-    let (hosts, mut path) = (address.hosts()?, address.segments()?.into_iter());
+    let hosts = address.hosts()?;
+    let mut path = address.segments()?.into_iter();
     if hosts == [""] {
         return Err(Error::misconfigured(format!("this {scheme}:// URL names no host"))
             .with_advice("write it as in redis://127.0.0.1:6379"));
@@ -347,7 +349,8 @@ mod tests {
     /// Asserts that the options parsed from `text` have the same `Debug` output as `node`.
     #[track_caller]
     fn assert_parses(text: &str, node: Result<RedisNode>) {
-        let (read, node) = (read(text).unwrap(), node.unwrap());
+        let read = read(text).unwrap();
+        let node = node.unwrap();
         assert_eq!(format!("{read:?}"), format!("{node:?}"), "{text}");
     }
 

@@ -154,7 +154,8 @@ pub(crate) fn build(settings: &AmazonS3Builder, has_key: bool) -> Result<AmazonS
     // The URL of a proxy may contain a password.
     let failed =
         |error: reqwest::Error| Error::misconfigured("can't create an HTTP client").with_source(error.without_url());
-    let (mut settings, mut container_token) = (settings.clone(), None);
+    let mut settings = settings.clone();
+    let mut container_token = None;
     // Without a token file, `object_store` skips the container's role and takes the machine's. So it gets an empty
     // file, and the transport fills in the token.
     if !has_key && has(Key::ContainerCredentialsFullUri) && !has(Key::ContainerAuthorizationTokenFile) {
@@ -202,7 +203,8 @@ impl HttpService for Transport {
         if let Some(reply) = reply {
             let header = |name: &'static str| response.headers().get(name)?.to_str().ok();
             let parse_date = |text: &str| httpdate::parse_http_date(text).ok();
-            let (date, pause) = (header("date").and_then(parse_date), retry::requested_pause(header, parse_date));
+            let date = header("date").and_then(parse_date);
+            let pause = retry::requested_pause(header, parse_date);
             reply.0.get_or_init(|| (response.status().as_u16(), date, pause));
         }
         Ok(response)

@@ -72,7 +72,8 @@ where
 
 /// Like [`failure`], outside [`on_live_connection`]. It leaves the retry after a broken connection to the protocol.
 pub(crate) fn single_failure(cause: Cause, reply: &Reply) -> Error {
-    let (is_broken, error) = (is_broken_connection(&cause), failure(cause, reply));
+    let is_broken = is_broken_connection(&cause);
+    let error = failure(cause, reply);
     if is_broken && error.is_retryable() { error.with_retry_after(Some(Duration::ZERO)) } else { error }
 }
 

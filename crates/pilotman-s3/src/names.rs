@@ -34,7 +34,9 @@ impl Root {
 
     /// Returns the key of a lock. No key contains another as a directory, because MinIO would hide the inner one.
     pub(crate) fn key(&self, name: &Name, family: Family) -> Result<String> {
-        let (text, root, family) = (name.as_str(), &self.0, family.as_str());
+        let text = name.as_str();
+        let root = &self.0;
+        let family = family.as_str();
         if name.is_physical() {
             return match path(text) {
                 Ok(path) if path.as_ref() == text && self.is_lock(&path) => Ok(text.to_owned()),

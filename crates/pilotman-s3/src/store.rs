@@ -77,7 +77,8 @@ impl Objects {
     }
 
     async fn probe(&self) -> Result<Probe<'_>> {
-        let (path, identity) = (self.root.file("probe"), self.identity().unwrap_or_default());
+        let path = self.root.file("probe");
+        let identity = self.identity().unwrap_or_default();
         Ok(Probe { store: self.store().await?, path, environment: self.environment(), identity })
     }
 
@@ -200,7 +201,9 @@ impl Store for Objects {
         if let Some(probe) = self.ready_to_write() {
             probe.await.map_err(|error| error.no_effect(true))?;
         }
-        let (store, path, reply) = (self.store().await?, names::path(key)?, Reply::default());
+        let store = self.store().await?;
+        let path = names::path(key)?;
+        let reply = Reply::default();
         match store.put_opts(&path, put.body.to_owned().into(), put_options(put.expected.cloned(), &reply)).await {
             Ok(written) => Ok(PutOutcome::Written { version: written.into(), time: reply.date() }),
             Err(cause) if is_conflict(&cause, &reply) => Ok(PutOutcome::Conflict),
@@ -224,7 +227,8 @@ impl Store for Objects {
     }
 
     async fn diagnose(&self) -> Result<Vec<Finding>> {
-        let (store, path) = (self.store().await?, self.root.file("missing"));
+        let store = self.store().await?;
+        let path = self.root.file("missing");
         Ok(probe::check_missing_object(store, &path).await?.into_iter().chain(self.warnings()).collect())
     }
 }

@@ -119,7 +119,8 @@ impl Row {
 
     /// Returns `None` also if the name was shortened or cleaned. The row's lock is then unknown, and may be held.
     fn if_older(self, limit: Duration) -> Option<OldRecord> {
-        let (name, version) = (Name::new(self.name.as_str()).ok()?, self.version()?);
+        let name = Name::new(self.name.as_str()).ok()?;
+        let version = self.version()?;
         let age = Duration::from_micros(self.numbers[3]?.checked_sub(self.numbers[2]?)?);
         let has_id = |kind| record_id(&RecordKey { name: name.clone(), kind }) == self.id;
         let is_needed = self.value.as_ref().is_some_and(|value| is_job_record_needed(value, age));
@@ -156,7 +157,9 @@ async fn read(session: &mut impl RecordTable, key: RecordKey, is_checked: bool) 
 
 async fn write(session: &mut impl RecordTable, key: RecordKey, record: NewRecord, is_checked: bool) -> Result<bool> {
     let key = with_prefix(session, key)?;
-    let (id, mut is_created, mut conflicts) = (record_id(&key), false, 0);
+    let id = record_id(&key);
+    let mut is_created = false;
+    let mut conflicts = 0;
     loop {
         match session.upsert(&id, key.name.as_str(), &record, is_checked).await? {
             Upserted::Done(is_written) => return Ok(is_written),
@@ -216,7 +219,8 @@ impl<D: Driver<Session: RecordTable>> Sessions<D> {
     ) -> Result<bool> {
         let lock = job_mutex(key).as_ref().and_then(job_lock);
         let lock = lock.filter(|lock| self.should_visit_holder(lock, Some(record)));
-        let (key, record) = (key.clone(), record.clone());
+        let key = key.clone();
+        let record = record.clone();
         self.visit_holder(lock, move |session, is_checked| Box::pin(write(session, key, record, is_checked))).await
     }
 
@@ -239,7 +243,8 @@ impl<D: Driver<Session: RecordTable>> Sessions<D> {
         T: Send + 'static,
         F: for<'a> FnOnce(&'a mut D::Session, Vec<Row>) -> BoxFuture<'a, Result<Vec<T>>> + Copy + Send + 'static,
     {
-        let (mut all, mut cursor) = (Vec::new(), Some(start.to_owned()));
+        let mut all = Vec::new();
+        let mut cursor = Some(start.to_owned());
         while let Some(after) = cursor {
             let page = self.visit(move |session| {
                 Box::pin(async move {

@@ -113,7 +113,8 @@ mod tests {
     #[test]
     fn tokens_may_arrive_out_of_order() {
         let tokens = Tokens::default();
-        let (one, two) = (tokens.floor(0), tokens.floor(0));
+        let one = tokens.floor(0);
+        let two = tokens.floor(0);
         assert_eq!(tokens.accept(6, two), Some(6));
         assert_eq!(tokens.accept(5, one), Some(5), "it was requested before 6 was known");
     }

@@ -33,7 +33,8 @@ pub fn take_sessions(query: &mut Query) -> Result<SessionOptions> {
 
 /// Returns the database that the path names, or `Misconfigured` if the path has several segments.
 pub fn database_in_path(address: &Address) -> Result<Option<String>> {
-    let (scheme, mut segments) = (address.url.scheme(), address.segments()?);
+    let scheme = address.url.scheme();
+    let mut segments = address.segments()?;
     if segments.len() > 1 {
         return Err(Error::misconfigured(format!("this {scheme}:// URL has too many path segments"))
             .with_advice(format!("end it with the name of the database, as in {scheme}://host/shop")));

@@ -49,7 +49,9 @@ impl<S: Store> Lock<S> {
         let environment = self.requests.environment();
         let (shortest, longest) = S::POLL.unwrap_or(WATCH_RETRY);
         let longest = attempt.spec.options.retry.unwrap_or(longest);
-        let (mut contender, mut pushed, mut pause) = (Contender::new(self, attempt, true), None, shortest);
+        let mut contender = Contender::new(self, attempt, true);
+        let mut pushed = None;
+        let mut pause = shortest;
         let mut watched_for = Duration::ZERO;
         loop {
             let may_be_behind = pushed.is_some() && watched_for < BACKLOG_TIME;
@@ -79,7 +81,8 @@ impl<S: Store> Lock<S> {
                 continue;
             }
             if let Some(version) = version.filter(|_| S::POLL.is_none()) {
-                let (changed, now) = (self.requests.store.changed(&self.key, &version), self.requests.now());
+                let changed = self.requests.store.changed(&self.key, &version);
+                let now = self.requests.now();
                 match within(&environment.clock, until.since(now), changed).await {
                     Some(Ok(object)) => (pushed, watched_for) = (object, self.requests.now().since(now)),
                     Some(Err(error)) => tracing::debug!(%error, key = self.key, "can't watch the lock; polling it"),
@@ -100,7 +103,8 @@ impl<S: Store> Lock<S> {
 impl<S: Store> Contender<'_, S> {
     /// Starts from `pushed` if a watch has just delivered that.
     async fn look(&mut self, pushed: Option<Object<S::Version>>) -> Result<Look<S::Version>> {
-        let (lock, has_written) = (self.lock, !self.writes.is_empty());
+        let lock = self.lock;
+        let has_written = !self.writes.is_empty();
         // The look may wait behind this process's other changes. That is no reason for the engine to probe.
         if self.waits {
             lock.requests.environment().events.asking(self.attempt.id);

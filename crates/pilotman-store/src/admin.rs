@@ -109,8 +109,11 @@ impl<S: Store> StoreBackend<S> {
             return Ok(Page::new(Vec::new(), None));
         }
         let leftover = |Listed { key, view, written }: Listed<S::Version>| {
-            let (mut record, version, store_time) = (view.record, view.version?, view.store_time);
-            let (age, holds) = (Duration::from_micros(store_time.saturating_sub(written?)), record.holds.clone());
+            let mut record = view.record;
+            let version = view.version?;
+            let store_time = view.store_time;
+            let age = Duration::from_micros(store_time.saturating_sub(written?));
+            let holds = record.holds.clone();
             record.remove_expired(self.requests.now());
             // A key without a nonce is another program's. After the delete, the next token is the store's time.
             let is_unused = record.entries().next().is_none() && !record.nonce.is_empty();

@@ -44,7 +44,8 @@ pub(crate) struct Offset(i128);
 
 impl Offset {
     pub(crate) fn finding(self, severity: Severity) -> Finding {
-        let (seconds, side) = (self.0.abs(), if self.0 > 0 { "ahead of" } else { "behind" });
+        let seconds = self.0.abs();
+        let side = if self.0 > 0 { "ahead of" } else { "behind" };
         let what = format!(
             "the Date of the store's answers is {seconds} s {side} the time of its writes, so only a wait of a whole \
              lease takes over from a dead holder"

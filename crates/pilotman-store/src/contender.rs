@@ -135,7 +135,8 @@ impl<'a, S: Store> Contender<'a, S> {
 
     /// Extends the holds that only the time of an answer has ended, or returns that the clocks must be compared first.
     fn must_compare_clocks(&self, draft: &mut Draft<'_, S::Version>) -> bool {
-        let (clock, now) = (&self.lock.requests.store_clock, draft.now);
+        let clock = &self.lock.requests.store_clock;
+        let now = draft.now;
         for hold in draft.record.holds.iter_mut().filter(|hold| !S::HAS_ONE_CLOCK && hold.expires <= now) {
             let ends = hold.proven_end(clock.proven(draft.store_time, now), S::CLOCK_RESOLUTION, now);
             let is_compared = clock.is_distrusted(now) || self.has_compared_clocks && clock.comparison(now).is_some();
@@ -203,7 +204,8 @@ impl<'a, S: Store> Contender<'a, S> {
     }
 
     fn take(&mut self, draft: &mut Draft<'_, S::Version>) -> Decision<Look<S::Version>> {
-        let (requests, owner) = (&self.lock.requests, self.lock.requests.environment().process());
+        let requests = &self.lock.requests;
+        let owner = self.lock.requests.environment().process();
         if draft.record.is_full_for(&owner, requests.round_trip()) {
             return Decision::Keep(Look::Deferred(draft.now.after(draft.traffic.pause)));
         }
@@ -259,7 +261,8 @@ impl<'a, S: Store> Contender<'a, S> {
 
     /// Returns `None` if the [traffic](crate::traffic) lets the attempt write.
     fn stands_back_until(&mut self, draft: &Draft<'_, S::Version>) -> Option<Time> {
-        let (traffic, now) = (draft.traffic, draft.now);
+        let traffic = draft.traffic;
+        let now = draft.now;
         let Some(until) = traffic.closed_until() else {
             self.is_admitted |= draft.is_current;
             return None;
@@ -271,7 +274,8 @@ impl<'a, S: Store> Contender<'a, S> {
     }
 
     fn taken(&self, draft: &Draft<'_, S::Version>) -> Look<S::Version> {
-        let (record, now) = (&draft.record, draft.now);
+        let record = &draft.record;
+        let now = draft.now;
         let before = record.waiters_before(&self.claim);
         let expiries = record.holds.iter().chain(before).chain(&self.deleted_holds).map(|entry| entry.expires);
         let renewal = (self.claim.mode == Mode::Write).then(|| self.queued.after(self.lease / 3));

@@ -121,7 +121,8 @@ impl<S: Store> Lock<S> {
     }
 
     pub(crate) async fn release_detached(&self, id: AttemptId) -> Result<Released> {
-        let (id, mut was_live) = (id.to_string(), false);
+        let id = id.to_string();
+        let mut was_live = false;
         let was_held = self.update(|draft| {
             was_live = match draft.record.hold(&id) {
                 Some(hold) => Self::is_live(hold, draft.store_time),

@@ -220,8 +220,13 @@ impl<S: Store> Lock<S> {
         let mut first_view = self.first_view(start)?;
         // The results of the writes that may have been applied, by nonce.
         let mut unsettled: Vec<(String, T)> = Vec::new();
-        let (mut failure, mut backoff, mut raced) = (None::<Error>, Backoff::default(), None::<SharedView<S>>);
-        let (mut follows_failure, mut has_retried, mut races, mut false_conflicts) = (false, false, 0, 0);
+        let mut failure = None::<Error>;
+        let mut backoff = Backoff::default();
+        let mut raced = None::<SharedView<S>>;
+        let mut follows_failure = false;
+        let mut has_retried = false;
+        let mut races = 0;
+        let mut false_conflicts = 0;
         let outcome = loop {
             if let Some(error) = failure.take() {
                 // Other changes need not wait for this pause.
@@ -259,11 +264,13 @@ impl<S: Store> Lock<S> {
             }
             let is_unchanged = raced.is_some_and(|raced| raced.record.nonce == view.record.nonce);
             raced = is_current.then(|| view.clone());
-            let (nonce, now) = (requests.nonce(), requests.now());
+            let nonce = requests.nonce();
+            let now = requests.now();
             let store_time = requests.store_time().filter(|_| !is_current).unwrap_or(view.store_time);
             let traffic = Traffic::new::<S>(&view.record, *locked(&self.lease), requests.round_trip(), now, store_time);
             let is_renewal = kind == Change::Renewal;
-            let (record, version) = (view.record.clone(), view.version.as_ref());
+            let record = view.record.clone();
+            let version = view.version.as_ref();
             let mut draft = Draft {
                 record,
                 version,
@@ -315,7 +322,8 @@ impl<S: Store> Lock<S> {
 
     /// Returns `None` if a renewal goes out of turn.
     async fn take_turn(&self, kind: Change) -> Result<Option<MutexGuard<'_, ()>>> {
-        let (requests, budget) = (&self.requests, Budget::current());
+        let requests = &self.requests;
+        let budget = Budget::current();
         let turn = budget.wait_in_line(self.turn.lock());
         if kind != Change::Renewal {
             return turn.await.map(Some);
@@ -326,7 +334,8 @@ impl<S: Store> Lock<S> {
 
     /// Returns the state that a change can start from without a read, and whether it is current.
     fn first_view(&self, start: Start<S::Version>) -> Result<Option<(SharedView<S>, bool)>> {
-        let (requests, last) = (&self.requests, locked(&self.last_view).clone());
+        let requests = &self.requests;
+        let last = locked(&self.last_view).clone();
         let Some(store_time) = requests.store_time() else { return Ok(None) };
         if let Start::Pushed(object) = start {
             let view =
@@ -384,7 +393,8 @@ impl<S: Store> Lock<S> {
             return;
         }
         let mut rivals = record.clone();
-        let (writers, releasing) = (locked(&self.writers).clone(), locked(&self.releasing).clone());
+        let writers = locked(&self.writers).clone();
+        let releasing = locked(&self.releasing).clone();
         for id in writers.keys().chain(&releasing) {
             rivals.remove(&id.to_string());
         }
@@ -425,7 +435,8 @@ impl<S: Store> Lock<S> {
             return Err(error.with_advice("share holds within each process, or spread them over several names"));
         }
         let owner_id = record.mutex_holder().and_then(|hold| hold.owner_id()).unwrap_or_default();
-        let (holder, keeps_foreign) = (record.shown(&owner_id), record.has_foreign_hold());
+        let holder = record.shown(&owner_id);
+        let keeps_foreign = record.has_foreign_hold();
         let put = Put { body: &body, expected: view.version.as_ref(), holder, keeps_foreign };
         *locked(&self.last_write) = self.requests.now();
         let PutOutcome::Written { version, time } = slot.put(&self.key, put).await? else {

@@ -157,7 +157,8 @@ impl<S: Store> Slot<'_, S> {
 
     async fn send<T: Send>(&mut self, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
         self.enter().await?;
-        let (requests, sent) = (self.requests, self.requests.now());
+        let requests = self.requests;
+        let sent = self.requests.now();
         let mut has_returned = false;
         let request = pin!(request);
         let watched = async {
@@ -169,7 +170,8 @@ impl<S: Store> Slot<'_, S> {
         if !has_returned && let Some(advice) = requests.store.advice_on_silence() {
             answer = answer.map_err(|error| error.with_advice(advice));
         }
-        let (now, timeout) = (requests.now(), requests.environment().operation_timeout());
+        let now = requests.now();
+        let timeout = requests.environment().operation_timeout();
         self.took = now.since(sent);
         self.permit.iter_mut().for_each(|permit| permit.record(answer.is_ok().then_some(now)));
         if answer.as_ref().is_err_and(|error| !error.has_no_effect()) && self.took >= timeout / 2 {

@@ -106,7 +106,8 @@ impl Traffic {
             let is_ahead = round.since.saturating_sub(store_time) > micros(LONGEST_ROUND);
             round.writes >= FEWEST_WRITES && (is_ahead || store_time.saturating_sub(round.since) >= micros(length))
         };
-        let (round, is_round_over) = (record.round, record.round.is_some_and(is_over));
+        let round = record.round;
+        let is_round_over = record.round.is_some_and(is_over);
         Self { round, pause, overdue, is_round_over, now, store_time }
     }
 

@@ -32,7 +32,9 @@ impl Content {
     fn parse(data: &[u8], mtime: i64) -> Option<Self> {
         let mut parts = std::str::from_utf8(data).ok()?.splitn(4, ' ');
         let mut number = || parts.next()?.parse::<u64>().ok();
-        let (token, revision, since) = (number()?, number()?, number()?);
+        let token = number()?;
+        let revision = number()?;
+        let since = number()?;
         let since = if since == 0 { u64::try_from(mtime).ok()? } else { since };
         let version = RecordVersion { token, revision: revision.try_into().ok()? };
         Some(Self { version, since, value: parts.next()?.to_owned() })
@@ -49,10 +51,12 @@ impl ZooKeeperBackend {
     async fn read_record(&self, key: &RecordKey) -> Result<Option<Record>> {
         let (lock, node) = self.record_paths(key)?;
         let session = self.sessions.session().await?;
-        let (client, holder) = (&session.client, session.held_mutex(&lock));
+        let client = &session.client;
+        let holder = session.held_mutex(&lock);
         let (found, clock) = loop {
             // Without the sync, a lagging member would return the record of an earlier holder.
-            let (synced, read) = (client.sync(&node), client.get_data(&node));
+            let synced = client.sync(&node);
+            let read = client.get_data(&node);
             // Only jobs need the age, and reading the server's clock costs a write.
             let clock = (key.kind == RecordKind::Job).then(|| client.set_data(CLOCK_NODE, b"", None));
             let (synced, read, clock) = join3(synced, read, OptionFuture::from(clock)).await;
@@ -80,7 +84,8 @@ impl ZooKeeperBackend {
     async fn write_record(&self, key: &RecordKey, record: &NewRecord) -> Result<bool> {
         let (lock, node) = self.record_paths(key)?;
         let session = self.sessions.session().await?;
-        let (client, holder) = (&session.client, session.held_mutex(&lock));
+        let client = &session.client;
+        let holder = session.held_mutex(&lock);
         // The write is conditional on the node's version, so a holder needn't read the node again. Without the lock,
         // the node could have been pruned and recreated with the same version.
         let mut seen = holder.as_ref().and_then(|holder| holder.take_record(&node));
@@ -176,7 +181,8 @@ impl RecordStore for ZooKeeperBackend {
 
     fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
         Box::pin(async {
-            let (session, options) = (self.sessions.session().await?, &self.sessions.zookeeper);
+            let session = self.sessions.session().await?;
+            let options = &self.sessions.zookeeper;
             let job = |node: &String| {
                 let lock = lock_of(node).filter(|lock| record_node(RecordKind::Job, lock) == *node)?;
                 let name = names::lock_name(path::name(&lock), &options.directory, options.names);
@@ -193,7 +199,8 @@ impl RecordStore for ZooKeeperBackend {
 
     fn changed<'a>(&'a self, key: &'a RecordKey, seen: Option<RecordVersion>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let ((_, node), session) = (self.record_paths(key)?, self.sessions.session().await?);
+            let (_, node) = self.record_paths(key)?;
+            let session = self.sessions.session().await?;
             // If there is no room for another watch, never complete, and rely on the engine's polling.
             let Some(_reservation) = session.watches.reserve(&node) else { return std::future::pending().await };
             loop {

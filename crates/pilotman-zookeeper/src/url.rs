@@ -86,7 +86,8 @@ fn read(address: &mut Address) -> Result<ZooKeeper> {
     if !segments.is_empty() {
         zookeeper = zookeeper.chroot(format!("/{}", segments.join("/")))?;
     }
-    let (user, password) = (address.username()?, address.password()?);
+    let user = address.username()?;
+    let password = address.password()?;
     let is_encrypted = address.url.scheme() == "zookeeper+tls";
     let query = &mut address.query;
     let user = secret::take_username(query, user)?;

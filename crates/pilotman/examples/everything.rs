@@ -11,7 +11,8 @@ async fn main() -> Result<()> {
 
 pub(crate) async fn use_everything(url: &str) -> Result<()> {
     // Two clients stand for two machines.
-    let (one, other) = (Locks::connect(url).await?, Locks::connect(url).await?);
+    let one = Locks::connect(url).await?;
+    let other = Locks::connect(url).await?;
 
     let guard = one.mutex("everything:invoice").fenced()?.acquire().await?;
     assert!(other.mutex("everything:invoice").try_acquire().await?.is_none());
@@ -28,14 +29,16 @@ pub(crate) async fn use_everything(url: &str) -> Result<()> {
     guard.finish().await?;
     println!("its next holder has a greater token");
 
-    let (ours, theirs) = (one.rw_lock("everything:catalogue"), other.rw_lock("everything:catalogue"));
+    let ours = one.rw_lock("everything:catalogue");
+    let theirs = other.rw_lock("everything:catalogue");
     let readers = [ours.read().await?, theirs.read().await?];
     assert!(theirs.try_write().await?.is_none());
     drop(readers);
     theirs.write().await?.finish().await?;
     println!("two readers keep a writer out");
 
-    let (ours, theirs) = (one.semaphore("everything:smtp", 2), other.semaphore("everything:smtp", 2));
+    let ours = one.semaphore("everything:smtp", 2);
+    let theirs = other.semaphore("everything:smtp", 2);
     let permits = [ours.acquire().await?, theirs.acquire().await?];
     assert!(theirs.try_acquire().await?.is_none());
     drop(permits);

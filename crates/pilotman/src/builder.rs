@@ -250,7 +250,8 @@ impl Builder {
     /// `Misconfigured` if no backend or more than one was chosen, or if the backend refuses its options.
     /// `Unsupported` if a lease is set, but the backend's holds don't expire.
     pub fn build(mut self) -> Result<Locks> {
-        let (backend, others) = (self.backends.pop(), self.backends.len());
+        let backend = self.backends.pop();
+        let others = self.backends.len();
         let backend = match backend {
             None => {
                 return Err(Error::misconfigured("no backend was chosen")
@@ -265,7 +266,8 @@ impl Builder {
         if self.options.operation_timeout.is_some_and(|timeout| timeout.is_zero()) {
             return Err(Error::misconfigured("the operation timeout must be greater than zero"));
         }
-        let (kind, bounds) = (backend.kind(), backend.capabilities().lease);
+        let kind = backend.kind();
+        let bounds = backend.capabilities().lease;
         match (self.options.lease, bounds) {
             (Some(_), None) => {
                 return Err(Error::unsupported("this backend's locks don't expire, so a lease can't be set")

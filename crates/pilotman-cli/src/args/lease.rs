@@ -41,7 +41,8 @@ pub(crate) struct HoldTime {
 }
 
 fn parse_hold_time(text: &str) -> pilotman::Result<HoldTime> {
-    let (duration, text) = (parse_duration(text)?, text.trim());
+    let duration = parse_duration(text)?;
+    let text = text.trim();
     let warning = (!text.contains(char::is_alphabetic))
         .then(|| format!("--for {text} means {text} seconds; add a unit, such as {text}s or {text}m"));
     Ok(HoldTime { duration, warning })

@@ -72,7 +72,8 @@ fn mask(url: &str, text: &str, masks_everywhere: impl Fn(&str) -> bool) -> Strin
     }
     secret_ranges.sort_unstable();
     // Overlapping matches share one `***`.
-    let (mut shown, mut done_up_to) = (String::new(), 0);
+    let mut shown = String::new();
+    let mut done_up_to = 0;
     for (start, end) in secret_ranges {
         if start >= done_up_to {
             shown.push_str(&text[done_up_to..start]);

@@ -106,7 +106,8 @@ fn has_misplaced_option(text: &str, options: &[&str]) -> bool {
 /// Looks for `$NAME`, `${…}`, `$(…)` and `%NAME%`. A `$` inside a word, as in `Outer$Inner`, doesn't count.
 fn has_variable(text: &str) -> bool {
     let is_shell_variable = |(at, _): (usize, &str)| {
-        let (before, after) = (&text[..at], &text[at + 1..]);
+        let before = &text[..at];
+        let after = &text[at + 1..];
         after.starts_with(['{', '('])
             || after.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_')
                 && !before.ends_with(char::is_alphanumeric)

@@ -192,7 +192,8 @@ impl Reporter {
             }
             Event::Skipped { run, .. } if !quiet => Some(format!("skipped '{name}': {}", escape(&run.to_string()))),
             Event::Missed { tick, waited, inspection } => {
-                let (tick, waited) = (printable(tick), format_duration(*waited));
+                let tick = printable(tick);
+                let waited = format_duration(*waited);
                 Some(format!(
                     "missed the tick {tick} of '{name}': after {waited}, it is still {}",
                     held_by(*inspection)

@@ -192,7 +192,8 @@ mod tests {
             sink.send(line.clone());
         }
         assert!(!sink.flush(Duration::from_millis(10)));
-        let (mut written, mut received) = (0, String::new());
+        let mut written = 0;
+        let mut received = String::new();
         while reader.read_line(&mut received).unwrap() > 0 && received == line {
             written += 1;
             received.clear();

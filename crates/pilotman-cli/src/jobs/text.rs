@@ -61,7 +61,8 @@ pub(super) fn render_jobs(jobs: &[&JobStatus], grace: Duration, now: SystemTime)
     let width = |column: usize| rows.iter().map(|row| row[column].width()).fold(header[column].len(), Ord::max);
     let room = COLUMNS.saturating_sub([1, 2, 3, 5].map(width).iter().sum::<usize>() + 2 * (header.len() - 1));
     let host_room = room.saturating_sub(width(0)).max(MIN_HOST_COLUMNS).min(width(4));
-    let (mut table, mut long_names) = (with_header(&header), vec![None]);
+    let mut table = with_header(&header);
+    let mut long_names = vec![None];
     for mut row in rows {
         if row[4].len() > host_room {
             row[4].replace_range(host_room - 1.., "…");

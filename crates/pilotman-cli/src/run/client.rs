@@ -151,7 +151,8 @@ impl<'a> Client<'a> {
 
     pub(super) async fn inspect(&self, name: &str, primitive: Primitive) -> Result<Inspection, Error> {
         if self.capabilities.may_block {
-            let (locks, name) = (self.locks.clone(), name.to_owned());
+            let locks = self.locks.clone();
+            let name = name.to_owned();
             // Without a thread, take the risk.
             if let Ok(result) = on_thread(move || pollster::block_on(locks.inspect(&name, primitive))).await {
                 return result;

@@ -86,11 +86,13 @@ async fn renew(args: &Acquire, client: &Client<'_>, mutex: &Mutex, id: &LeaseId,
 /// lock could stay held for days with nobody knowing the id.
 async fn detach(args: &Acquire, client: &Client<'_>, mutex: &Mutex, guard: Guard, wait: WaitPlan) -> Result<(), Stop> {
     let Client { main_loop, reporter, locks, .. } = client;
-    let (granted, token) = (now(), guard.token());
+    let granted = now();
+    let token = guard.token();
     let id = guard.detach(args.time.duration).await?;
     let stop = match interruptible(main_loop, async { try_print(&format!("{id}\n")) }).await {
         Ok(Ok(true)) => {
-            let (backend, waited) = (locks.backend_kind(), granted.since(wait.start));
+            let backend = locks.backend_kind();
+            let waited = granted.since(wait.start);
             reporter.report(&Event::Acquired { backend, waited, token, owner: &id.owner_id() });
             return Ok(());
         }

@@ -58,7 +58,8 @@ pub(super) async fn run(
         Ok(prepared) => prepared,
         Err(stop) => return stop.conclude(reporter),
     };
-    let (mut retries, mut has_led) = (LoopRetries::default(), false);
+    let mut retries = LoopRetries::default();
+    let mut has_led = false;
     loop {
         let mut round = Round::new(&setup, wait);
         let result = round.work().await;
@@ -340,7 +341,9 @@ impl<'a> Round<'a> {
 
     fn start_job(&mut self, held_variable: String, waited: Duration, limit_end: Time) -> Result<Job<'a>, Failure> {
         let Setup { plan, client, file, .. } = self.setup;
-        let (backend, token, owner) = (client.locks.backend_kind(), self.hold.token(), self.hold.list(Guard::owner_id));
+        let backend = client.locks.backend_kind();
+        let token = self.hold.token();
+        let owner = self.hold.list(Guard::owner_id);
         client.reporter.report(&Event::Acquired { backend, waited, token, owner: &owner });
         client.reporter.flush_briefly();
         let own_variables = plan.args.variables.iter().map(|(name, value)| (name.as_str(), Some(value.clone())));
@@ -351,7 +354,8 @@ impl<'a> Round<'a> {
             let failure = not_started(Code::Lost, &reason.to_string());
             return Err(Failure { cause: Some(Error::lost(reason)), ..failure });
         }
-        let (command, may_restart) = (&plan.args.command, plan.restarts);
+        let command = &plan.args.command;
+        let may_restart = plan.restarts;
         let inherited = if plan.args.close { &[] } else { self.hold.guards() };
         let launch = Launch { file, command, variables: &variables, inherited, deadline: limit_end, may_restart };
         let job =
@@ -475,7 +479,8 @@ async fn is_listed(setup: &Setup<'_>, hold: &Hold) -> Option<bool> {
     let primitive = setup.plan.request.primitive;
     for guard in hold.guards() {
         let holders = holders_of_lock(primitive, setup.client.inspect(guard.name(), primitive).await.ok()?.holders);
-        let (id, token) = (Some(guard.owner_id()), guard.token());
+        let id = Some(guard.owner_id());
+        let token = guard.token();
         if !holders.iter().any(|holder| holder.owner_id == id || token.is_some() && holder.token == token) {
             // Not all backends show owner ids. So report the hold as missing only if nobody is listed, or if it has a
             // token and every listed holder has a different one.

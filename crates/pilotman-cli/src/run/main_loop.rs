@@ -37,7 +37,8 @@ impl MainLoop {
     }
 
     pub(crate) fn run<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-        let (mut work, waker) = (pin!(work), Waker::from(Arc::new(Wakeup)));
+        let mut work = pin!(work);
+        let waker = Waker::from(Arc::new(Wakeup));
         loop {
             if let Poll::Ready(result) = work.as_mut().poll(&mut Context::from_waker(&waker)) {
                 return result;

@@ -84,7 +84,8 @@ impl OuterHolds {
     ) -> Result<Option<NestedLimit>> {
         let mut limits = Vec::new();
         if !self.0.is_empty() {
-            let (hashes, mutex_is_writer) = (Hashes::new(locks, backend)?, locks.capabilities().mutex_is_writer);
+            let hashes = Hashes::new(locks, backend)?;
+            let mutex_is_writer = locks.capabilities().mutex_is_writer;
             let normalize = |held: &OuterHold| match held.kind {
                 'm' if mutex_is_writer => OuterHold { kind: 'w', ..*held },
                 _ => *held,
@@ -127,7 +128,8 @@ impl OuterHolds {
         backend: &Backend,
     ) -> Result<String> {
         let hashes = Hashes::new(locks, backend)?;
-        let (guardian, namespace) = (std::process::id(), Some(hashes.namespace()));
+        let guardian = std::process::id();
+        let namespace = Some(hashes.namespace());
         for (name, primitive) in request.locks() {
             let held = |lock| OuterHold { guardian, kind: letter(primitive), lock, namespace, has_ended: false };
             self.0.extend(hashes.of_lock(name, primitive)?.into_iter().map(held));
@@ -167,7 +169,9 @@ pub(crate) fn check_size(request: &LockRequest) -> Result<(), Failure> {
 
 fn parse(entry: &str) -> Option<OuterHold> {
     let mut parts = entry.split(':');
-    let (guardian, kind, lock) = (parts.next()?, parts.next()?, parts.next()?);
+    let guardian = parts.next()?;
+    let kind = parts.next()?;
+    let lock = parts.next()?;
     Some(OuterHold {
         guardian: guardian.parse().ok()?,
         kind: kind.chars().next()?,

@@ -150,7 +150,8 @@ impl Plan {
         // The job is signalled when only the grace period is left of the lease. Renewals are due with two thirds of
         // the lease left, and can be late, so the grace period must be well below two thirds of the lease.
         let Some(lease) = lease.filter(|lease| grace > *lease / 2) else { return Ok(grace) };
-        let (grace, lease) = (format_duration(grace), format_duration(lease));
+        let grace = format_duration(grace);
+        let lease = format_duration(lease);
         Err(Failure::usage(format!(
             "--grace {grace} is more than half the lease of {lease}, so a late renewal would terminate the command"
         )))

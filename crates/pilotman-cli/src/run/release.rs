@@ -90,7 +90,8 @@ impl<'a> Cleanup<'a> {
     /// Returns `None` if there is no patience, or if a signal or the `-w` limit ends it.
     async fn while_patient<T>(&mut self, request: impl Future<Output = T>) -> Option<T> {
         self.patience?;
-        let (main_loop, end) = (self.client.main_loop, self.wait.map_or(Time::NEVER, WaitPlan::end));
+        let main_loop = self.client.main_loop;
+        let end = self.wait.map_or(Time::NEVER, WaitPlan::end);
         let answer = main_loop.until_interrupted(main_loop.within(end, request)).await.flatten();
         if answer.is_none() {
             self.hurry();
@@ -102,7 +103,8 @@ impl<'a> Cleanup<'a> {
     /// means that the connection is no longer needed.
     pub(crate) async fn release(&mut self, hold: Hold, is_last: bool) -> Result<Release, String> {
         let Client { locks, capabilities, main_loop, .. } = self.client;
-        let (count, is_held) = (hold.guards().len(), !hold.guards().is_empty());
+        let count = hold.guards().len();
+        let is_held = !hold.guards().is_empty();
         // The URL's hold limit caps the time that the guards report, but the server doesn't enforce it.
         let lease_left = match locks.default_options().hold_at_most {
             None if is_held => hold.remaining().max(),

@@ -263,7 +263,8 @@ mod tests {
 
     #[test]
     fn ambiguous_signal_explains_only_a_prompt_end_or_a_death_by_it() {
-        let (mut progress, grace) = (Progress::default(), Duration::from_secs(5));
+        let mut progress = Progress::default();
+        let grace = Duration::from_secs(5);
         assert!(!progress.was_asked_to_end(Ending::ChildSignal(1), grace, at(0)));
         progress.note(Request::Ambiguous { signal: 1 }, at(10));
         assert!(progress.was_asked_to_end(Ending::Child(0), grace, at(15)));

@@ -242,7 +242,8 @@ impl View {
 
         let align = |column: usize, text: Text<'static>| if column == 0 { text } else { text.right_aligned() };
         let body = rows.iter().zip(names).zip(holders).zip(&cells).map(|(((lock, name), holders), cells)| {
-            let (height, mut row) = (holders.len(), vec![Cell::from(name), Cell::from(Text::from_iter(holders))]);
+            let height = holders.len();
+            let mut row = vec![Cell::from(name), Cell::from(Text::from_iter(holders))];
             for column in &columns {
                 let cell = Cell::from(align(*column, Text::from_iter(cells[*column].iter().cloned())));
                 let is_highlighted = match COLUMNS[*column].0 {
@@ -280,7 +281,8 @@ fn next_order(order: Order) -> Order {
 
 /// Returns the number of lines after wrapping at spaces.
 fn wrapped_line_count(text: &str, width: u16) -> usize {
-    let (mut lines, mut used) = (1, 0);
+    let mut lines = 1;
+    let mut used = 0;
     for word_width in text.split(' ').map(|word| Line::from(word).width()) {
         if used > 0 && used + word_width > usize::from(width) {
             (lines, used) = (lines + 1, 0);

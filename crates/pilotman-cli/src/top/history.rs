@@ -214,7 +214,8 @@ mod tests {
 
     #[test]
     fn hand_offs_are_counted_and_forgotten() {
-        let (mut history, start) = (LockHistory::default(), Instant::now());
+        let mut history = LockHistory::default();
+        let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         for (second, owner) in [(0, "x"), (2, "y"), (4, "y"), (6, "x"), (8, "x"), (10, "x")] {
             history.add(vec![lock("a", &[(owner, 9)], 0)], at(second));
@@ -229,7 +230,8 @@ mod tests {
 
     #[test]
     fn lock_that_is_listed_twice_keeps_its_history() {
-        let (mut history, now) = (LockHistory::default(), Instant::now());
+        let mut history = LockHistory::default();
+        let now = Instant::now();
         for holder in [("one", 1), ("two", 2)] {
             history.add(vec![lock("a", &[holder], 0), lock("a", &[holder], 0)], now);
         }
@@ -238,7 +240,8 @@ mod tests {
 
     #[test]
     fn expiry_counts_as_loss_but_release_does_not() {
-        let (mut history, start) = (LockHistory::default(), Instant::now());
+        let mut history = LockHistory::default();
+        let start = Instant::now();
         for (second, holders) in [
             (0, &[("released", 29), ("died", 29)][..]),
             (20, &[("released", 22), ("died", 9)]),

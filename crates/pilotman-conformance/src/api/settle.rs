@@ -21,7 +21,8 @@ pub(crate) fn raise_settle_time(time: Duration) {
 /// process. The call then registers with the token, which only the token's `Debug` output shows. A call that returns at
 /// once never registers, so this gives up after a while.
 pub(super) fn wait_for_first_poll(token: &CancelToken) {
-    let (unused, start) = (format!("{:?}", CancelToken::new()), Instant::now());
+    let unused = format!("{:?}", CancelToken::new());
+    let start = Instant::now();
     while format!("{token:?}") == unused && start.elapsed() < Duration::from_secs(2) {
         std::thread::sleep(Duration::from_millis(1));
     }
@@ -29,7 +30,8 @@ pub(super) fn wait_for_first_poll(token: &CancelToken) {
 
 /// Runs `work`, and calls `notify` once it has been polled.
 pub(super) async fn after_first_poll<T>(work: impl Future<Output = T>, notify: impl FnOnce()) -> T {
-    let (mut work, mut notify) = (std::pin::pin!(work), Some(notify));
+    let mut work = std::pin::pin!(work);
+    let mut notify = Some(notify);
     std::future::poll_fn(|cx| {
         let poll = work.as_mut().poll(cx);
         if let Some(notify) = notify.take() {

@@ -28,7 +28,8 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 fn sorted_and_without_duplicates(ctx: &Ctx) {
-    let (client, base) = (ctx.client(), ctx.name());
+    let client = ctx.client();
+    let base = ctx.name();
     let name = |suffix: &str| format!("{base}{suffix}");
     let unsorted = [name("b"), name("é"), name("B"), name("a"), name("b")];
     let mut sorted = vec![name("B"), name("a"), name("b"), name("é")];
@@ -47,8 +48,11 @@ fn sorted_and_without_duplicates(ctx: &Ctx) {
 }
 
 fn all_or_nothing(ctx: &Ctx) {
-    let (one, other) = (ctx.client(), ctx.client());
-    let (a, b, c) = (ctx.mutex_name(), ctx.mutex_name(), ctx.mutex_name());
+    let one = ctx.client();
+    let other = ctx.client();
+    let a = ctx.mutex_name();
+    let b = ctx.mutex_name();
+    let c = ctx.mutex_name();
     let blocker = other.mutex(&c).take();
     let all = one.all(&[&a, &b, &c]);
     for attempt in [&|| all.assert_contended(), &|| all.assert_times_out(Duration::from_millis(50))] as [&dyn Fn(); 2] {
@@ -61,9 +65,12 @@ fn all_or_nothing(ctx: &Ctx) {
 }
 
 fn one_deadline_for_all(ctx: &Ctx) {
-    let (one, other) = (ctx.client(), ctx.client());
-    let (a, b) = (ctx.mutex_name(), ctx.mutex_name());
-    let (first, second) = (other.mutex(&a).take(), other.mutex(&b).take());
+    let one = ctx.client();
+    let other = ctx.client();
+    let a = ctx.mutex_name();
+    let b = ctx.mutex_name();
+    let first = other.mutex(&a).take();
+    let second = other.mutex(&b).take();
     std::thread::scope(|scope| {
         // The first lock is released during the wait, but the second stays held. The exact time limit is checked
         // elsewhere, by tests with simulated time.
@@ -76,8 +83,11 @@ fn one_deadline_for_all(ctx: &Ctx) {
 }
 
 fn opposite_orders_do_not_deadlock(ctx: &Ctx) {
-    let (one, other) = (ctx.client(), ctx.client());
-    let (a, b, c) = (ctx.mutex_name(), ctx.mutex_name(), ctx.mutex_name());
+    let one = ctx.client();
+    let other = ctx.client();
+    let a = ctx.mutex_name();
+    let b = ctx.mutex_name();
+    let c = ctx.mutex_name();
     std::thread::scope(|scope| {
         for (client, names) in [(&one, [&a, &b, &c]), (&other, [&c, &b, &a]), (&one, [&b, &c, &a])] {
             let names = names.map(String::as_str);
@@ -100,7 +110,8 @@ fn sorted_names<const N: usize>(ctx: &Ctx, kind: &Kind) -> [String; N] {
 }
 
 fn later_locks_are_free_during_a_wait(ctx: &Ctx) {
-    let (one, other) = (ctx.client(), ctx.client());
+    let one = ctx.client();
+    let other = ctx.client();
     let [a, b, c, d] = sorted_names(ctx, &Kind::Mutex);
     let blocker = other.mutex(&b).take();
     let waiter = one.all(&[&a, &b, &c, &d]).start_waiting();
@@ -114,7 +125,8 @@ fn later_locks_are_free_during_a_wait(ctx: &Ctx) {
 }
 
 fn one_of_two_attempts_wins(ctx: &Ctx) {
-    let (clients, start) = ([ctx.client(), ctx.client()], Barrier::new(2));
+    let clients = [ctx.client(), ctx.client()];
+    let start = Barrier::new(2);
     for _ in 0..5 {
         let [a, b, c, d] = sorted_names(ctx, &Kind::Mutex);
         let attempt = |client: &Client| {
@@ -149,10 +161,12 @@ fn acquire_as(client: &Client, names: &[String], primitive: Primitive, limit: Du
 }
 
 fn readers_share_and_exclude_writers(ctx: &Ctx) {
-    let (one, other) = (ctx.client(), ctx.client());
+    let one = ctx.client();
+    let other = ctx.client();
     let names: [_; 3] = sorted_names(ctx, &Kind::Writer);
     let read = |client| acquire_as(client, &names, Primitive::Read, STEP_TIMEOUT).expect("readers should share");
-    let (release_first, release_second) = (read(&one), read(&other));
+    let release_first = read(&one);
+    let release_second = read(&other);
     names.iter().for_each(|name| other.writer(name).assert_contended());
     release_first();
     release_second();
@@ -167,7 +181,8 @@ fn readers_share_and_exclude_writers(ctx: &Ctx) {
 
 fn one_permit_of_each_semaphore(ctx: &Ctx) {
     const PERMITS: NonZeroU32 = NonZeroU32::new(2).unwrap();
-    let (one, other) = (ctx.client(), ctx.client());
+    let one = ctx.client();
+    let other = ctx.client();
     let names: [_; 3] = sorted_names(ctx, &Kind::Permit(PERMITS.get()));
     let acquire = |client, limit| acquire_as(client, &names, Primitive::Permit(PERMITS), limit);
     let release = acquire(&one, STEP_TIMEOUT).expect("the permits should be free");
@@ -181,7 +196,8 @@ fn one_permit_of_each_semaphore(ctx: &Ctx) {
 /// The guard reports the loss of any one of its locks.
 fn loss_of_one_is_told(ctx: &Ctx) {
     let client = ctx.short_lease_client();
-    let (a, b) = (ctx.mutex_name(), ctx.mutex_name());
+    let a = ctx.mutex_name();
+    let b = ctx.mutex_name();
     let lock = client.all(&[&a, &b]);
     let hold = lock.take();
     assert_eq!(hold.lost_within(Duration::from_millis(50)), None);
@@ -198,8 +214,10 @@ fn loss_of_one_is_told(ctx: &Ctx) {
 
 /// A cancelled `acquire_all` releases the locks that it had already acquired.
 fn a_dropped_wait_gives_back_what_it_had(ctx: &Ctx) {
-    let (one, other) = (ctx.client(), ctx.client());
-    let (a, b) = (ctx.mutex_name(), ctx.mutex_name());
+    let one = ctx.client();
+    let other = ctx.client();
+    let a = ctx.mutex_name();
+    let b = ctx.mutex_name();
     let blocker = other.mutex(&b).take();
     let waiter = one.all(&[&a, &b]).start_waiting();
     other.mutex(&a).wait_until_contended();

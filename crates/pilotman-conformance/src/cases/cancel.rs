@@ -84,7 +84,8 @@ fn poll_with_patience(mut future: BoxedFuture<'_>, polls: usize, patience: Durat
 const MAX_POLLS: usize = 12;
 
 fn run_cancel_storm(ctx: &Ctx, kind: &Kind, name: &str, take_conflicting_hold: &dyn Fn(&Client) -> crate::api::Hold) {
-    let (one, other) = (ctx.client(), ctx.client());
+    let one = ctx.client();
+    let other = ctx.client();
     let _runtime_guard = ctx.handle().enter();
     for wait in [Wait::Forever, Wait::Try, Wait::For(STEP_TIMEOUT)] {
         // Without contention: drop the acquire after one poll, then after two, and so on until it completes.
@@ -133,7 +134,8 @@ fn storm_of_readers(ctx: &Ctx) {
 
 /// Drops `acquire_all` during its concurrent attempts, and during the release of the later locks.
 fn storm_of_several_locks(ctx: &Ctx) {
-    let (one, other) = (ctx.client(), ctx.client());
+    let one = ctx.client();
+    let other = ctx.client();
     let mut names = [(); 4].map(|()| ctx.mutex_name());
     names.sort_unstable();
     let _runtime_guard = ctx.handle().enter();
@@ -147,7 +149,9 @@ fn storm_of_several_locks(ctx: &Ctx) {
 }
 
 fn storm_of_upgrades(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Upgradeable);
     let _runtime_guard = ctx.handle().enter();
     for polls in 1..=MAX_POLLS {
         let reader = other.reader(&name).take();
@@ -163,7 +167,9 @@ fn storm_of_upgrades(ctx: &Ctx) {
 }
 
 fn storm_of_releases(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let _runtime_guard = ctx.handle().enter();
     for polls in 0..=4 {
         let guard = ctx.handle().block_on(one.locks.mutex(&name).acquire()).unwrap();
@@ -174,7 +180,9 @@ fn storm_of_releases(ctx: &Ctx) {
 }
 
 fn storm_of_waiters(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let hold = one.mutex(&name).take();
     let mut waiters: Vec<_> =
         (0..60).map(|i| if i % 3 == 0 { &other } else { &one }.mutex(&name).start(Wait::Forever)).collect();

@@ -17,7 +17,9 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 fn refuses_new_acquires(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name, held_name) = (ctx.client(), primitive.name(ctx), primitive.name(ctx));
+    let client = ctx.client();
+    let name = primitive.name(ctx);
+    let held_name = primitive.name(ctx);
     let guard = primitive.lock(&client, &held_name).take();
     client.close();
     for wait in [Wait::Try, Wait::For(STEP_TIMEOUT), Wait::Timeout(STEP_TIMEOUT), Wait::Forever] {
@@ -34,7 +36,9 @@ fn refuses_new_acquires(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn ends_waits(ctx: &Ctx, primitive: Exclusive) {
-    let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = primitive.name(ctx);
     let blocker = primitive.lock(&other, &name).take();
     let waiters = [primitive.lock(&client, &name).start_waiting(), primitive.lock(&client, &name).start_waiting()];
     let start = Instant::now();
@@ -50,7 +54,8 @@ fn ends_waits(ctx: &Ctx, primitive: Exclusive) {
 
 /// `close` waits for the background releases of dropped guards.
 fn drains_what_was_dropped(ctx: &Ctx) {
-    let (client, other) = (ctx.client(), ctx.client());
+    let client = ctx.client();
+    let other = ctx.client();
     let names: Vec<_> = (0..50).map(|_| ctx.name_for(Kind::Mutex)).collect();
     let holds: Vec<_> = names.iter().map(|name| client.mutex(name).take()).collect();
     drop(holds);
@@ -63,7 +68,8 @@ fn drains_what_was_dropped(ctx: &Ctx) {
 
 /// Closing a client that was never used returns promptly, and doesn't affect other clients.
 fn of_an_unused_backend(ctx: &Ctx) {
-    let (client, start) = (ctx.client(), Instant::now());
+    let client = ctx.client();
+    let start = Instant::now();
     client.close();
     assert!(start.elapsed() < STEP_TIMEOUT);
     let error = client.mutex(&ctx.name()).get(Wait::Try).unwrap_err();

@@ -48,9 +48,12 @@ fn assert_ended(client: &Client, name: &str, id: &LeaseId, duration: Duration) {
 }
 
 fn an_extension_keeps_a_waiter_out(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let hold = client.mutex(&name).take();
-    let (token, waiter) = (hold.token(), ctx.client().mutex(&name).start_waiting());
+    let token = hold.token();
+    let waiter = ctx.client().mutex(&name).start_waiting();
     let id = hold.detach(ctx.lease()).unwrap();
     other.renew_lease(&name, &id, HOUR).unwrap();
     assert!(waiter.within(ctx.lease() + ROUNDING).is_none(), "the wait ended although the hold was extended");
@@ -65,7 +68,9 @@ fn an_extension_keeps_a_waiter_out(ctx: &Ctx) {
 }
 
 fn a_waiter_notices_a_shorter_lease(ctx: &Ctx) {
-    let (client, name, lease) = (ctx.client(), ctx.mutex_name(), shortest_lease(ctx));
+    let client = ctx.client();
+    let name = ctx.mutex_name();
+    let lease = shortest_lease(ctx);
     let id = client.mutex(&name).take().detach(HOUR).unwrap();
     let waiter = ctx.client().mutex(&name).start_waiting();
     let sent = std::time::Instant::now();
@@ -77,7 +82,9 @@ fn a_waiter_notices_a_shorter_lease(ctx: &Ctx) {
 }
 
 fn an_ended_hold_stays_ended(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let released = client.mutex(&name).take().detach(HOUR).unwrap();
     assert_ended(&client, &ctx.mutex_name(), &released, HOUR);
     assert_eq!(other.release_lease(&name, &released).unwrap(), Release::Released);
@@ -99,7 +106,9 @@ fn an_ended_hold_stays_ended(ctx: &Ctx) {
 
 /// Nobody else asks for the lock, so the server may still have the hold's entry.
 fn an_expired_hold_stays_ended(ctx: &Ctx) {
-    let (client, name, lease) = (ctx.client(), ctx.mutex_name(), shortest_lease(ctx));
+    let client = ctx.client();
+    let name = ctx.mutex_name();
+    let lease = shortest_lease(ctx);
     let id = client.mutex(&name).take().detach(lease).unwrap();
     std::thread::sleep(lease + ROUNDING);
     assert_ended(&client, &name, &id, HOUR);

@@ -67,7 +67,8 @@ fn no_permits(ctx: &Ctx) {
 
 fn lease_out_of_bounds(ctx: &Ctx) {
     let bounds = ctx.capabilities.lease.expect("this case requires leases");
-    let (client, name) = (ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let name = ctx.mutex_name();
     let too_short = bounds.min.saturating_sub(Duration::from_nanos(1));
     if too_short < bounds.min {
         assert_rejected(&client.mutex(&name).lease(too_short), ErrorKind::Misconfigured);
@@ -86,12 +87,14 @@ fn lease_out_of_bounds(ctx: &Ctx) {
 
 /// A backend without leases rejects a lock that sets a lease.
 fn lease_where_there_are_none(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let name = ctx.mutex_name();
     assert_rejected(&client.mutex(&name).lease(Duration::from_secs(30)), ErrorKind::Unsupported);
 }
 
 fn hold_at_most_zero(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let name = ctx.mutex_name();
     assert_rejected(&client.mutex(&name).hold_at_most(Duration::ZERO), ErrorKind::Misconfigured);
     client.mutex(&name).try_once().expect("the lock should still be free").release();
 }
@@ -111,7 +114,8 @@ fn no_names_at_once(ctx: &Ctx) {
 
 /// Using a feature that the backend's capabilities exclude fails with `Unsupported`.
 fn what_is_not_claimed_is_refused(ctx: &Ctx) {
-    let (client, capabilities) = (ctx.client(), &ctx.capabilities);
+    let client = ctx.client();
+    let capabilities = &ctx.capabilities;
     for kind in [Kind::Mutex, Kind::Reader, Kind::Writer, Kind::Upgradeable, Kind::Permit(2)] {
         if !capabilities.supports(kind.primitive()) {
             assert_rejected(&client.lock(kind, &ctx.name()), ErrorKind::Unsupported);

@@ -39,7 +39,9 @@ fn wait_for_holders(client: &Client, kind: &Kind, name: &str, count: usize) {
 }
 
 fn shows_the_holder(ctx: &Ctx, primitive: Exclusive) {
-    let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = primitive.name(ctx);
     let kind = match primitive.kind(&name) {
         Kind::MultiMutex(_) => Kind::Mutex,
         kind => kind,
@@ -64,7 +66,9 @@ fn shows_the_holder(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn shows_readers(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Writer));
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Writer);
     let first = client.reader(&name).take();
     let second = other.reader(&name).take();
     // A backend may report that there are readers, but not how many.
@@ -79,14 +83,17 @@ fn shows_readers(ctx: &Ctx) {
 }
 
 fn a_free_name_has_no_holder(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let name = ctx.mutex_name();
     assert_eq!(holder_count(&client, &Kind::Mutex, &name), 0, "an unused name should have no holders");
     client.mutex(&name).take().release();
     wait_for_holders(&client, &Kind::Mutex, &name, 0);
 }
 
 fn list_has_what_is_held(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let physical = client.locks.physical_name(&name, Kind::Mutex.primitive()).unwrap();
     let listed_holders = |client: &Client| {
         let listed = client.list().unwrap_or_else(|error| panic!("list: {error}"));
@@ -109,7 +116,9 @@ fn force_release_breaks_a_hold(ctx: &Ctx, primitive: Exclusive) {
     if primitive == Exclusive::Semaphore5 {
         return ctx.skip("a force release ends all holds of a semaphore, including the four of the other client");
     }
-    let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = primitive.name(ctx);
     let hold = primitive.lock(&client, &name).take();
     let kind = match primitive.kind(&name) {
         Kind::MultiMutex(_) => Kind::Mutex,
@@ -131,7 +140,9 @@ fn force_release_breaks_a_hold(ctx: &Ctx, primitive: Exclusive) {
 
 /// The holder learns of a force release.
 fn force_release_tells_the_holder(ctx: &Ctx) {
-    let (client, other, name) = (ctx.short_lease_client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.short_lease_client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let hold = client.mutex(&name).take();
     assert_eq!(hold.lost_within(Duration::from_millis(20)), None);
     assert_eq!(other.force_release(&Kind::Mutex, &name).unwrap().len(), 1);
@@ -141,7 +152,9 @@ fn force_release_tells_the_holder(ctx: &Ctx) {
 }
 
 fn force_release_lets_a_waiter_in(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let hold = client.mutex(&name).take();
     let waiter = other.mutex(&name).start_waiting();
     assert!(waiter.is_waiting());
@@ -152,7 +165,8 @@ fn force_release_lets_a_waiter_in(ctx: &Ctx) {
 }
 
 fn force_release_of_a_free_name(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let name = ctx.mutex_name();
     assert_eq!(client.force_release(&Kind::Mutex, &name).unwrap(), []);
     client.mutex(&name).take().release();
     assert_eq!(client.force_release(&Kind::Mutex, &name).unwrap(), []);

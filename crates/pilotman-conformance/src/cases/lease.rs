@@ -45,7 +45,9 @@ fn is_renewed_while_held(ctx: &Ctx, primitive: Exclusive) {
     if primitive == Exclusive::MultiMutex {
         return ctx.skip("a list of mutexes has no lease option");
     }
-    let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = primitive.name(ctx);
     let hold = with_short_lease(ctx, primitive.lock(&client, &name)).take();
     let start = Instant::now();
     while start.elapsed() < ctx.lease() * 3 / 2 {
@@ -63,7 +65,9 @@ fn is_renewed_while_held(ctx: &Ctx, primitive: Exclusive) {
 
 /// A holder that can't renew learns of its loss before another client gets the lock.
 fn loss_is_told_before_others_hold(ctx: &Ctx) {
-    let ((client, faults), other, name) = (ctx.faulty(), ctx.client(), ctx.mutex_name());
+    let (client, faults) = ctx.faulty();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let hold = client.mutex(&name).lease(ctx.lease()).take();
     // From now on, no renewal and no release reaches the backend.
     faults.hang_all();
@@ -82,8 +86,11 @@ fn loss_is_told_before_others_hold(ctx: &Ctx) {
 }
 
 fn a_transient_failure_loses_nothing(ctx: &Ctx) {
-    let ((client, faults), other, name) = (ctx.faulty(), ctx.client(), ctx.mutex_name());
-    let (hold, start) = (client.mutex(&name).lease(ctx.lease()).take(), Instant::now());
+    let (client, faults) = ctx.faulty();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
+    let hold = client.mutex(&name).lease(ctx.lease()).take();
+    let start = Instant::now();
     faults.fail(Operation::Renew, Error::unavailable("rejected by the test"));
     eventually(ctx.lease(), "the hold is at risk after a failed renewal", || match hold.state() {
         HoldState::AtRisk => Ok(()),
@@ -102,7 +109,9 @@ fn a_transient_failure_loses_nothing(ctx: &Ctx) {
 }
 
 fn a_renewal_never_recreates_a_hold(ctx: &Ctx) {
-    let ((client, faults), other, name) = (ctx.faulty(), ctx.client(), ctx.mutex_name());
+    let (client, faults) = ctx.faulty();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let lock = client.mutex(&name).lease(ctx.lease());
     let hold = lock.take();
     // The loss notification may never arrive, in which case the next renewal detects the loss.
@@ -121,7 +130,9 @@ fn a_renewal_never_recreates_a_hold(ctx: &Ctx) {
 
 /// A renewal that reaches the server after the release doesn't re-create the hold.
 fn a_late_renewal_does_not_resurrect(ctx: &Ctx) {
-    let ((client, faults), other, name) = (ctx.faulty(), ctx.client(), ctx.mutex_name());
+    let (client, faults) = ctx.faulty();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let hold = client.mutex(&name).lease(ctx.lease()).take();
     // Delay renewals, so that one reaches the server after the release below.
     faults.delay(Operation::Renew, ctx.lease() / 8);
@@ -138,7 +149,8 @@ fn a_late_renewal_does_not_resurrect(ctx: &Ctx) {
 
 /// The time that `Guard::remaining` reports stays between zero and the lease, and a renewal increases it.
 fn remaining_is_within_the_lease(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let name = ctx.mutex_name();
     let hold = client.mutex(&name).lease(ctx.lease()).take();
     let mut last = hold.guard().remaining().expect("a leased hold should have a deadline");
     assert!(last <= ctx.lease() && last > ctx.lease() / 2, "{last:?} of {:?}", ctx.lease());
@@ -156,7 +168,9 @@ fn remaining_is_within_the_lease(ctx: &Ctx) {
 }
 
 fn is_renewed_while_the_callers_runtime_is_blocked(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let runtime = tokio::runtime::Builder::new_current_thread().build().expect("can't build a runtime");
     runtime.block_on(async {
         let guard = client.locks.mutex(&name).lease(ctx.lease()).acquire().await.unwrap();

@@ -30,7 +30,9 @@ pub(super) const CASES: &[Case] = &[
 
 /// A loss is reported to the holder.
 fn is_told(ctx: &Ctx, primitive: Exclusive) {
-    let (client, other, name) = (ctx.short_lease_client(), ctx.client(), primitive.name(ctx));
+    let client = ctx.short_lease_client();
+    let other = ctx.client();
+    let name = primitive.name(ctx);
     let lock = primitive.lock(&client, &name);
     let hold = lock.take();
     assert_eq!(hold.lost_within(Duration::from_millis(50)), None, "the lock should not be lost yet");
@@ -55,7 +57,8 @@ fn is_told(ctx: &Ctx, primitive: Exclusive) {
 
 /// A loss is reported even if it happened before the holder began to watch for one.
 fn before_anybody_listened_is_told(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name) = (ctx.short_lease_client(), primitive.name(ctx));
+    let client = ctx.short_lease_client();
+    let name = primitive.name(ctx);
     let lock = primitive.lock(&client, &name);
     let hold = lock.take();
     if !ctx.lose(&lock, &hold) {
@@ -68,7 +71,8 @@ fn before_anybody_listened_is_told(ctx: &Ctx, primitive: Exclusive) {
 
 /// A release is not reported as a loss.
 fn is_not_told_after_a_release(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let name = primitive.name(ctx);
     for watched in [true, false] {
         let hold = primitive.lock(&client, &name).take();
         if watched {
@@ -83,7 +87,8 @@ fn is_not_told_after_a_release(ctx: &Ctx, primitive: Exclusive) {
 
 /// Releasing a lock doesn't complete a task that is waiting for its loss.
 fn release_while_watched(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let name = ctx.mutex_name();
     for _ in 0..20 {
         let hold = client.mutex(&name).take();
         let watcher = ctx.handle().spawn(hold.guard().lost());
@@ -96,7 +101,9 @@ fn release_while_watched(ctx: &Ctx) {
 
 /// Releasing or dropping a lost hold doesn't affect the next holder.
 fn a_late_release_spares_the_next_holder(ctx: &Ctx) {
-    let (client, other, name) = (ctx.short_lease_client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.short_lease_client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     for dropped in [true, false] {
         let lock = client.mutex(&name);
         let lost_hold = lock.take();
@@ -118,7 +125,8 @@ fn a_late_release_spares_the_next_holder(ctx: &Ctx) {
 
 /// A loss cancels the future that `run` executes under the lock.
 fn ends_the_work(ctx: &Ctx) {
-    let (client, name) = (ctx.short_lease_client(), ctx.mutex_name());
+    let client = ctx.short_lease_client();
+    let name = ctx.mutex_name();
     let lock = client.mutex(&name);
     let (sender, started) = std::sync::mpsc::channel();
     let mutex = client.locks.mutex(&name);
@@ -151,7 +159,8 @@ fn is_told_after_the_work(ctx: &Ctx) {
     if !ctx.capabilities.force_release {
         return ctx.skip("the case needs `force_release`, because `run` hides the guard from the `lose` hook");
     }
-    let (client, name) = (ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let name = ctx.mutex_name();
     let mutex = pilotman_core::blocking::Locks::from(client.locks.clone()).mutex(&name);
     let error = mutex
         .run(|held| {
@@ -168,7 +177,8 @@ fn is_told_after_the_work(ctx: &Ctx) {
 
 /// If the lock is not lost, `run` returns the result of its closure.
 fn work_without_loss_returns(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let name = ctx.mutex_name();
     let async_mutex = client.locks.mutex(&name);
     let blocking = pilotman_core::blocking::Locks::from(client.locks.clone()).mutex(&name);
     let result = match ctx.form {
@@ -180,7 +190,9 @@ fn work_without_loss_returns(ctx: &Ctx) {
 }
 
 fn hold_at_most(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let limit = Duration::from_millis(300);
     let start = Instant::now();
     let hold = client.mutex(&name).hold_at_most(limit).take();

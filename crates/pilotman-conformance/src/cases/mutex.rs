@@ -27,7 +27,9 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 fn basic(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name, other_name) = (ctx.client(), primitive.name(ctx), primitive.name(ctx));
+    let client = ctx.client();
+    let name = primitive.name(ctx);
+    let other_name = primitive.name(ctx);
     let lock = primitive.lock(&client, &name);
     let hold = lock.take();
     assert_eq!(hold.state(), HoldState::Held);
@@ -41,7 +43,8 @@ fn basic(ctx: &Ctx, primitive: Exclusive) {
 
 /// Each kind of [`Wait`] acquires a free lock. `Wait::For` is also tried with the largest possible limit.
 fn four_ways_to_acquire(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let name = primitive.name(ctx);
     for wait in
         [Wait::Try, Wait::For(STEP_TIMEOUT), Wait::Timeout(STEP_TIMEOUT), Wait::Forever, Wait::For(Duration::MAX)]
     {
@@ -56,7 +59,9 @@ fn four_ways_to_acquire(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn excludes_other_clients(ctx: &Ctx, primitive: Exclusive) {
-    let (one, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = primitive.name(ctx);
     let hold = primitive.lock(&one, &name).take();
     primitive.lock(&other, &name).assert_contended();
     hold.release();
@@ -66,7 +71,9 @@ fn excludes_other_clients(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn drop_releases(ctx: &Ctx, primitive: Exclusive) {
-    let (one, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = primitive.name(ctx);
     for _ in 0..10 {
         drop(primitive.lock(&one, &name).take());
         drop(primitive.lock(&other, &name).take());
@@ -74,7 +81,9 @@ fn drop_releases(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn a_waiter_gets_it(ctx: &Ctx, primitive: Exclusive) {
-    let (one, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = primitive.name(ctx);
     for client in [&one, &other] {
         let hold = primitive.lock(&one, &name).take();
         let waiter = primitive.lock(client, &name).start_waiting();
@@ -86,7 +95,8 @@ fn a_waiter_gets_it(ctx: &Ctx, primitive: Exclusive) {
 
 /// A `Held` handle (the *witness*) that outlives its hold neither reports the next hold's state nor affects that hold.
 fn an_old_witness_is_harmless(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let name = primitive.name(ctx);
     let lock = primitive.lock(&client, &name);
     let hold = lock.take();
     let old = hold.guard().held();
@@ -104,7 +114,9 @@ fn an_old_witness_is_harmless(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn timeouts(ctx: &Ctx, primitive: Exclusive) {
-    let (one, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = primitive.name(ctx);
     let hold = primitive.lock(&one, &name).take();
     for client in [&one, &other] {
         primitive.lock(client, &name).assert_times_out(Duration::from_millis(200));
@@ -116,7 +128,8 @@ fn timeouts(ctx: &Ctx, primitive: Exclusive) {
 
 /// Timeouts of a few milliseconds don't fire early.
 fn milliseconds_count(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let name = primitive.name(ctx);
     let hold = primitive.lock(&client, &name).take();
     for millis in [1, 30, 70] {
         primitive.lock(&client, &name).assert_times_out(Duration::from_millis(millis));
@@ -125,10 +138,13 @@ fn milliseconds_count(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn cancelled_wait(ctx: &Ctx, primitive: Exclusive) {
-    let (one, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = primitive.name(ctx);
     let hold = primitive.lock(&one, &name).take();
     for client in [&one, &other] {
-        let (waiter, start) = (primitive.lock(client, &name).start_waiting(), Instant::now());
+        let waiter = primitive.lock(client, &name).start_waiting();
+        let start = Instant::now();
         if let Some(outcome) = waiter.cancel() {
             // Only a blocking call returns a result. A dropped future doesn't.
             let error = outcome.result.expect_err("a cancelled wait should fail");
@@ -143,7 +159,8 @@ fn cancelled_wait(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn cancelled_before_the_call(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let name = primitive.name(ctx);
     let cancel = CancelToken::new();
     cancel.cancel();
     for wait in [Wait::Forever, Wait::Timeout(STEP_TIMEOUT), Wait::For(STEP_TIMEOUT)] {
@@ -154,7 +171,8 @@ fn cancelled_before_the_call(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn dropped_before_the_first_poll(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let name = primitive.name(ctx);
     // A future that is never polled does nothing.
     match primitive {
         Exclusive::Mutex => drop(client.locks.mutex(&name).acquire()),

@@ -19,7 +19,8 @@ pub(super) const CASES: &[Case] = &[
 
 /// Checks that all these names can be held at once, and that a second client is then blocked on each of them.
 fn assert_distinct_locks(ctx: &Ctx, primitive: Exclusive, names: &[String]) {
-    let (one, other) = (ctx.client(), ctx.client());
+    let one = ctx.client();
+    let other = ctx.client();
     let hold = |name: &String| {
         primitive.prepare_name(ctx, name);
         primitive
@@ -59,7 +60,9 @@ fn ten_thousand_characters(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn odd_names_are_different_locks(ctx: &Ctx, primitive: Exclusive) {
-    let (one, other, base) = (ctx.long_lease_client(), ctx.client(), ctx.name());
+    let one = ctx.long_lease_client();
+    let other = ctx.client();
+    let base = ctx.name();
     const UNUSUAL_PARTS: &[&str] = &[
         "",
         " ",
@@ -155,7 +158,8 @@ fn odd_names_are_different_locks(ctx: &Ctx, primitive: Exclusive) {
 
 /// Two names are different locks even if one is a prefix of the other.
 fn a_prefix_is_another_name(ctx: &Ctx) {
-    let (client, base) = (ctx.client(), ctx.name());
+    let client = ctx.client();
+    let base = ctx.name();
     let names: Vec<_> = (0..40).map(|length| format!("{base}{}", "-".repeat(length))).collect();
     let holds: Vec<_> = names
         .iter()
@@ -177,7 +181,9 @@ fn a_prefix_is_another_name(ctx: &Ctx) {
 
 /// A mutex, a reader-writer lock and a semaphore with the same name don't block each other.
 fn kinds_under_one_name(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let mut kinds = vec![Kind::Mutex];
     if ctx.capabilities.rw_lock {
         kinds.push(Kind::Writer);
@@ -200,7 +206,9 @@ fn kinds_under_one_name(ctx: &Ctx) {
 }
 
 fn physical_names_are_stable(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let physical =
         |client: &crate::api::Client, name: &str| client.locks.physical_name(name, Kind::Mutex.primitive()).unwrap();
     assert_eq!(physical(&one, &name), physical(&other, &name));
@@ -212,7 +220,8 @@ fn physical_names_are_stable(ctx: &Ctx) {
 
 /// A lock's name and its physical name refer to the same lock.
 fn physical_name_is_same_lock(ctx: &Ctx) {
-    let (one, other) = (ctx.client(), ctx.client());
+    let one = ctx.client();
+    let other = ctx.client();
     let physical_client = other.with_physical_names();
     for kind in [Kind::Mutex, Kind::Writer, Kind::Permit(1)] {
         if !ctx.capabilities.supports(kind.primitive()) {

@@ -27,7 +27,8 @@ fn freed_within(ctx: &Ctx) -> Duration {
 }
 
 fn excludes(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let name = primitive.name(ctx);
     let lock = primitive.lock(&client, &name);
     let child = ChildProcess::start(ctx, lock.kind(), &name, &Task::Hold);
     child.wait_until_acquired();
@@ -40,7 +41,8 @@ fn excludes(ctx: &Ctx, primitive: Exclusive) {
 
 /// A child process waits while this process holds the lock.
 fn waits_for_us(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let name = primitive.name(ctx);
     let hold = primitive.lock(&client, &name).take();
     let child = ChildProcess::start(ctx, &primitive.kind(&name), &name, &Task::Hold);
     assert!(child.is_silent_for(Duration::from_millis(300)), "the child should wait for this process");
@@ -59,7 +61,8 @@ fn start_child_and_waiter(ctx: &Ctx, lock: &Lock) -> (ChildProcess, Pending) {
 }
 
 fn exit_without_release(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let name = primitive.name(ctx);
     let (mut child, waiter) = start_child_and_waiter(ctx, &primitive.lock(&client, &name));
     let start = Instant::now();
     child.exit_without_releasing();
@@ -70,7 +73,8 @@ fn exit_without_release(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn kill(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let name = primitive.name(ctx);
     let (mut child, waiter) = start_child_and_waiter(ctx, &primitive.lock(&client, &name));
     let start = Instant::now();
     child.kill();
@@ -83,7 +87,8 @@ fn kill(ctx: &Ctx, primitive: Exclusive) {
 fn kill_in_real_time(ctx: &Ctx) {
     let (mut child, waiter) = start_child_and_waiter(ctx, &ctx.client().mutex(&ctx.mutex_name()));
     child.kill();
-    let (start, claimed) = (Instant::now(), freed_within(ctx));
+    let start = Instant::now();
+    let claimed = freed_within(ctx);
     let (hold, acquired_at) = waiter.hold_within(claimed + STEP_TIMEOUT);
     let took = acquired_at.saturating_duration_since(start);
     assert!(took < claimed + SLACK, "free {took:?} after the kill, but the backend claims {claimed:?}");

@@ -53,7 +53,8 @@ fn prune_job(locks: &Locks, name: &str) {
 
 fn removes_only_old_records(ctx: &Ctx) {
     let Some(pruner) = pruner(ctx) else { return };
-    let (locks, name) = (Locks::from(ctx.client().locks), ctx.mutex_name());
+    let locks = Locks::from(ctx.client().locks);
+    let name = ctx.mutex_name();
     let token = run_job(&locks, &name);
     for older_than in [HOUR, Duration::MAX] {
         assert!(pruner.prune(older_than).unwrap().iter().all(|leftover| leftover.age >= older_than));

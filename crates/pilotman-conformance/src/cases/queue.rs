@@ -36,7 +36,8 @@ fn acquisition_order(waiters: Vec<crate::api::Pending>) -> Vec<usize> {
 }
 
 fn first_in_first_out_in_a_process(ctx: &Ctx, primitive: Exclusive) {
-    let (client, name) = (ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let name = primitive.name(ctx);
     let hold = primitive.lock(&client, &name).take();
     let waiters: Vec<_> = (0..6).map(|_| primitive.lock(&client, &name).start_waiting()).collect();
     assert!(waiters.iter().all(|waiter| waiter.is_waiting()));
@@ -45,7 +46,8 @@ fn first_in_first_out_in_a_process(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn first_in_first_out_between_clients(ctx: &Ctx) {
-    let (clients, name) = ([ctx.client(), ctx.client(), ctx.client(), ctx.client()], ctx.mutex_name());
+    let clients = [ctx.client(), ctx.client(), ctx.client(), ctx.client()];
+    let name = ctx.mutex_name();
     let hold = clients[0].mutex(&name).take();
     // Queue the holder's own client first. A local hand-off would serve that client first wherever it had queued.
     let mut waiters = vec![clients[0].mutex(&name).start_waiting()];
@@ -85,8 +87,11 @@ fn others_get_a_turn(ctx: &Ctx) {
     if ctx.capabilities.waiting == pilotman_core::Waiting::Poll {
         return ctx.skip("a polling waiter may miss every moment in which a busy lock is free");
     }
-    let (busy, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
-    let (stop, rounds) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let busy = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
+    let stop = AtomicBool::new(false);
+    let rounds = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         // The busy client always has a waiter, so it could keep the lock for itself.
         for _ in 0..4 {
@@ -104,7 +109,8 @@ fn others_get_a_turn(ctx: &Ctx) {
         drop(other.mutex(&ctx.mutex_name()).get(Wait::For(STEP_TIMEOUT * 2)));
         let mut hand_offs_waited = Vec::new();
         for _ in 0..5 {
-            let (before, start) = (rounds.load(Ordering::SeqCst), Instant::now());
+            let before = rounds.load(Ordering::SeqCst);
+            let start = Instant::now();
             let got = other.mutex(&name).get(Wait::For(STEP_TIMEOUT * 2));
             let waited = rounds.load(Ordering::SeqCst) - before;
             if !matches!(got, Ok(Some(_))) {
@@ -124,7 +130,8 @@ fn others_get_a_turn(ctx: &Ctx) {
         // After 16 local hand-offs, the busy client releases the lock at the backend, where any client can get it. If
         // the backend has no queue, the other client might miss some of these releases, so the bound is higher.
         // Check the median, because a busy machine causes outliers.
-        let (median, bound) = (hand_offs_waited[2], if ctx.capabilities.fifo { 40 } else { 600 });
+        let median = hand_offs_waited[2];
+        let bound = if ctx.capabilities.fifo { 40 } else { 600 };
         assert!(
             median <= bound,
             "another client waited for {hand_offs_waited:?} hand-offs; the median must be at most {bound}"
@@ -133,7 +140,8 @@ fn others_get_a_turn(ctx: &Ctx) {
 }
 
 fn many_waiters_on_one_name(ctx: &Ctx) {
-    let (clients, name) = ([ctx.client(), ctx.client()], ctx.mutex_name());
+    let clients = [ctx.client(), ctx.client()];
+    let name = ctx.mutex_name();
     let count = ctx.under_test.waiters;
     let hold = clients[0].mutex(&name).take();
     let waiters: Vec<_> = (0..count)
@@ -165,7 +173,9 @@ fn many_waiters_on_one_name(ctx: &Ctx) {
 }
 
 fn many_names_at_once(ctx: &Ctx) {
-    let (count, client, base) = (ctx.under_test.names, ctx.long_lease_client(), ctx.name());
+    let count = ctx.under_test.names;
+    let client = ctx.long_lease_client();
+    let base = ctx.name();
     if let Some(reason) = raise_file_limit(count) {
         return ctx.skip(reason);
     }
@@ -226,7 +236,8 @@ fn raise_file_limit(locks: usize) -> Option<String> {
 
 /// Waiters with different options are in separate lock queues, and both get the lock.
 fn options_do_not_mix(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let name = ctx.mutex_name();
     let long = Duration::from_secs(3600);
     let hold = client.mutex(&name).take();
     let limited = client.mutex(&name).hold_at_most(long).start_waiting();

@@ -44,7 +44,8 @@ async fn leader(election: &Election) -> Option<(String, u64)> {
 
 fn has_one_leader(ctx: &Ctx) {
     let name = ctx.mutex_name();
-    let (one, other) = (locks(ctx).election(&name), locks(ctx).election(&name));
+    let one = locks(ctx).election(&name);
+    let other = locks(ctx).election(&name);
     ctx.handle().block_on(async {
         assert_eq!(leader(&other).await, None);
         let first = one.campaign("one").await.unwrap();
@@ -52,7 +53,8 @@ fn has_one_leader(ctx: &Ctx) {
         assert!(other.try_campaign_for("other", Duration::ZERO).await.unwrap().is_none());
         first.proclaim("one, ready").await.unwrap();
         assert_eq!(leader(&other).await, Some(("one, ready".into(), first.token())));
-        let (token, term) = (first.token(), first.term());
+        let token = first.token();
+        let term = first.term();
         assert_eq!(first.resign().await.unwrap(), Release::Released);
         assert_eq!(leader(&other).await, None);
         assert_eq!(term.proclaim("late").await.unwrap_err().kind(), ErrorKind::Lost);
@@ -139,7 +141,8 @@ fn value_may_be_any_text(ctx: &Ctx) {
 /// An election works through the blocking API.
 fn blocking_form_leads(ctx: &Ctx) {
     let name = ctx.mutex_name();
-    let (one, other) = (locks(ctx), locks(ctx));
+    let one = locks(ctx);
+    let other = locks(ctx);
     let election = pilotman_core::blocking::Locks::from(one).election(&name);
     let other = pilotman_core::blocking::Locks::from(other).election(&name);
     let mut observer = other.observe();
@@ -159,7 +162,8 @@ type JobResult = Result<u32, std::fmt::Error>;
 
 fn is_skipped_while_held(ctx: &Ctx) {
     let name = ctx.mutex_name();
-    let (one, other) = (locks(ctx), locks(ctx));
+    let one = locks(ctx);
+    let other = locks(ctx);
     ctx.handle().block_on(async {
         let rival = || async {
             let job = other.mutex(&name).job().skip_if_held();
@@ -175,7 +179,8 @@ fn is_skipped_while_held(ctx: &Ctx) {
 
 fn runs_once_in_its_interval(ctx: &Ctx) {
     let name = ctx.mutex_name();
-    let (one, other) = (locks(ctx), locks(ctx));
+    let one = locks(ctx);
+    let other = locks(ctx);
     ctx.handle().block_on(async {
         let job = |locks: &Locks| locks.mutex(&name).job().at_least(HOUR);
         assert_eq!(job(&other).last_run().await.unwrap(), None);

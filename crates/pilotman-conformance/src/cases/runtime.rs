@@ -34,7 +34,9 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 fn drop_in_a_plain_thread(ctx: &Ctx, primitive: Exclusive) {
-    let (client, other, name) = (ctx.client(), ctx.client(), primitive.name(ctx));
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = primitive.name(ctx);
     for _ in 0..5 {
         let hold = primitive.lock(&client, &name).take();
         std::thread::spawn(move || drop(hold)).join().expect("dropping a guard panicked");
@@ -45,7 +47,9 @@ fn drop_in_a_plain_thread(ctx: &Ctx, primitive: Exclusive) {
 fn drop_while_the_runtime_shuts_down(ctx: &Ctx) {
     let other = ctx.client();
     for in_background in [true, false] {
-        let (client, held_name, awaited_name) = (ctx.client(), ctx.mutex_name(), ctx.mutex_name());
+        let client = ctx.client();
+        let held_name = ctx.mutex_name();
+        let awaited_name = ctx.mutex_name();
         let blocker = other.mutex(&awaited_name).take();
         let runtime =
             Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("can't build a runtime");
@@ -72,7 +76,8 @@ fn drop_while_the_runtime_shuts_down(ctx: &Ctx) {
 }
 
 fn two_runtimes_share_locks(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let name = ctx.mutex_name();
     let runtimes = [(); 2]
         .map(|()| Builder::new_multi_thread().worker_threads(1).enable_all().build().expect("can't build a runtime"));
     let tasks: Vec<_> = (0..40)
@@ -102,7 +107,9 @@ fn two_runtimes_share_locks(ctx: &Ctx) {
 }
 
 fn a_runtime_without_timers_or_io(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let runtime = Builder::new_current_thread().build().expect("can't build a runtime");
     let hold = other.mutex(&name).take();
     let mutex = client.locks.mutex(&name);
@@ -126,7 +133,9 @@ fn a_runtime_without_timers_or_io(ctx: &Ctx) {
 
 /// Dropping a guard releases the lock even while the caller's runtime is blocked.
 fn a_blocked_runtime_is_no_obstacle(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let runtime = Builder::new_current_thread().enable_all().build().expect("can't build a runtime");
     runtime.block_on(async {
         let guard = client.locks.mutex(&name).acquire().await.unwrap();
@@ -139,7 +148,9 @@ fn a_blocked_runtime_is_no_obstacle(ctx: &Ctx) {
 }
 
 fn blocking_calls_inside_a_runtime(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let hold = other.mutex(&name).take();
     let locks = pilotman_core::blocking::Locks::from(client.locks.clone());
     let task = ctx.handle().spawn({
@@ -160,7 +171,8 @@ fn blocking_calls_inside_a_runtime(ctx: &Ctx) {
 
 /// A hold or a wait continues after its client is dropped.
 fn locks_outlive_their_handles(ctx: &Ctx) {
-    let (other, name) = (ctx.client(), ctx.mutex_name());
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let hold = {
         let client = ctx.client();
         client.mutex(&name).take()
@@ -177,7 +189,9 @@ fn locks_outlive_their_handles(ctx: &Ctx) {
 }
 
 fn drop_while_panicking(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let hold = client.mutex(&name).take();
     let unwound = std::thread::spawn(move || {
         let _hold = hold;

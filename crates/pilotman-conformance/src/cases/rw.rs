@@ -18,7 +18,9 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 fn multiple_readers_single_writer(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Writer));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Writer);
     let first = one.reader(&name).take();
     let second = one.reader(&name).try_once().expect("readers from one client should coexist");
     let third = other.reader(&name).try_once().expect("readers from two clients should coexist");
@@ -38,7 +40,9 @@ fn multiple_readers_single_writer(ctx: &Ctx) {
 }
 
 fn a_blocked_writer_waits_for_all_readers(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Writer));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Writer);
     for client in [&one, &other] {
         let first = one.reader(&name).take();
         let second = other.reader(&name).take();
@@ -52,7 +56,9 @@ fn a_blocked_writer_waits_for_all_readers(ctx: &Ctx) {
 }
 
 fn blocked_readers_come_in_together(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Writer));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Writer);
     let writer = one.writer(&name).take();
     let waiting =
         [one.reader(&name).start_waiting(), one.reader(&name).start_waiting(), other.reader(&name).start_waiting()];
@@ -64,7 +70,9 @@ fn blocked_readers_come_in_together(ctx: &Ctx) {
 }
 
 fn a_waiting_writer_goes_first(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Writer));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Writer);
     for client in [&one, &other] {
         let reader = one.reader(&name).take();
         let writer = client.writer(&name).start_waiting();
@@ -82,7 +90,9 @@ fn a_waiting_writer_goes_first(ctx: &Ctx) {
 }
 
 fn a_writer_that_gave_up_keeps_nobody_out(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Writer));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Writer);
     let reader = one.reader(&name).take();
     for client in [&one, &other] {
         client.writer(&name).assert_times_out(Duration::from_millis(50));
@@ -95,7 +105,9 @@ fn a_writer_that_gave_up_keeps_nobody_out(ctx: &Ctx) {
 }
 
 fn many_readers(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Writer));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Writer);
     let readers: Vec<_> = (0..100).map(|i| if i % 2 == 0 { &one } else { &other }.reader(&name).take()).collect();
     one.writer(&name).assert_contended();
     let writer = other.writer(&name).start_waiting();
@@ -105,7 +117,8 @@ fn many_readers(ctx: &Ctx) {
 
 /// A read lock can be acquired with each of the four kinds of [`Wait`].
 fn four_ways_to_read(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.name_for(Kind::Writer));
+    let client = ctx.client();
+    let name = ctx.name_for(Kind::Writer);
     for wait in [Wait::Try, Wait::For(STEP_TIMEOUT), Wait::Timeout(STEP_TIMEOUT), Wait::Forever] {
         let reader =
             client.reader(&name).get(wait).unwrap().unwrap_or_else(|| panic!("{wait:?} did not get a free lock"));

@@ -28,11 +28,16 @@ fn tells_its_permits(ctx: &Ctx) {
 
 /// Ten threads compete for three permits. There are never more than three holders.
 fn concurrency(ctx: &Ctx) {
-    let (clients, name) = ([ctx.client(), ctx.client()], ctx.name_for(Kind::Permit(3)));
-    let (holders, peak) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let clients = [ctx.client(), ctx.client()];
+    let name = ctx.name_for(Kind::Permit(3));
+    let holders = AtomicUsize::new(0);
+    let peak = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for thread in 0..10 {
-            let (client, name, holders, peak) = (&clients[thread % 2], &name, &holders, &peak);
+            let client = &clients[thread % 2];
+            let name = &name;
+            let holders = &holders;
+            let peak = &peak;
             scope.spawn(move || {
                 for _ in 0..25 {
                     let hold = client.semaphore(name, 3).take();
@@ -51,7 +56,9 @@ fn concurrency(ctx: &Ctx) {
 
 /// All permits can be held at once, and each release frees exactly one.
 fn drain(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Permit(4)));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Permit(4));
     let mut permits: Vec<_> = [&one, &other, &one, &other].map(|client| client.semaphore(&name, 4).take()).into();
     one.semaphore(&name, 4).assert_contended();
     other.semaphore(&name, 4).assert_contended();
@@ -65,7 +72,8 @@ fn drain(ctx: &Ctx) {
 }
 
 fn many_permits_and_a_long_name(ctx: &Ctx) {
-    let (one, other) = (ctx.client(), ctx.client());
+    let one = ctx.client();
+    let other = ctx.client();
     let name = format!("{}-{}", ctx.name(), "n".repeat(1000));
     for count in [i32::MAX as u32, u32::MAX] {
         ctx.track(Kind::Permit(count), &name);
@@ -95,7 +103,9 @@ fn parallelism(ctx: &Ctx) {
 
 /// Each release lets exactly one waiter acquire a permit.
 fn each_release_lets_one_in(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Permit(2)));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Permit(2));
     let first = one.semaphore(&name, 2).take();
     let second = other.semaphore(&name, 2).take();
     let waiters = [one.semaphore(&name, 2).start_waiting(), other.semaphore(&name, 2).start_waiting()];

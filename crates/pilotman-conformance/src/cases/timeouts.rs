@@ -35,7 +35,9 @@ fn attempts(faults: &Faults) -> usize {
 
 /// An acquire with a timeout of zero makes exactly one attempt.
 fn zero_is_one_attempt(ctx: &Ctx) {
-    let ((client, faults), other, name) = (ctx.faulty(), ctx.client(), ctx.mutex_name());
+    let (client, faults) = ctx.faulty();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     for held in [true, false] {
         let hold = held.then(|| other.mutex(&name).take());
         for wait in [Wait::Try, Wait::For(Duration::ZERO), Wait::Timeout(Duration::ZERO)] {
@@ -62,12 +64,14 @@ fn zero_is_one_attempt(ctx: &Ctx) {
 }
 
 fn a_hung_server_does_not_hang_an_acquire(ctx: &Ctx) {
-    let ((client, faults), name) = (ctx.faulty(), ctx.mutex_name());
+    let (client, faults) = ctx.faulty();
+    let name = ctx.mutex_name();
     for operation in [Operation::TryAcquire, Operation::Enqueue, Operation::Watch] {
         faults.hang(operation);
     }
     for millis in [20, 200] {
-        let (limit, start) = (Duration::from_millis(millis), Instant::now());
+        let limit = Duration::from_millis(millis);
+        let start = Instant::now();
         let got = client.mutex(&name).get(Wait::For(limit));
         let took = start.elapsed();
         let error = got.expect_err("an outage must not look like contention");
@@ -81,7 +85,8 @@ fn a_hung_server_does_not_hang_an_acquire(ctx: &Ctx) {
 
 /// A wait that times out during an outage reports the outage, not contention.
 fn outage_is_no_contention(ctx: &Ctx) {
-    let ((client, faults), name) = (ctx.faulty(), ctx.mutex_name());
+    let (client, faults) = ctx.faulty();
+    let name = ctx.mutex_name();
     // Acquire once, so that the outage hits a client that has already reached the server.
     client.mutex(&name).take().release();
     let limit = Duration::from_millis(100);
@@ -111,14 +116,17 @@ fn outage_is_no_contention(ctx: &Ctx) {
 
 /// A wait for a held lock reports contention, not an outage.
 fn contention_is_no_outage(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let hold = other.mutex(&name).take();
     let limit = Duration::from_millis(200);
     client.mutex(&name).assert_times_out(limit);
     std::thread::scope(|scope| {
         // Later callers queue behind a caller whose request is in flight.
         for pause in [0, 20, 100] {
-            let (client, name) = (&client, &name);
+            let client = &client;
+            let name = &name;
             scope.spawn(move || {
                 std::thread::sleep(Duration::from_millis(pause));
                 client.mutex(name).assert_times_out(limit);
@@ -130,7 +138,8 @@ fn contention_is_no_outage(ctx: &Ctx) {
 
 /// A non-waiting acquire fails in time if the server hangs.
 fn a_hung_server_does_not_hang_one_attempt(ctx: &Ctx) {
-    let ((client, faults), name) = (ctx.faulty(), ctx.mutex_name());
+    let (client, faults) = ctx.faulty();
+    let name = ctx.mutex_name();
     faults.hang(Operation::TryAcquire);
     let start = Instant::now();
     let error = client.mutex(&name).get(Wait::Try).expect_err("the call should fail without a response");
@@ -142,7 +151,8 @@ fn a_hung_server_does_not_hang_one_attempt(ctx: &Ctx) {
 }
 
 fn a_hung_server_does_not_hang_a_release(ctx: &Ctx) {
-    let ((client, faults), name) = (ctx.faulty(), ctx.mutex_name());
+    let (client, faults) = ctx.faulty();
+    let name = ctx.mutex_name();
     let hold = client.mutex(&name).take();
     faults.hang(Operation::Release);
     let start = Instant::now();
@@ -155,7 +165,8 @@ fn a_hung_server_does_not_hang_a_release(ctx: &Ctx) {
 }
 
 fn a_hung_server_does_not_hang_a_close(ctx: &Ctx) {
-    let ((client, faults), name) = (ctx.faulty(), ctx.mutex_name());
+    let (client, faults) = ctx.faulty();
+    let name = ctx.mutex_name();
     let hold = client.mutex(&name).take();
     faults.hang_all();
     drop(hold);
@@ -168,7 +179,8 @@ fn a_hung_server_does_not_hang_a_close(ctx: &Ctx) {
 
 /// If the server rejects the request, every kind of acquire fails at once instead of waiting.
 fn a_refusal_is_an_error(ctx: &Ctx) {
-    let ((client, faults), name) = (ctx.faulty(), ctx.mutex_name());
+    let (client, faults) = ctx.faulty();
+    let name = ctx.mutex_name();
     let refusal = || Error::unavailable("rejected by the test").no_effect(true);
     for operation in [Operation::TryAcquire, Operation::Enqueue] {
         faults.fail(operation, refusal());
@@ -187,7 +199,8 @@ fn a_refusal_is_an_error(ctx: &Ctx) {
 
 /// If the reply to a successful attempt is lost, the engine releases the lock.
 fn a_lost_answer_leaves_nothing(ctx: &Ctx) {
-    let ((client, faults), name) = (ctx.faulty(), ctx.mutex_name());
+    let (client, faults) = ctx.faulty();
+    let name = ctx.mutex_name();
     faults.drop_replies(Operation::TryAcquire);
     let error = client.mutex(&name).get(Wait::Try).expect_err("the call should fail without a response");
     assert!(!error.has_no_effect(), "{error:?}: the lock may have been granted");
@@ -203,7 +216,8 @@ fn a_lost_answer_leaves_nothing(ctx: &Ctx) {
 }
 
 fn a_failed_release_is_repeated(ctx: &Ctx) {
-    let ((client, faults), name) = (ctx.faulty(), ctx.mutex_name());
+    let (client, faults) = ctx.faulty();
+    let name = ctx.mutex_name();
     for drops_hold in [true, false] {
         let hold = client.mutex(&name).take();
         faults.clear_log();

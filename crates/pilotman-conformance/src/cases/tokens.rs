@@ -36,7 +36,8 @@ fn increase_over_clean_releases(ctx: &Ctx, primitive: Exclusive) {
             return ctx.skip("this primitive has no `fenced` method to request a token");
         }
     }
-    let (clients, name) = ([ctx.client(), ctx.client()], primitive.name(ctx));
+    let clients = [ctx.client(), ctx.client()];
+    let name = primitive.name(ctx);
     let mut tokens = Vec::new();
     for round in 0..30 {
         let mut lock = primitive.lock(&clients[round % 2], &name);
@@ -54,11 +55,14 @@ fn increase_over_clean_releases(ctx: &Ctx, primitive: Exclusive) {
 }
 
 fn increase_over_a_thousand_hand_offs(ctx: &Ctx) {
-    let (clients, name) = ([ctx.client(), ctx.client()], ctx.mutex_name());
+    let clients = [ctx.client(), ctx.client()];
+    let name = ctx.mutex_name();
     let tokens = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for worker in 0..8 {
-            let (client, name, tokens) = (&clients[worker % 2], &name, &tokens);
+            let client = &clients[worker % 2];
+            let name = &name;
+            let tokens = &tokens;
             scope.spawn(move || {
                 for round in 0..125 {
                     // A polling client may lose every race until the other one is done.
@@ -79,7 +83,8 @@ fn increase_over_a_thousand_hand_offs(ctx: &Ctx) {
 }
 
 fn increase_over_processes(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let name = ctx.mutex_name();
     let mut tokens = Vec::new();
     let next_local_token = || {
         let hold = client.mutex(&name).fenced().take();
@@ -98,7 +103,9 @@ fn increase_over_processes(ctx: &Ctx) {
 }
 
 fn increase_over_a_loss(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let lock = client.mutex(&name).fenced();
     let hold = lock.take();
     let first = hold.fenced_token();
@@ -112,7 +119,9 @@ fn increase_over_a_loss(ctx: &Ctx) {
 
 /// Tokens increase across a force release.
 fn increase_over_a_break(ctx: &Ctx) {
-    let (client, other, name) = (ctx.client(), ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let other = ctx.client();
+    let name = ctx.mutex_name();
     let mut tokens = Vec::new();
     for _ in 0..5 {
         let hold = client.mutex(&name).fenced().take();
@@ -128,7 +137,8 @@ fn increase_over_a_break(ctx: &Ctx) {
 
 /// Each permit of a semaphore gets a new, greater token.
 fn of_a_semaphore_are_unique(ctx: &Ctx) {
-    let (clients, name) = ([ctx.client(), ctx.client()], ctx.name_for(Kind::Permit(3)));
+    let clients = [ctx.client(), ctx.client()];
+    let name = ctx.name_for(Kind::Permit(3));
     let mut last_token = 0;
     for round in 0..10 {
         let holds: Vec<_> = (0..3).map(|i| clients[(round + i) % 2].semaphore(&name, 3).fenced().take()).collect();
@@ -141,12 +151,14 @@ fn of_a_semaphore_are_unique(ctx: &Ctx) {
 
 /// A hold's token is the same through its guard and its `Held` handle, even after the release.
 fn stay_with_a_hold(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.mutex_name());
+    let client = ctx.client();
+    let name = ctx.mutex_name();
     for wait in
         [Wait::Try, Wait::For(crate::context::STEP_TIMEOUT), Wait::Timeout(crate::context::STEP_TIMEOUT), Wait::Forever]
     {
         let hold = client.mutex(&name).fenced().get(wait).unwrap().expect("the lock should be free");
-        let (token, held) = (hold.fenced_token(), hold.guard().held());
+        let token = hold.fenced_token();
+        let held = hold.guard().held();
         assert_eq!(held.token(), Some(token));
         hold.release();
         assert_eq!(held.token(), Some(token), "a handle should keep its token after the release");

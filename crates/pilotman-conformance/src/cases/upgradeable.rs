@@ -27,7 +27,9 @@ pub(super) const CASES: &[Case] = &[
 
 /// An upgradeable read coexists with readers, but excludes writers and other upgradeable reads.
 fn readers_beside_one_upgradeable(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Upgradeable);
     let reader = one.reader(&name).take();
     let upgradeable = one.upgradeable(&name).try_once().expect("a reader must not block an upgradeable read");
     let later_reader = other.reader(&name).try_once().expect("an upgradeable read must not block a reader");
@@ -47,7 +49,9 @@ fn readers_beside_one_upgradeable(ctx: &Ctx) {
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(2);
 
 fn upgrade_waits_for_readers(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Upgradeable);
     let reader = other.reader(&name).take();
     let mut upgradeable = one.upgradeable(&name).take();
     assert!(!upgradeable.upgrade(Wait::Try), "a reader should block the upgrade");
@@ -64,7 +68,9 @@ fn upgrade_waits_for_readers(ctx: &Ctx) {
 }
 
 fn an_upgrade_keeps_new_readers_out(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Upgradeable);
     let reader = other.reader(&name).take();
     let mut upgradeable = one.upgradeable(&name).take();
     std::thread::scope(|scope| {
@@ -86,7 +92,8 @@ fn an_upgrade_keeps_new_readers_out(ctx: &Ctx) {
 }
 
 fn a_second_upgrade_is_refused(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.name_for(Kind::Upgradeable));
+    let client = ctx.client();
+    let name = ctx.name_for(Kind::Upgradeable);
     let mut upgradeable = client.upgradeable(&name).take();
     assert!(upgradeable.upgrade(Wait::Forever));
     for wait in [Wait::Try, Wait::For(STEP_TIMEOUT), Wait::Forever] {
@@ -99,7 +106,9 @@ fn a_second_upgrade_is_refused(ctx: &Ctx) {
 
 /// After its upgrade times out, the guard still holds the upgradeable read.
 fn an_upgrade_that_timed_out_leaves_a_read(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Upgradeable);
     let reader = other.reader(&name).take();
     let mut upgradeable = one.upgradeable(&name).take();
     assert!(!upgradeable.upgrade(Wait::For(UPGRADE_TIMEOUT)));
@@ -113,7 +122,9 @@ fn an_upgrade_that_timed_out_leaves_a_read(ctx: &Ctx) {
 
 /// Dropping an upgraded guard releases the write lock.
 fn drop_releases_the_write(ctx: &Ctx) {
-    let (one, other, name) = (ctx.client(), ctx.client(), ctx.name_for(Kind::Upgradeable));
+    let one = ctx.client();
+    let other = ctx.client();
+    let name = ctx.name_for(Kind::Upgradeable);
     let mut upgradeable = one.upgradeable(&name).take();
     assert!(upgradeable.upgrade(Wait::Try));
     let waiter = other.reader(&name).start_waiting();
@@ -124,7 +135,8 @@ fn drop_releases_the_write(ctx: &Ctx) {
 
 /// An upgrade succeeds after the holder has begun to watch for a loss, and is not reported as a loss.
 fn upgrade_while_watched(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.name_for(Kind::Upgradeable));
+    let client = ctx.client();
+    let name = ctx.name_for(Kind::Upgradeable);
     let mut upgradeable = client.upgradeable(&name).take();
     assert_eq!(upgradeable.lost_within(Duration::from_millis(50)), None);
     assert!(upgradeable.upgrade(Wait::Try));
@@ -134,7 +146,8 @@ fn upgrade_while_watched(ctx: &Ctx) {
 }
 
 fn loss_after_an_upgrade(ctx: &Ctx) {
-    let (client, name) = (ctx.client(), ctx.name_for(Kind::Upgradeable));
+    let client = ctx.client();
+    let name = ctx.name_for(Kind::Upgradeable);
     let lock = client.upgradeable(&name);
     let mut upgradeable = lock.take();
     assert!(upgradeable.upgrade(Wait::Try));

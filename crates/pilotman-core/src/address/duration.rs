@@ -29,7 +29,8 @@ pub fn parse_duration(text: &str) -> Result<Duration> {
 }
 
 fn parse_nanos(text: &str) -> Option<f64> {
-    let (mut sum, mut rest) = (0.0, text);
+    let mut sum = 0.0;
+    let mut rest = text;
     loop {
         let (number, after) = split_while(rest, |c| c.is_ascii_digit() || c == '.');
         let number: f64 = number.parse().ok()?;

@@ -35,7 +35,8 @@ impl Address {
             let given = self.query.take_all(*option).into_iter().filter(|(name, _)| *name == option.names[0]);
             selectors.extend(given.map(|(name, value)| format!("{name}={value}")));
         }
-        let (hosts, path) = (self.encoded_hosts().collect(), self.url.path().to_owned());
+        let hosts = self.encoded_hosts().collect();
+        let path = self.url.path().to_owned();
         Location { scheme: scheme.to_owned(), user, hosts, path, selectors, login }
     }
 }

@@ -263,7 +263,8 @@ impl fmt::Debug for Query {
 
 /// Counts the insertions, deletions, replacements and swaps of neighbours that turn one word into the other.
 fn count_edits(from: &str, to: &str) -> usize {
-    let (from, to) = (from.as_bytes(), to.as_bytes());
+    let from = from.as_bytes();
+    let to = to.as_bytes();
     // `edits[i][j]` is the count for the first `i` bytes of `from` and the first `j` of `to`.
     let mut edits: Vec<Vec<usize>> = (0..=from.len()).map(|i| (i..=i + to.len()).collect()).collect();
     for (i, a) in from.iter().enumerate() {

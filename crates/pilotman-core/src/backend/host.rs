@@ -33,7 +33,9 @@ pub fn parent_namespace_uid(uid: u32) -> u32 {
 fn mapped_uid(uid: u32, uid_map: &str) -> u32 {
     let outer = |line: &str| {
         let mut numbers = line.split_whitespace().map_while(|number| number.parse::<u32>().ok());
-        let (inner, outer, count) = (numbers.next()?, numbers.next()?, numbers.next()?);
+        let inner = numbers.next()?;
+        let outer = numbers.next()?;
+        let count = numbers.next()?;
         let offset = uid.checked_sub(inner).filter(|offset| *offset < count)?;
         outer.checked_add(offset)
     };

@@ -140,9 +140,11 @@ impl Drop for AttemptSlot {
             if self.is_answered {
                 admission.answer_time.store(took, Ordering::Relaxed);
             }
-            let (timeout, shortest) = (self.timeout(), admission.shortest.load(Ordering::Relaxed));
+            let timeout = self.timeout();
+            let shortest = admission.shortest.load(Ordering::Relaxed);
             let delay = Duration::from_nanos(took).saturating_sub(Duration::from_nanos(shortest).min(timeout / 8));
-            let (is_fast, is_slow) = (self.is_answered && delay < timeout / 8, delay > timeout / 4);
+            let is_fast = self.is_answered && delay < timeout / 8;
+            let is_slow = delay > timeout / 4;
             (size + usize::from(is_fast) - usize::from(is_slow)).clamp(FEWEST_SLOTS, admission.most_slots)
         });
     }

@@ -221,7 +221,8 @@ impl Future for Place<'_> {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
         // Wakers run arbitrary code, so never clone or drop one under the mutex.
-        let (waker, rank) = (cx.waker().clone(), self.rank);
+        let waker = cx.waker().clone();
+        let rank = self.rank;
         let mut state = lock(&self.slots.0);
         if !self.is_in_line {
             if state.try_take() {
@@ -297,7 +298,8 @@ mod tests {
     #[test]
     fn dropped_waiter_passes_its_offer_on() {
         let slots = full();
-        let (first, mut second) = (waiter(&slots, false, 1), waiter(&slots, false, 2));
+        let first = waiter(&slots, false, 1);
+        let mut second = waiter(&slots, false, 2);
         slots.release(None, |size| size);
         drop(first);
         assert_eq!(poll(&mut second), Poll::Ready(true));
@@ -317,7 +319,8 @@ mod tests {
     #[test]
     fn only_a_whole_timeout_of_silence_turns_waiters_away() {
         let slots = full();
-        let (mut old, mut young) = (waiter(&slots, false, 1), waiter(&slots, true, 4));
+        let mut old = waiter(&slots, false, 1);
+        let mut young = waiter(&slots, true, 4);
         slots.overbook();
         slots.release(Some(at(3)), |size| size);
         slots.turn_away(at(4), TIMEOUT);

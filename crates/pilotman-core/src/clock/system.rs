@@ -230,7 +230,9 @@ mod platform {
 
     #[test]
     fn timer_fires_after_the_machine_has_slept_past_its_time() {
-        let (timer, start, minute) = (Timer::new().unwrap(), now(), Duration::from_secs(60));
+        let timer = Timer::new().unwrap();
+        let start = now();
+        let minute = Duration::from_secs(60);
         timer.set(start.after(minute));
         timer.wait_on(|| if now().since(start) < MAX_WAIT / 2 { now() } else { now().after(minute) });
         assert!(now().since(start) < minute / 2);

@@ -264,8 +264,9 @@ impl LockQueue {
             }
             let Some(attempt_guard) = AttemptGuard::reserve(self) else { return Ok(UNDECIDED) };
             attempt_guard.begin_request(wait != Wait::No);
-            let (attempt, sent_at, reserved_ticket) =
-                (attempt_guard.get().clone(), attempt_guard.sent(), attempt_guard.reserved_ticket());
+            let attempt = attempt_guard.get().clone();
+            let sent_at = attempt_guard.sent();
+            let reserved_ticket = attempt_guard.reserved_ticket();
             let ends = match wait {
                 // If this loop repeats, the new attempt gets only the rest of the wait.
                 Wait::For(wait) => started.after(wait).max(sent_at).after(GRACE),
@@ -338,7 +339,8 @@ impl LockQueue {
             None => Step::Ask(AttemptGuard::new(self, false)),
         };
         let (answer, receiver) = oneshot::channel();
-        let (lock_queue, mut waiter) = (self.clone(), Waiter { is_brief, ..Waiter::new(answer, started) });
+        let lock_queue = self.clone();
+        let mut waiter = Waiter { is_brief, ..Waiter::new(answer, started) };
         self.engine.spawn(async move {
             let answer = lock_queue.conclude(step, Some(&mut waiter), slot).await;
             waiter.send(answer);

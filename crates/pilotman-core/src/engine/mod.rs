@@ -148,7 +148,8 @@ impl Engine {
     ) -> Arc<Self> {
         crate::fork::start_counting();
         crate::metrics::describe();
-        let (capabilities, request_deadlines) = (backend.capabilities(), deadlines::Deadlines::new(clock.clone()));
+        let capabilities = backend.capabilities();
+        let request_deadlines = deadlines::Deadlines::new(clock.clone());
         let engine = Arc::new_cyclic(|this: &Weak<Self>| Self {
             kind: backend.kind(),
             admission: admission::Admission::new(&capabilities, &clock, &request_deadlines),
@@ -349,7 +350,8 @@ impl crate::backend::Sink for Engine {
     }
 
     fn unsettled(&self, name: &Name, at_most: Duration) -> AttemptId {
-        let (id, stray) = (self.new_id(), contention::Stray::lapsing(self.clock.now().after(at_most)));
+        let id = self.new_id();
+        let stray = contention::Stray::lapsing(self.clock.now().after(at_most));
         self.add_stray(&self.registry.contention(name), id, stray);
         id
     }

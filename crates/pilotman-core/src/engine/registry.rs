@@ -89,7 +89,8 @@ impl Registry {
     /// Returns a queue for a newly prepared lock. If another thread has prepared the same lock in the meantime, returns
     /// that thread's queue instead.
     pub(super) fn insert(&self, engine: &Arc<Engine>, spec: &Arc<Spec>) -> Arc<LockQueue> {
-        let (key, mut state) = (SpecKey(spec.clone()), lock(&self.state));
+        let key = SpecKey(spec.clone());
+        let mut state = lock(&self.state);
         if let Some(queue) = state.get(engine, &**spec) {
             return queue;
         }
@@ -105,7 +106,8 @@ impl Registry {
     pub(super) fn remove(self: &Arc<Self>, queue: &LockQueue, keep_spec: bool) {
         // If the clock can't set alarms, no sweep would ever drop the spec.
         let keep_spec = keep_spec && self.clock.check().is_ok();
-        let (key, mut state) = (&*queue.spec as &dyn LockKey, lock(&self.state));
+        let key = &*queue.spec as &dyn LockKey;
+        let mut state = lock(&self.state);
         let has_room = state.idle_count < MAX_IDLE;
         let Some(entry) = state.entries.get_mut(key) else { return };
         if !matches!(entry, Entry::InUse(current) if std::ptr::eq(current.as_ptr(), queue)) {
@@ -134,7 +136,8 @@ impl Registry {
 
     /// Returns the sorted names of the locks that may still be held, because a release or an undo is not confirmed.
     pub(crate) fn unconfirmed(&self) -> Vec<String> {
-        let (now, state) = (self.clock.now(), lock(&self.state));
+        let now = self.clock.now();
+        let state = lock(&self.state);
         let names = state.names.iter().filter(|(_, contention)| contention.state().is_unconfirmed(now));
         BTreeSet::from_iter(names.map(|(name, _)| name.as_str().to_owned())).into_iter().collect()
     }

@@ -55,7 +55,8 @@ impl LockQueue {
         reply: Result<Released>,
         is_queue_updated: bool,
     ) -> Result<Release> {
-        let (engine, attempt) = (&self.engine, &hold.holding().attempt);
+        let engine = &self.engine;
+        let attempt = &hold.holding().attempt;
         match reply {
             Ok(_) if engine.adapter.releases_inline => {}
             Ok(_) => self.contention.record(|state| state.settled(attempt.id)),

@@ -280,7 +280,8 @@ impl Backend for MemoryBackend {
 
     fn detach<'a>(&'a self, hold: &'a Holding, id: AttemptId, duration: Duration) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
-            let (key, now) = (Key::for_target(&hold.attempt.spec.target), self.environment().clock.now());
+            let key = Key::for_target(&hold.attempt.spec.target);
+            let now = self.environment().clock.now();
             let is_held = self.space.with(&key, now, |entry| entry.detach(hold.attempt.id, id, duration));
             self.space.hold_detached.notify_waiters();
             Ok(is_held)

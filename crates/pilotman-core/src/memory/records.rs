@@ -27,9 +27,11 @@ pub(super) struct StoredRecord {
 impl MemoryBackend {
     /// Removes the old records of free mutexes. Nothing else outlasts a hold.
     pub(super) fn prune_records(&self, older_than: Duration, is_dry_run: bool) -> Vec<Leftover> {
-        let (now, mut leftovers) = (self.environment().clock.now(), Vec::new());
+        let now = self.environment().clock.now();
+        let mut leftovers = Vec::new();
         lock(&self.space.records).retain(|key, stored| {
-            let (name, age) = (key.name.as_str(), now.since(stored.since));
+            let name = key.name.as_str();
+            let age = now.since(stored.since);
             let mutex = Key::for_target(&Target { name: key.name.clone(), primitive: Primitive::Mutex });
             let is_leftover = age >= older_than
                 && !is_job_record_needed(&stored.value, age)

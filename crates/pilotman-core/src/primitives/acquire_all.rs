@@ -143,7 +143,9 @@ impl AcquireAll {
     }
 
     async fn acquire_in_order(&mut self) -> Result<bool> {
-        let (count, mut next, mut size) = (self.locks.len(), 0, MAX_PIPELINED_ATTEMPTS);
+        let count = self.locks.len();
+        let mut next = 0;
+        let mut size = MAX_PIPELINED_ATTEMPTS;
         while next < count {
             if !self.acquire(next).await? {
                 return Ok(false);
@@ -176,7 +178,8 @@ impl AcquireAll {
     }
 
     async fn acquire_with_rollback(&mut self) -> Result<bool> {
-        let (mut awaited_index, mut pause) = (0, INITIAL_PAUSE);
+        let mut awaited_index = 0;
+        let mut pause = INITIAL_PAUSE;
         loop {
             if !self.acquire(awaited_index).await? {
                 return Ok(false);

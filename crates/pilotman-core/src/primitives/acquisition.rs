@@ -34,7 +34,8 @@ pub struct Acquisition {
 impl Acquisition {
     /// Begins an acquire. Sends nothing.
     pub fn new(locks: &Locks, end: Time, waits: bool, polls: bool) -> Self {
-        let (engine, retries_unreachable) = (locks.engine().clone(), locks.default_options().retry_unreachable);
+        let engine = locks.engine().clone();
+        let retries_unreachable = locks.default_options().retry_unreachable;
         Self {
             engine,
             end,
@@ -108,8 +109,10 @@ impl Acquisition {
     /// before the engine's wait has seen the holder.
     #[allow(clippy::future_not_send, reason = "the command's futures are not Send")]
     async fn wait<T>(&self, acquire: impl AsyncFn(Duration) -> Result<Option<T>>) -> Result<Option<T>> {
-        let (clock, end) = (self.engine.clock.clone(), self.end);
-        let (mut pause, mut last_refusal) = (RETRY_INTERVAL / 32, clock.now());
+        let clock = self.engine.clock.clone();
+        let end = self.end;
+        let mut pause = RETRY_INTERVAL / 32;
+        let mut last_refusal = clock.now();
         loop {
             // Zero would mean a single attempt, which may block.
             let left = end.since(clock.now()).max(Duration::from_nanos(1));
@@ -178,7 +181,8 @@ mod tests {
     ) -> (Result<Option<()>>, Vec<bool>) {
         let mut acquisition =
             Acquisition { retries_unreachable, ..Acquisition::new(&Locks::memory(), Time::NEVER, waits, false) };
-        let (calls, is_told) = (RefCell::new(Vec::new()), Cell::new(false));
+        let calls = RefCell::new(Vec::new());
+        let is_told = Cell::new(false);
         let acquire = async |limit: Duration| {
             calls.borrow_mut().push(!limit.is_zero());
             answers[calls.borrow().len() - 1].clone()
@@ -190,7 +194,8 @@ mod tests {
 
     #[test]
     fn outage_is_retried_only_on_request_and_a_wrong_password_never() {
-        let (down, wrong) = (Error::unavailable("down"), Error::misconfigured("wrong password"));
+        let down = Error::unavailable("down");
+        let wrong = Error::misconfigured("wrong password");
         assert!(run(true, false, vec![Err(down.clone())]).0.is_err());
         assert!(run(true, true, vec![Err(wrong)]).0.is_err());
         assert_eq!(run(false, true, vec![Err(down.clone()), Ok(None)]).1, [false, false]);

@@ -149,10 +149,13 @@ impl Election {
 
     /// Without a limit, makes one attempt that waits its turn behind the other work of this process.
     async fn campaign_within(&self, value: String, limit: Option<Duration>) -> Result<Option<Leadership>> {
-        let (records, is_timed) = (self.records()?, limit.is_some_and(|limit| limit != Duration::MAX));
-        let (is_in_turn, limit) = (limit.is_none(), limit.unwrap_or_default());
+        let records = self.records()?;
+        let is_timed = limit.is_some_and(|limit| limit != Duration::MAX);
+        let is_in_turn = limit.is_none();
+        let limit = limit.unwrap_or_default();
         Self::check_value(&value).map_err(|error| records.add_context(error))?;
-        let (fenced, deadline) = (self.mutex.fenced()?, self.clock().now().after(limit));
+        let fenced = self.mutex.fenced()?;
+        let deadline = self.clock().now().after(limit);
         let guard = loop {
             self.check_open()?;
             if !self.is_healthy() {
@@ -212,7 +215,8 @@ impl Election {
     ///
     /// A durable write.
     pub async fn lead(&self, guard: &FencedGuard, value: impl Into<String> + Send) -> Result<Term> {
-        let (value, records) = (value.into(), self.records()?);
+        let value = value.into();
+        let records = self.records()?;
         Self::check_value(&value).map_err(|error| records.add_context(error))?;
         self.mutex.check_guard(guard)?;
         let patience = records.queueing.patience;

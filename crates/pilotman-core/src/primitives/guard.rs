@@ -136,7 +136,8 @@ impl Guard {
     ///
     /// `Lost`, or any error from [`release`](Self::release).
     pub async fn finish(self) -> Result<()> {
-        let (held, backend) = (self.held(), self.backend_kind());
+        let held = self.held();
+        let backend = self.backend_kind();
         self.release().await?.finished(held.name(), backend)
     }
 

@@ -23,8 +23,10 @@ pub(super) struct Records {
 
 impl Records {
     pub(super) fn new(mutex: &Lock, kind: RecordKind) -> Result<Self> {
-        let (engine, name) = (mutex.engine().clone(), mutex.target()?.name.clone());
-        let (timeout, queueing) = (mutex.record_timeout(), Queueing::in_order(mutex.patience()));
+        let engine = mutex.engine().clone();
+        let name = mutex.target()?.name.clone();
+        let timeout = mutex.record_timeout();
+        let queueing = Queueing::in_order(mutex.patience());
         let records = Self { engine, key: Arc::new(RecordKey { name, kind }), timeout, queueing };
         record_store(&records.engine).map_err(|error| records.add_context(error))?;
         Ok(records)
@@ -36,7 +38,8 @@ impl Records {
     }
 
     pub(super) async fn read(&self) -> Result<Option<Record>> {
-        let (engine, key) = (self.engine.clone(), self.key.clone());
+        let engine = self.engine.clone();
+        let key = self.key.clone();
         let record = self.call_backend(async move { record_store(&engine)?.read(&key).await }).await?;
         Ok(record.filter(|record| !record.is_placeholder()))
     }
@@ -44,13 +47,15 @@ impl Records {
     /// Writes the record. Returns `false` if a later holder has already written it.
     pub(super) async fn write(&self, record: NewRecord) -> Result<bool> {
         self.engine.check_not_forked().map_err(|error| self.add_context(error))?;
-        let (engine, key) = (self.engine.clone(), self.key.clone());
+        let engine = self.engine.clone();
+        let key = self.key.clone();
         self.call_backend(async move { record_store(&engine)?.write(&key, &record).await }).await
     }
 
     /// Waits until the backend reports a later record than `seen`, or until `deadline`.
     pub(super) async fn changed(&self, seen: Option<RecordVersion>, deadline: Time) {
-        let (engine, key) = (self.engine.clone(), self.key.clone());
+        let engine = self.engine.clone();
+        let key = self.key.clone();
         let limit = deadline.since(engine.clock.now());
         if limit.is_zero() {
             return;
@@ -92,7 +97,8 @@ pub(super) fn record_store(engine: &Engine) -> Result<&dyn RecordStore> {
 
 /// Returns the holders of a mutex, without those of other primitives that have the same name.
 pub(super) async fn mutex_holders(mutex: &Lock) -> Result<Vec<Holder>> {
-    let (engine, target) = (mutex.engine().clone(), mutex.target()?.clone());
+    let engine = mutex.engine().clone();
+    let target = mutex.target()?.clone();
     let inspect = async move { engine.backend.inspect(&target).await };
     let queueing = Queueing::in_order(mutex.patience());
     let mut holders = call_with_timeout(mutex.engine(), mutex.record_timeout(), queueing, inspect).await?.holders;
@@ -107,7 +113,8 @@ async fn call_with_timeout<T: Send + 'static>(
     queueing: Queueing,
     request: impl Future<Output = Result<T>> + Send + 'static,
 ) -> Result<T> {
-    let (backend, pace) = (engine.backend.clone(), engine.pace.clone());
+    let backend = engine.backend.clone();
+    let pace = engine.pace.clone();
     let timed_request = async move {
         if let Some(ready) = backend.ready_to_read() {
             ready.await?;

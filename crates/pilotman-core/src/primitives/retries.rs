@@ -61,7 +61,8 @@ mod tests {
 
     #[test]
     fn pause_doubles_after_short_terms_until_a_long_one() {
-        let (mut retries, second) = (LoopRetries::default(), Duration::from_secs(1));
+        let mut retries = LoopRetries::default();
+        let second = Duration::from_secs(1);
         let pauses = [0, 0, 0, 0, 0, 0, 0, 1, 0].map(|length| retries.pause_after_term(second * length, second));
         assert_eq!(pauses.map(|pause| pause.as_secs()), [1, 2, 4, 8, 16, 32, 32, 1, 2]);
         assert!((second..second * 5 / 4).contains(&LoopRetries::with_jitter(second, u64::MAX)));
@@ -69,7 +70,8 @@ mod tests {
 
     #[test]
     fn pause_grows_with_each_refusal_until_a_success() {
-        let (mut retries, refusal) = (LoopRetries::default(), Error::misconfigured("access denied"));
+        let mut retries = LoopRetries::default();
+        let refusal = Error::misconfigured("access denied");
         assert_eq!(retries.pause_after(&refusal), None);
         for _ in 0..2 {
             retries.note_success();

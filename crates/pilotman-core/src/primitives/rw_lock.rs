@@ -256,7 +256,9 @@ impl UpgradeableGuard {
         self.guard.ensure_held()?;
         hold.disable_hand_off();
         let engine = hold.engine().clone();
-        let (backend, holding, since) = (engine.backend.clone(), hold.holding().clone(), engine.clock.now());
+        let backend = engine.backend.clone();
+        let holding = hold.holding().clone();
+        let since = engine.clock.now();
         if let Wait::For(limit) = wait {
             // Try once first, so that an unresponsive backend isn't mistaken for contention.
             match attempt_upgrade(&hold, Some(limit.saturating_add(GRACE))).await {
@@ -271,7 +273,8 @@ impl UpgradeableGuard {
             Wait::No => attempt_upgrade(&hold, None).await,
             Wait::For(_) | Wait::Forever => {
                 let cancel = CancelOnDrop::new();
-                let (cancelled, lost) = (cancel.0.clone(), self.guard.lost());
+                let cancelled = cancel.0.clone();
+                let lost = self.guard.lost();
                 let upgrade = engine.on_io(async move {
                     let lost_or_cancelled = pin!(async { either(pin!(lost), pin!(cancelled.notified())).await });
                     match either(pin!(backend.upgrade(&holding)), lost_or_cancelled).await {
@@ -318,7 +321,8 @@ impl UpgradeableGuard {
 /// Tries once to upgrade a hold, within both the operation timeout and `limit`.
 async fn attempt_upgrade(hold: &Hold, limit: Option<Duration>) -> Result<bool> {
     let engine = hold.engine();
-    let (backend, holding) = (engine.backend.clone(), hold.holding().clone());
+    let backend = engine.backend.clone();
+    let holding = hold.holding().clone();
     let limit = limit.unwrap_or(Duration::MAX);
     let timeout = hold.lock_queue().spec.operation_timeout().min(limit);
     let call = Call::ending_by(&engine.pace, CallKind::Limited, timeout, engine.clock.now().after(limit));

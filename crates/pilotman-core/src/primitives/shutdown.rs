@@ -39,7 +39,8 @@ impl Shutdown {
     }
 
     pub(super) fn is_requested(&self) -> bool {
-        let (mut signal, waker) = (lock(&self.signal), Waker::from(self.waiters.clone()));
+        let mut signal = lock(&self.signal);
+        let waker = Waker::from(self.waiters.clone());
         let completed = signal.take_if(|signal| signal.as_mut().poll(&mut Context::from_waker(&waker)).is_ready());
         let is_requested = signal.is_none();
         drop(signal);

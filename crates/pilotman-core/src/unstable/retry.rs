@@ -67,7 +67,8 @@ impl Backoff {
 ///
 /// The error of the last try.
 pub async fn repeat<T, F: Future<Output = Result<T>>>(environment: &Environment, request: impl Fn() -> F) -> Result<T> {
-    let (mut backoff, mut has_no_effect) = (Backoff::default(), true);
+    let mut backoff = Backoff::default();
+    let mut has_no_effect = true;
     loop {
         let error = match request().await {
             Ok(answer) => return Ok(answer),

@@ -92,7 +92,8 @@ impl ExclusiveFile {
                     return Err(fail(errno));
                 }
             };
-            let (now, must_check_path) = (shared.now(), !locked || std::mem::take(&mut state.must_check_path));
+            let now = shared.now();
+            let must_check_path = !locked || std::mem::take(&mut state.must_check_path);
             // Checking for a free turn costs a system call, so do it only when the path is checked too.
             let should_check_free_turn = caller_will_wait && locked && (must_check_path || file.is_path_check_due(now));
             match file.is_in_place(&self.lock_path.raw, now, must_check_path) {
@@ -153,7 +154,8 @@ impl ExclusiveFile {
             // A child may have inherited this file description. That child must not share the next hold.
             state.open = None;
         } else if !open.waiters.is_current(now) {
-            let (file, waiters) = (open.file.clone(), shared.waiters(&self.lock_path.directory));
+            let file = open.file.clone();
+            let waiters = shared.waiters(&self.lock_path.directory);
             state.open = Some(OpenFile { file, waiters });
         }
         Ok(loss.map_or(Released::Free { others_wait }, Released::Gone))

@@ -165,7 +165,8 @@ impl FileSlot {
     }
 
     pub(crate) fn release(&self, shared: &Shared, hold: &Holding) -> Result<Released> {
-        let (id, file_hold) = (hold.attempt.id, hold.state::<OpenFileHold>());
+        let id = hold.attempt.id;
+        let file_hold = hold.state::<OpenFileHold>();
         self.clear_holder(shared, id, file_hold);
         let released = self.release_hold(shared, id, file_hold);
         if let (Ok(Released::Free { others_wait: true }), Some(queue)) = (&released, &self.queue) {

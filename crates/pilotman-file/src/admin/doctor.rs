@@ -80,7 +80,8 @@ pub(crate) fn diagnose_location(path: &Path) -> Option<Finding> {
 fn is_shared_folder(path: &Path, mounts: &str) -> bool {
     let mounts_above = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);
-        let (point, kind) = (fields.next()?.replace(r"\040", " "), fields.next()?);
+        let point = fields.next()?.replace(r"\040", " ");
+        let kind = fields.next()?;
         path.starts_with(&point).then_some((point.len(), kind))
     });
     // Of two mounts on one point, this returns the later one, which hides the other.

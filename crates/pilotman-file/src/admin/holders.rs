@@ -190,7 +190,9 @@ impl<'a> Holders<'a> {
     /// [probe](Self::probe): a shared lock on the file of a mutex or permit, or any lock on a reader-writer lock's file
     /// that is marked as probed.
     fn listed_without_probes(&self, id: FileId, can_be_shared: bool) -> Vec<FoundLock> {
-        let (start, mut newer_locks, mut is_last_read) = (Instant::now(), None, false);
+        let start = Instant::now();
+        let mut newer_locks = None;
+        let mut is_last_read = false;
         loop {
             let locks = newer_locks.as_ref().unwrap_or(&self.locks);
             let may_be_probe = |lock: &Lock| if can_be_shared { locks.is_marked(id) } else { !lock.exclusive };
@@ -296,7 +298,8 @@ mod tests {
         let holders = Holders::read(&shared, None);
         let Holds { id, record, .. } = holders.holds(&path, Primitive::Mutex).unwrap().unwrap();
         let describe = |id, taker, record| holders.describe(id, &FoundLock { taker, exclusive: true }, record);
-        let (pid, unlocked) = (std::process::id(), FileId { device: 0, inode: 0 });
+        let pid = std::process::id();
+        let unlocked = FileId { device: 0, inode: 0 };
         let live = describe(id, Some(pid), record.as_ref());
         for other in [describe(id, None, record.as_ref()), describe(unlocked, Some(pid), None)] {
             assert!(other.owner != live.owner && is_same_taker(&live, &other), "{live:?} {other:?}");
@@ -318,7 +321,8 @@ mod tests {
             assert!(file.try_lock(mode).unwrap());
             file
         };
-        let (first, second) = (take(LockMode::Shared), take(LockMode::Shared));
+        let first = take(LockMode::Shared);
+        let second = take(LockMode::Shared);
         let readers = holds();
         second.unlock().unwrap();
         assert!(holds().are_among(&readers), "a reader left");

@@ -235,7 +235,8 @@ pub(crate) fn force_release(shared: &Shared, target: &Target, shown: Option<&[Ho
             Err(errno) => Err(failed("can't remove", &file.path, errno)),
         }
     };
-    let (mut evicted, mut first_error) = (Vec::new(), None);
+    let mut evicted = Vec::new();
+    let mut first_error = None;
     for file in &files {
         match evict(file) {
             Ok(holders) => evicted.extend(holders),

@@ -63,7 +63,8 @@ impl LiveHolders {
     }
 
     fn locks_of(&self, pid: u32) -> ProcessLocks {
-        let (start, spent_before) = (thread_time(), self.spent.get());
+        let start = thread_time();
+        let spent_before = self.spent.get();
         let spent = || spent_before + thread_time().saturating_sub(start);
         let mut process = ProcessLocks::default();
         let entries = std::fs::read_dir(format!("/proc/{pid}/fdinfo"));

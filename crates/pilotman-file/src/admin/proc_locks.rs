@@ -93,7 +93,9 @@ impl Locks {
 
 /// Reads the list with as few calls as the kernel allows.
 fn read_list(mut file: impl Read) -> std::io::Result<String> {
-    let (mut list, mut piece, mut previous) = (Vec::new(), vec![0; 64 * 1024], SMALLEST_PAGE);
+    let mut list = Vec::new();
+    let mut piece = vec![0; 64 * 1024];
+    let mut previous = SMALLEST_PAGE;
     loop {
         match file.read(&mut piece) {
             // If this piece would have fitted into the previous one, the list had ended there. New locks have since
@@ -170,8 +172,8 @@ mod tests {
 
     #[test]
     fn last_reader_counts_once_if_a_new_lock_pushes_it_into_another_piece() {
-        let (reader, other) =
-            ("1: FLOCK  ADVISORY  READ 7 00:00:9 0 EOF\n", "2: FLOCK  ADVISORY  READ 8 00:00:5 0 EOF\n");
+        let reader = "1: FLOCK  ADVISORY  READ 7 00:00:9 0 EOF\n";
+        let other = "2: FLOCK  ADVISORY  READ 8 00:00:5 0 EOF\n";
         let read = |first: &str, second: &str| read_list(first.as_bytes().chain(second.as_bytes())).unwrap();
         assert_eq!(read(reader, reader), reader);
         // A piece also ends if the page is full, or if the next entry has too many waiters to fit.

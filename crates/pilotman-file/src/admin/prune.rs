@@ -195,7 +195,8 @@ impl Prune<'_> {
     /// Returns the time since the last change to any of these files. Returns `None` if that is too recent, or if one of
     /// them belongs to another user.
     fn age<'a>(&self, paths: impl Iterator<Item = &'a LockPath>) -> Result<Option<Duration>> {
-        let (trust, mut age) = (self.shared.trust, Duration::MAX);
+        let trust = self.shared.trust;
+        let mut age = Duration::MAX;
         for path in paths.filter(|path| exists(path)) {
             // Opening a file makes a client of a file server fetch its current times.
             let _file = open::open_existing(path, trust, Access::Lock)?;

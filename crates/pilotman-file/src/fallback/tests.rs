@@ -18,8 +18,10 @@ fn with_home(home: &Path, fallback: &Path) -> Locks {
 #[test]
 fn physical_name_is_same_lock_in_both_directories() {
     let root = tempfile::tempdir().unwrap();
-    let (home, fallback) = (root.path().join("home"), root.path().join("fallback"));
-    let (with_home, without_home) = (with_home(&home, &fallback), without_home(&fallback));
+    let home = root.path().join("home");
+    let fallback = root.path().join("fallback");
+    let with_home = with_home(&home, &fallback);
+    let without_home = without_home(&fallback);
     drop(block_on(without_home.mutex("a").acquire()).unwrap());
     for locks in [&with_home, &without_home] {
         let path = locks.physical_name("a", Primitive::Mutex).unwrap();
@@ -41,7 +43,8 @@ fn physical_name_is_same_lock_in_both_directories() {
 #[test]
 fn child_inherits_both_holds() {
     let root = tempfile::tempdir().unwrap();
-    let (home, fallback) = (root.path().join("home"), root.path().join("fallback"));
+    let home = root.path().join("home");
+    let fallback = root.path().join("fallback");
     drop(block_on(without_home(&fallback).mutex("a").acquire()).unwrap());
     let guard = block_on(with_home(&home, &fallback).mutex("a").acquire()).unwrap();
     let inherited = || {
@@ -57,7 +60,8 @@ fn child_inherits_both_holds() {
 #[test]
 fn doctor_reports_an_unusable_fallback_directory() {
     let root = tempfile::tempdir().unwrap();
-    let (home, fallback) = (root.path().join("home"), root.path().join("fallback"));
+    let home = root.path().join("home");
+    let fallback = root.path().join("fallback");
     let warnings = || {
         let mut findings = block_on(with_home(&home, &fallback).diagnose()).unwrap();
         findings.retain(|finding| finding.about == "fallback");
@@ -71,7 +75,8 @@ fn doctor_reports_an_unusable_fallback_directory() {
 #[test]
 fn locks_in_both_directories_exclude_locks_in_either() {
     let root = tempfile::tempdir().unwrap();
-    let (home, fallback) = (root.path().join("home"), root.path().join("fallback"));
+    let home = root.path().join("home");
+    let fallback = root.path().join("fallback");
     let (with_home, other, without_home) =
         (with_home(&home, &fallback), with_home(&home, &fallback), without_home(&fallback));
     let main_only = self::without_home(&home);

@@ -133,7 +133,8 @@ mod tests {
         let lock_path = LockPath::new(directory.path(), "a.owner".into()).unwrap();
         assert_eq!(read(&lock_path, &shared).unwrap(), None);
         // Like the ids of two processes, these differ only in their upper 64 bits.
-        let (id, other) = (AttemptId(7 << 64), AttemptId(8 << 64));
+        let id = AttemptId(7 << 64);
+        let other = AttemptId(8 << 64);
         write(&lock_path, &shared, id, Some(3)).unwrap();
         let owner = read(&lock_path, &shared).unwrap().unwrap();
         assert_eq!((owner.pid, owner.command.as_str(), owner.token), (std::process::id(), "backup.sh", Some(3)));

@@ -164,7 +164,8 @@ fn find(file: &LockFile, numbers: Range<u64>) -> sys::Result<Option<Range<u64>>>
 
 /// Returns the number after the last ticket. The search doubles its step, so a long queue needs few system calls.
 fn next_number(file: &LockFile) -> sys::Result<u64> {
-    let (mut next, mut step) = (0, 0);
+    let mut next = 0;
+    let mut step = 0;
     loop {
         match find(file, next + step..MAX_TICKETS)? {
             Some(bytes) => (next, step) = (bytes.start / TICKET_BYTES + 1, step * 2 + 1),

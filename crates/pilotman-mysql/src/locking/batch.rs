@@ -37,7 +37,8 @@ impl MySqlSession {
         let mut results = self.rows_of_each(&sql).await;
         let token_results = results.split_off(results.len().min(requests.len()));
         let mut tokens = with_tokens.and_then(|()| tokens::read_batch(token_results));
-        let (mut answers, mut without_token) = (Vec::new(), Vec::new());
+        let mut answers = Vec::new();
+        let mut without_token = Vec::new();
         for (request, rows) in requests.iter().zip(results) {
             answers.push(match self.read_attempt(rows.map(|rows| rows.first().and_then(|row| text(row, 0)))) {
                 Ok(Attempted::Granted(_)) if request.token => match self.token_of(request, &tokens).await {

@@ -63,7 +63,8 @@ pub(crate) fn upsert(table: &str, id: &str, name: &str, [token, revision]: [i64;
 
 /// Deletes the rows that still have these ids, tokens and revisions. Returns a row count for each.
 pub(crate) fn delete(table: &str, versions: &[(&str, [i64; 2])]) -> Call {
-    let (mut text, mut call) = ("BEGIN ".to_owned(), Call::new(""));
+    let mut text = "BEGIN ".to_owned();
+    let mut call = Call::new("");
     for (nth, (id, [token, revision])) in (1..).zip(versions) {
         let lock = lock_row(table, &format!("id{nth}"));
         text += &format!(

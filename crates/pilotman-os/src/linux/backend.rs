@@ -179,7 +179,8 @@ impl Backend for OsBackend {
 
     fn observe(&self, hold: &Arc<Holding>) {
         let Some(environment) = self.shared.environment() else { return };
-        let (lock_id, id) = (hold.attempt.spec.prepared::<LockId>(), hold.attempt.id);
+        let lock_id = hold.attempt.spec.prepared::<LockId>();
+        let id = hold.attempt.id;
         let observed = self.shared.find_in_tables(|process| {
             let Some(entry) = process.find_hold(lock_id, id, RELEASE_TIMEOUT)? else { return Ok(None) };
             if lock(&process.observed).insert(id, (entry, environment.events.clone())).is_none() {
@@ -232,7 +233,8 @@ impl LocalBackend for OsBackend {
     }
 
     fn release(&self, hold: &Holding) -> Result<Released> {
-        let (lock_id, id) = (hold.attempt.spec.prepared::<LockId>(), hold.attempt.id);
+        let lock_id = hold.attempt.spec.prepared::<LockId>();
+        let id = hold.attempt.id;
         let released = self.shared.find_in_tables(|process| {
             if process.observed_count.load(Ordering::SeqCst) > 0 && lock(&process.observed).remove(&id).is_some() {
                 process.observed_count.fetch_sub(1, Ordering::SeqCst);
@@ -248,7 +250,8 @@ impl LocalBackend for OsBackend {
     }
 
     fn mint(&self, hold: &Holding) -> Result<u64> {
-        let (lock_id, id) = (hold.attempt.spec.prepared::<LockId>(), hold.attempt.id);
+        let lock_id = hold.attempt.spec.prepared::<LockId>();
+        let id = hold.attempt.id;
         let minted = self.shared.find_in_tables(|process| process.next_token(lock_id, id))?;
         minted.ok_or_else(|| Error::lost(LossReason::Gone))
     }

@@ -186,7 +186,8 @@ impl Snapshot {
                 let pid = member.pid.load(Ordering::Relaxed);
                 let text = |command: Vec<u8>| String::from_utf8_lossy(&command).trim_end().to_owned();
                 let command = read_proc(pid, "comm").map_or_else(|| "unknown".to_owned(), text);
-                let (user, labels) = (member.user.load(Ordering::Relaxed), member.labels());
+                let user = member.user.load(Ordering::Relaxed);
+                let labels = member.labels();
                 (holder.pid, holder.host) = (Some(pid), Some(pilotman_core::backend::host_name()));
                 let separator = if labels.is_empty() { "" } else { " " };
                 format!("pid {pid} ({command}){separator}{labels}, user {user}")

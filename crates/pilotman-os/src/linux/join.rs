@@ -46,7 +46,8 @@ fn start(table: Arc<Table>) -> Result<Arc<Process>> {
     let robust: &'static Robust = Box::leak(Box::new(Robust::new()));
     let (sender, receiver) = mpsc::channel();
     let process_cell: Arc<OnceLock<Weak<Process>>> = Arc::default();
-    let (thread_table, thread_cell) = (table.clone(), process_cell.clone());
+    let thread_table = table.clone();
+    let thread_cell = process_cell.clone();
     let fail = |errno| failed("can't join the lock table", &table.location.path, errno);
     let spawned = std::thread::Builder::new().name("pilotman-os".into()).stack_size(256 * 1024).spawn(move || {
         let tid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();

@@ -72,7 +72,8 @@ impl Process {
         mut next_free: MutexGuard<'a, usize>,
         timeout: Duration,
     ) -> Result<Latched<'a>> {
-        let (mut since, mut waiters_bit) = (None, 0);
+        let mut since = None;
+        let mut waiters_bit = 0;
         loop {
             let result = self.try_latch(&bucket.latch, waiters_bit);
             if let LatchResult::Taken(abandoned) = result {

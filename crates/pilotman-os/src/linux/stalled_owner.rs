@@ -102,7 +102,8 @@ mod tests {
 
     #[test]
     fn owner_is_stalled_only_after_holding_the_latch_continuously() {
-        let (start, step) = (Instant::now(), FORGET_AFTER / 2);
+        let start = Instant::now();
+        let step = FORGET_AFTER / 2;
         let stalled_owners = StalledOwners::default();
         let record = |bucket, thread, steps| stalled_owners.record(bucket, thread, start + step * steps);
         assert!((0..4).all(|steps| record(7, 1, steps)) && !record(7, 1, 4) && !record(7, 1, 5));

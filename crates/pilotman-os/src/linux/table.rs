@@ -181,7 +181,8 @@ impl Table {
         // Store a wrong boot id until the reset is complete.
         self.header.boot.store(!context.boot, Ordering::SeqCst);
         const WORD: usize = size_of::<AtomicU64>();
-        let (all_words, header_words) = (SIZE / WORD, size_of::<Header>() / WORD);
+        let all_words = SIZE / WORD;
+        let header_words = size_of::<Header>() / WORD;
         // SAFETY: the whole mapping, which is aligned to a page and consists of atomics, for which any bits are a valid
         // value.
         #[allow(unsafe_code)]
@@ -294,7 +295,8 @@ fn create(location: &TablePath, directory: &OwnedFd, context: &PidContext) -> Re
         if linked == Err(Errno::EXIST) { Ok(()) } else { linked }
     };
     let exists = || location.path.symlink_metadata().is_ok();
-    let (start, mut lone_failures) = (Instant::now(), 0);
+    let start = Instant::now();
+    let mut lone_failures = 0;
     // Processes that start together each allocate a table. If there is no room for all of them, one still succeeds.
     loop {
         let error = match with_temporary_table(location, directory, context, publish) {
@@ -396,7 +398,8 @@ fn initialize(location: &TablePath, file: OwnedFd, context: &PidContext) -> Resu
 fn allocate(file: &OwnedFd) -> Result<(), Errno> {
     let mut start = 0;
     while start < SIZE {
-        let (offset, length) = (start as u64, ALLOCATION_STEP.min(SIZE - start));
+        let offset = start as u64;
+        let length = ALLOCATION_STEP.min(SIZE - start);
         start += match retry_on_intr(|| rustix::fs::fallocate(file, FallocateFlags::empty(), offset, length as u64)) {
             Ok(()) => length,
             // ext2 and ext3 don't support the call, and a sandbox may forbid it.

@@ -107,7 +107,8 @@ impl LockThread {
 
     /// Starts a wait on a thread that has room for it.
     pub(crate) fn wait(id: AttemptId, physical: &Arc<Physical>) -> Result<(Arc<Self>, Arc<Cell>)> {
-        let (lock_thread, cell) = (Self::with_room(physical)?, Arc::<Cell>::default());
+        let lock_thread = Self::with_room(physical)?;
+        let cell = Arc::<Cell>::default();
         match lock_thread.send(Command::Wait(id, physical.clone(), cell.clone())) {
             Ok(()) => Ok((lock_thread, cell)),
             Err(error) => {
@@ -150,7 +151,8 @@ pub(super) mod tests {
     #[test]
     fn holds_and_waits_survive_a_panic() {
         let lock_thread = LockThread::start(&mut Vec::new()).unwrap();
-        let (one, other) = (physical("one"), physical("other"));
+        let one = physical("one");
+        let other = physical("other");
         assert!(lock_thread.attempt(AttemptId(1), &one).unwrap());
         let cell = begin_wait(&lock_thread, 2, &one);
         lock_thread.send(Command::Panic).unwrap();

@@ -49,7 +49,8 @@ impl Connector {
         key: Option<SessionKey>,
         address: Option<SocketAddr>,
     ) -> Result<Identity> {
-        let (client, scope) = (&connection.client, self.postgres.scope);
+        let client = &connection.client;
+        let scope = self.postgres.scope;
         let failed = |error| failure::connect_error(&host.to_string(), "", error);
         let identify = self.identify(host, client, key, address);
         let refuses_poolers = scope == Scope::Session && !self.postgres.trusts_pooler;
@@ -97,7 +98,8 @@ impl Connector {
         if self.postgres.skips_read_only && column(5) == "on" {
             return Err(failure::not_primary(format!("{host} is read-only, but target_session_attrs is read-write")));
         }
-        let (started, began_micros) = (column(4).to_owned(), column(3).parse().unwrap_or(0));
+        let started = column(4).to_owned();
+        let began_micros = column(3).parse().unwrap_or(0);
         let identity = Identity { process, started, began_micros, version, key, address };
         if self.postgres.scope == Scope::Session && identity.is_pooled() && !self.postgres.trusts_pooler {
             return Err(Error::misconfigured(format!(

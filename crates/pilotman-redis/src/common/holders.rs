@@ -31,7 +31,8 @@ fn grant_time(token: u64) -> Option<SystemTime> {
 }
 
 fn holder(owner: &str, id: &str, primitive: &'static str, remaining: Option<Duration>, token: Option<u64>) -> Holder {
-    let (mut holder, process) = (Holder::default(), process::shown(owner));
+    let mut holder = Holder::default();
+    let process = process::shown(owner);
     holder.set_process(&process);
     holder.owner_id = parse_id(id).map(|id| id.public());
     holder.owner = process + &holder.owner_id.as_ref().map(|id| format!(" ({id})")).unwrap_or_default();
@@ -66,7 +67,8 @@ pub(crate) fn mutex_holder(value: &Value, ms_left: &Value) -> Option<Option<Hold
 pub(crate) fn shared_holder(hold: &Value) -> Option<Holder> {
     let Value::Array(parts) = hold else { return None };
     let [member, ms_left, details] = &parts[..] else { return None };
-    let (member, details) = (text(member)?, text(details)?);
+    let member = text(member)?;
+    let details = text(details)?;
     // Members without a mode prefix are permits held by .NET clients.
     let (mode, id) = member.split_once(':').filter(|(mode, _)| mode.len() == 1).unwrap_or(("p", ""));
     let primitive = match mode {

@@ -17,7 +17,8 @@ use crate::node::Node;
 /// which side of a reader-writer lock is held. The value of a mutex begins with `id_prefix`; other strings are data.
 pub(crate) async fn held_locks(node: &Arc<Node>, id_prefix: &str) -> Result<Vec<Target>> {
     let format = &node.spec.key_format;
-    let (mut found, mut cursor) = (Vec::new(), Some(b"0".to_vec()));
+    let mut found = Vec::new();
+    let mut cursor = Some(b"0".to_vec());
     while let Some(at) = cursor {
         let (keys, next) = scan(node, &format.pattern(), &at).await?;
         // Pipeline the requests, because the database may have millions of other keys.

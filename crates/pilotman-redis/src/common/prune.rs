@@ -45,7 +45,8 @@ impl StoredRecord {
 
     /// Returns the record's key, and the keys of its mutex.
     fn keys(&self, node: &Node, is_quorum: bool) -> Result<(String, Keys)> {
-        let (format, is_clustered) = (&node.spec.key_format, node.spec.is_clustered());
+        let format = &node.spec.key_format;
+        let is_clustered = node.spec.is_clustered();
         let target = Target { name: self.mutex()?, primitive: Primitive::Mutex };
         let record = Keys::for_target(format, is_clustered, false, &target)?.record(format, self.kind);
         Ok((record, Keys::for_target(format, is_clustered, is_quorum, &target)?))
@@ -80,7 +81,8 @@ impl StoredRecord {
         is_dry_run: bool,
     ) -> Result<State> {
         let (record, keys) = self.keys(node, is_quorum)?;
-        let (least_age, removes) = (older_than.as_micros().to_string(), if is_dry_run { "0" } else { "1" });
+        let least_age = older_than.as_micros().to_string();
+        let removes = if is_dry_run { "0" } else { "1" };
         let answer = node.run(&PRUNE, keys.slot, &[&record, &keys.lock, &keys.queue], &[&least_age, removes]).await?;
         match answer.value {
             Value::Int(-1) => Ok(State::Missing),
@@ -109,7 +111,9 @@ pub(crate) async fn records(node: &Arc<Node>) -> Result<BTreeSet<StoredRecord>> 
         });
         records.find(|record| record.keys(node, false).is_ok_and(|(record, _)| record == *key))
     };
-    let (pattern, mut found, mut cursor) = (format!("{}*", escape_glob(&start)), BTreeSet::new(), Some(b"0".to_vec()));
+    let pattern = format!("{}*", escape_glob(&start));
+    let mut found = BTreeSet::new();
+    let mut cursor = Some(b"0".to_vec());
     while let Some(at) = cursor {
         let (keys, next) = scan(node, &pattern, &at).await?;
         found.extend(keys.iter().filter_map(parse));

@@ -35,7 +35,8 @@ const LONGEST_EXPIRY: u64 = 1 << 62;
 
 /// Returns `(record key, observers key, the lock's keys)` for this node. Observers are clients that wait for a change.
 fn record_keys(node: &Node, key: &RecordKey) -> Result<(String, String, Keys)> {
-    let (format, kind) = (&node.spec.key_format, key.kind.as_str());
+    let format = &node.spec.key_format;
+    let kind = key.kind.as_str();
     let target = Target { name: key.name.clone(), primitive: Primitive::Mutex };
     let keys = Keys::for_target(format, node.spec.is_clustered(), false, &target)?;
     Ok((keys.record(format, kind), keys.record(format, &format!("{kind}-observers")), keys))
@@ -76,7 +77,9 @@ fn parse_reply(answer: Value) -> Result<Option<Record>> {
 fn parse(record: &[u8], now: &[u8]) -> Option<Record> {
     let mut parts = std::str::from_utf8(record).ok()?.splitn(4, ' ');
     let mut number = || parts.next()?.parse::<u64>().ok();
-    let (token, revision, since) = (number()?, number()?, number()?);
+    let token = number()?;
+    let revision = number()?;
+    let since = number()?;
     let now: u64 = std::str::from_utf8(now).ok()?.parse().ok()?;
     Some(Record {
         version: RecordVersion { token, revision: revision.try_into().ok()? },

@@ -170,7 +170,8 @@ mod tests {
 
     #[test]
     fn plain_text_and_open_access_are_reported() {
-        let (loopback, remote) = (["127.0.0.1".parse().unwrap()], ["10.0.0.1".parse().unwrap()]);
+        let loopback = ["127.0.0.1".parse().unwrap()];
+        let remote = ["10.0.0.1".parse().unwrap()];
         let login = |user: Option<&str>, password| Login { user: user.map(str::to_owned), password };
         let found = |tls: bool, login: &Login, open, ips: &[IpAddr]| -> Vec<&'static str> {
             check(Some(tls), Some(login), &ServerInfo::default(), open, ips).iter().map(|found| found.about).collect()

@@ -28,7 +28,8 @@ pub(super) async fn measure(connection: &ServerConnection) -> Result<Option<Offs
     let cmd = redis::cmd("TIME");
     let mut best: Option<Offset> = None;
     for _ in 0..SAMPLES {
-        let (ours, sent) = (SystemTime::now(), Instant::now());
+        let ours = SystemTime::now();
+        let sent = Instant::now();
         let Some(reply) = unless_refused(connection.ask(&cmd).await)? else { return Ok(None) };
         let margin = micros(sent.elapsed()) / 2;
         let Some(server) = parse_time(&reply) else { return Ok(None) };

@@ -88,7 +88,8 @@ impl Membership<'_> {
 
     /// Reports a node that is in use with other settings.
     fn conflict(&self, record: &Record) -> Option<Finding> {
-        let (longest, last_use) = (record.time(3)?, record.time(4)?);
+        let longest = record.time(3)?;
+        let last_use = record.time(4)?;
         if record.now.abs_diff(last_use) > longest + Duration::from_secs(1) {
             return None;
         }

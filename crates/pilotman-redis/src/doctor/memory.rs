@@ -65,7 +65,8 @@ fn memory_usage(limit: u64, used: u64, refuses_when_full: bool) -> Option<Findin
 /// Formats a number of bytes.
 pub(super) fn size(bytes: u64) -> String {
     let units = ["bytes", "KiB", "MiB", "GiB", "TiB"];
-    let (mut value, mut unit) = (bytes, 0);
+    let mut value = bytes;
+    let mut unit = 0;
     while value >= 10 * 1024 && unit + 1 < units.len() {
         (value, unit) = (value / 1024, unit + 1);
     }

@@ -277,7 +277,8 @@ fn report(found: &[(RequiredCommand, Permission)], prefix: &str, user: &str) -> 
     let mut findings = Vec::new();
 
     let forbidden: Vec<RequiredCommand> = commands_with(Permission::CommandDenied, true).collect();
-    let (mut lacks, mut rules): (Vec<String>, Vec<String>) = (Vec::new(), Vec::new());
+    let mut lacks: Vec<String> = Vec::new();
+    let mut rules: Vec<String> = Vec::new();
     if !forbidden.is_empty() {
         lacks.push(format!("run {}", names(&forbidden)));
         rules.extend(forbidden.iter().map(|need| need.rule()));

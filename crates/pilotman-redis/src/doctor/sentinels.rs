@@ -53,7 +53,9 @@ async fn ask(connection: &ServerConnection, service: &str) -> Result<SentinelVie
         cmd.arg(subcommand).arg(service);
         cmd
     };
-    let (check, primary, replicas) = (command("CKQUORUM"), command("MASTER"), command("REPLICAS"));
+    let check = command("CKQUORUM");
+    let primary = command("MASTER");
+    let replicas = command("REPLICAS");
     let (check, primary, replicas) =
         tokio::join!(connection.ask(&check), connection.ask(&primary), connection.ask(&replicas));
     if primary.as_ref().is_err_and(|error| error.detail().is_some_and(|detail| detail.starts_with("No such"))) {
@@ -93,7 +95,9 @@ fn parse_quorum_check(checked: Result<(), RedisError>) -> Result<Option<Result<(
 fn report(all: &[(String, Result<SentinelView, Error>)]) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut primaries = BTreeSet::new();
-    let (mut total, mut down_quorum, mut reached) = (0, None, 0);
+    let mut total = 0;
+    let mut down_quorum = None;
+    let mut reached = 0;
     for (server, view) in all {
         let view = match view {
             Ok(view) => view,

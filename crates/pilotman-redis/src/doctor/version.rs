@@ -33,7 +33,8 @@ pub(super) fn scripts_ignore_min_replicas(server_info: &ServerInfo) -> bool {
 }
 
 pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Option<Finding> {
-    let (number, shown) = (number(server_info)?, display_name(server_info)?);
+    let number = number(server_info)?;
+    let shown = display_name(server_info)?;
     let requirements = [
         (true, OLDEST_SUPPORTED, "locks"),
         (setup.spec.is_clustered(), SHARDED_CHANNELS_SINCE, "sharded channels, which notify waiters in a cluster"),

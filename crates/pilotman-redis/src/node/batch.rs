@@ -57,7 +57,8 @@ impl Batch {
         const ROOM: usize = 16;
         let mut bounds = Vec::with_capacity(ROOM * columns + 1);
         bounds.push(0);
-        let (locks, callers) = (Vec::with_capacity(ROOM), Vec::with_capacity(ROOM));
+        let locks = Vec::with_capacity(ROOM);
+        let callers = Vec::with_capacity(ROOM);
         Self { script, columns, bytes: Vec::with_capacity(ROOM * 256), bounds, locks, callers }
     }
 
@@ -113,9 +114,11 @@ mod tests {
     fn queued(requests: &str) -> Vec<Entry> {
         let mut queue = Vec::new();
         for text in requests.split_whitespace() {
-            let ((kind, key), reply) = (text.split_at(1), oneshot::channel().0);
+            let (kind, key) = text.split_at(1);
+            let reply = oneshot::channel().0;
             let script = if kind == "-" { &MUTEX_RELEASE } else { &MUTEX_ACQUIRE };
-            let (keys, arguments) = ([key, key, key, "counter", key], [text, if kind == "*" { "9" } else { "30" }]);
+            let keys = [key, key, key, "counter", key];
+            let arguments = [text, if kind == "*" { "9" } else { "30" }];
             match kind {
                 "?" => queue.push(Entry::Command(Cmd::new(), reply)),
                 _ => add(&mut queue, script.batch.unwrap(), &ScriptCall::new(script, 0, &keys, &arguments), reply),

@@ -140,7 +140,8 @@ impl Drop for SendTask {
 
 impl SendTask {
     async fn run(self) {
-        let (mut entries, mut in_flight) = (Vec::new(), VecDeque::new());
+        let mut entries = Vec::new();
+        let mut in_flight = VecDeque::new();
         poll_fn(|cx| {
             self.shared.task.register(cx.waker());
             std::mem::swap(&mut entries, &mut lock(&self.shared.queue).entries);
@@ -186,7 +187,8 @@ impl SendTask {
     }
 
     async fn send_batch(&self, batch: Batch) {
-        let (script, count) = (&batch.script.script, batch.callers.len());
+        let script = &batch.script.script;
+        let count = batch.callers.len();
         let mut cmd = if lock(&self.loaded).contains(&script.hash.as_str()) {
             batch.command("EVALSHA", &script.hash)
         } else {

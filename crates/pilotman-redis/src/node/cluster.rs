@@ -78,7 +78,9 @@ impl Drop for RequestGuard<'_> {
         if self.is_answered || !self.live.silence.begin_check() {
             return;
         }
-        let (node, live, slot) = (self.node.clone(), self.live.clone(), self.slot);
+        let node = self.node.clone();
+        let live = self.live.clone();
+        let slot = self.slot;
         self.node.spawn(async move {
             let mut closed = node.closed.subscribe();
             tokio::select! {
@@ -282,7 +284,8 @@ impl Node {
         if let Some(error) = dialer.error() {
             // It is fine if some servers are down. But the driver reports success even if no server is reachable at its
             // announced address, so check that one answers.
-            let (ping, any) = (redis::cmd("PING"), RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random));
+            let ping = redis::cmd("PING");
+            let any = RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random);
             match timeout(self.spec.connect_timeout / 4, cluster.commands.route(&ping, any)).await {
                 Ok(reply) if reply.as_ref().err().is_none_or(|refusal| refusal.code().is_some()) => {}
                 _ => return Err(error),

@@ -71,7 +71,9 @@ impl Confirmer {
 impl ConfirmRequest {
     async fn serve(&self, connection: MultiplexedConnection, mut requests: mpsc::UnboundedReceiver<Reply>) {
         let max_running = if self.wanted.on_disk { MAX_DISK_WAITS } else { 1 };
-        let (mut idle, mut running, mut waiting) = (vec![connection], FuturesUnordered::new(), Vec::new());
+        let mut idle = vec![connection];
+        let mut running = FuturesUnordered::new();
+        let mut waiting = Vec::new();
         let mut stagger_end = Instant::now();
         loop {
             let is_busy = !running.is_empty();

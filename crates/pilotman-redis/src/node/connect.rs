@@ -153,14 +153,16 @@ impl Node {
     async fn log_in(self: &Arc<Self>, connector: Connector) -> Result<NewConnection> {
         let server = connector.server.clone();
         let generation = self.generation.fetch_add(1, Ordering::Relaxed) + 1;
-        let (node, push_source) = (Arc::downgrade(self), server.clone());
+        let node = Arc::downgrade(self);
+        let push_source = server.clone();
         let connection = connector.open(move |push: PushInfo| deliver(&node, &push_source, generation, &push)).await?;
         Ok(NewConnection { connection, server, identity: None, generation, connector })
     }
 
     /// Checks that a connection leads to a primary, and makes it ready for use.
     async fn set_up(self: &Arc<Self>, opened: NewConnection) -> Result<Arc<Live>> {
-        let (connection, sent) = (&opened.connection, self.now());
+        let connection = &opened.connection;
+        let sent = self.now();
         // These share one round trip, because none of them does harm on a server that turns out to be the wrong one.
         let (identity, (), subscribed, session, missing_scripts, marker) = tokio::join!(
             opened.identify(),
@@ -191,7 +193,8 @@ impl Node {
         let confirmer = match self.spec.confirm {
             Some(wanted) => {
                 let key = format!("{}confirm", self.spec.key_format.internal_prefix());
-                let (run_id, operation_timeout) = (run_id.clone(), self.operation_timeout());
+                let run_id = run_id.clone();
+                let operation_timeout = self.operation_timeout();
                 Some(Confirmer::start(ConfirmRequest { connector, run_id, key, wanted, operation_timeout }).await?)
             }
             None => None,

@@ -174,7 +174,8 @@ impl Node {
     /// Creates the marker key that reveals a flush, unless it exists. Returns its value.
     pub(super) async fn ensure_flush_marker(&self, connection: &impl Exchange) -> Option<Vec<u8>> {
         let key = format!("{}mark", self.spec.key_format.internal_prefix());
-        let (mut set, mut get) = (redis::cmd("SET"), redis::cmd("GET"));
+        let mut set = redis::cmd("SET");
+        let mut get = redis::cmd("GET");
         set.arg(&key).arg(format!("{:016x}", self.random())).arg("NX");
         get.arg(&key);
         let (set, get) = tokio::join!(exchange(connection, &set), exchange(connection, &get));
@@ -209,7 +210,8 @@ impl Node {
             return;
         }
         self.health_checked.notify_one();
-        let (node, live) = (self.clone(), live.clone());
+        let node = self.clone();
+        let live = live.clone();
         self.spawn(async move {
             let check = async {
                 match &live.conn {

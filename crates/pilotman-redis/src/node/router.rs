@@ -110,7 +110,8 @@ impl Dialer {
     /// node could otherwise use up the whole connect timeout. Once any node has connected, the others get a third of
     /// that timeout, or twice as long as that first connect took, whichever is longer.
     async fn with_node_timeout<T>(&self, open: impl Future<Output = Result<T>>) -> Result<T> {
-        let (started, limit) = (Instant::now(), self.spec.connect_timeout);
+        let started = Instant::now();
+        let limit = self.spec.connect_timeout;
         let mut open = pin!(with_timeout(&self.spec, limit, open));
         let mut changes = self.first_connect.subscribe();
         let first_connect = async { *changes.wait_for(Option::is_some).await.ok()? };

@@ -31,7 +31,9 @@ pub(super) async fn find(node: &Arc<Node>) -> Result<NewConnection> {
     };
     let mut queries: FuturesUnordered<_> = sentinels.iter().cloned().map(query).collect();
     // The candidates are tried concurrently too: a stale Sentinel may name a server that hangs.
-    let (mut candidates, mut tried, mut failures) = (FuturesUnordered::new(), Vec::new(), Vec::new());
+    let mut candidates = FuturesUnordered::new();
+    let mut tried = Vec::new();
+    let mut failures = Vec::new();
     loop {
         tokio::select! {
             Some((sentinel, found)) = queries.next() => match found {

@@ -116,7 +116,8 @@ impl Node {
     }
 
     fn start_probe(self: &Arc<Self>, live: &Arc<Live>) {
-        let (node, live) = (self.clone(), live.clone());
+        let node = self.clone();
+        let live = live.clone();
         self.spawn(async move {
             let ping = redis::cmd("PING");
             // A long operation timeout means that the server may be slow. A short one must leave time to reconnect.

@@ -24,7 +24,8 @@ pub(super) fn start_on_missing_nodes(quorum: &Arc<Quorum>, hold: &Arc<QuorumHold
             continue;
         }
         let Some(request_number) = hold.begin_fill(round, index) else { continue };
-        let (task_quorum, hold) = (quorum.clone(), hold.clone());
+        let task_quorum = quorum.clone();
+        let hold = hold.clone();
         quorum.background.run(async move {
             if let Err(error) = fill(&task_quorum, &hold, index, request_number).await {
                 tracing::debug!(%error, server = task_quorum.members[index].label, "can't fill a node");
@@ -51,8 +52,10 @@ async fn fill(quorum: &Arc<Quorum>, hold: &QuorumHold, index: usize, request_num
                 return Ok(());
             }
             let prefix = quorum.members[index].record_prefix();
-            let (token, request_number) = (hold.token.to_string(), request_number.to_string());
-            let (member, lease) = (lock.hold_id(attempt.id), millis(duration).to_string());
+            let token = hold.token.to_string();
+            let request_number = request_number.to_string();
+            let member = lock.hold_id(attempt.id);
+            let lease = millis(duration).to_string();
             let entry = lock.entry(index, attempt.id, quorum.process());
             let proposed = quorum.median_time().to_string();
             let arguments = [

@@ -128,7 +128,9 @@ impl QuorumHold {
             votes,
             number,
         };
-        let (id, state, late) = (attempt.id, Mutex::new(state), Mutex::new(late));
+        let id = attempt.id;
+        let state = Mutex::new(state);
+        let late = Mutex::new(late);
         let hold = Arc::new(Self {
             attempt,
             token,
@@ -371,7 +373,8 @@ mod tests {
 
     fn hold(counted: &[usize], nodes: usize) -> Arc<QuorumHold> {
         let counted = counted.iter().map(|index| bit(*index)).sum();
-        let (votes, may_yield_until) = (vec![Vote::Open; nodes], vec![0; nodes]);
+        let votes = vec![Vote::Open; nodes];
+        let may_yield_until = vec![0; nodes];
         let start = HoldStart { counted, queued: 0, reached: counted, votes, may_yield_until, number: 0, late: None };
         let target = Target { name: Name::new("m").unwrap(), primitive: Primitive::Mutex };
         let spec = Spec { target, options: LockOptions::default(), lease: None, prepared: Arc::new(()) };
@@ -450,7 +453,8 @@ mod tests {
 
     #[test]
     fn ended_hold_does_not_resume_its_acquire_requests() {
-        let (hold, late) = (hold(&[0, 1], 3), PendingReplies::new());
+        let hold = hold(&[0, 1], 3);
+        let late = PendingReplies::new();
         late.push(Box::pin(async { panic!("the request was resumed") }));
         *hold.late.lock().unwrap() = Some(late);
         hold.end();

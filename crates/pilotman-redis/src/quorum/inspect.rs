@@ -63,7 +63,8 @@ async fn run_on_all_nodes<T>(
         }
     });
     let mut pending: FuturesUnordered<_> = answers.collect();
-    let (mut votes, mut values) = (vec![Vote::Open; pending.len()], Vec::new());
+    let mut votes = vec![Vote::Open; pending.len()];
+    let mut values = Vec::new();
     loop {
         let next = match values.len() >= quorum.majority() && is_decided(&values) {
             true => tokio::time::timeout(STRAGGLER_TIMEOUT, pending.next()).await.unwrap_or_default(),

@@ -109,13 +109,15 @@ pub(super) fn needed(nodes: usize, primitive: Primitive) -> usize {
 
 impl QuorumLock {
     pub(super) fn new(members: &[Arc<Member>], target: &Target) -> Result<Self> {
-        let (kind, first) = (Kind::of(target.primitive), &members[0].node.spec);
+        let kind = Kind::of(target.primitive);
+        let first = &members[0].node.spec;
         let (layout, permits) = match kind {
             Kind::Mutex => (Layout::Mutex, String::new()),
             Kind::Shared { .. } if dotnet::is_rw(first, target.primitive) => (Layout::DotnetRw, String::new()),
             Kind::Shared { permits, .. } => (Layout::Shared, permits.to_string()),
         };
-        let (mut keys, mut writers) = (Vec::with_capacity(members.len()), Vec::new());
+        let mut keys = Vec::with_capacity(members.len());
+        let mut writers = Vec::new();
         for spec in members.iter().map(|member| &member.node.spec) {
             let can_reuse_first_keys =
                 spec.key_format == first.key_format && spec.is_clustered() == first.is_clustered();
@@ -172,7 +174,8 @@ impl QuorumLock {
 
     /// Returns the entry of an attempt in a node's queue.
     pub(super) fn entry(&self, index: usize, id: AttemptId, process: &str) -> String {
-        let (member, channels) = (self.hold_id(id), &self.keys[index].channels);
+        let member = self.hold_id(id);
+        let channels = &self.keys[index].channels;
         format!("{member}|{channels}{process}|{process}|{}", self.permits)
     }
 

@@ -242,7 +242,8 @@ impl Quorum {
         let member = &self.members[index];
         let live = self.connect(index).await?;
         if !member.is_admitted(&live) {
-            let (quorum, live) = (self.clone(), live.clone());
+            let quorum = self.clone();
+            let live = live.clone();
             // Run this in the background: a caller that stopped polling would keep `member.admitting` locked.
             self.background.run_and_wait(async move { quorum.admit_connection(index, &live).await }).await?;
         }
@@ -298,7 +299,8 @@ impl Quorum {
     pub(super) async fn ready(self: &Arc<Self>) -> Result<()> {
         let mut connecting: FuturesUnordered<_> =
             (0..self.members.len()).map(|index| async move { (index, self.admit(index).await) }).collect();
-        let (mut up, mut errors) = (0, Vec::new());
+        let mut up = 0;
+        let mut errors = Vec::new();
         while let Some((index, result)) = connecting.next().await {
             match result {
                 Ok(()) => up += 1,

@@ -36,7 +36,9 @@ impl Quorum {
             self.admit_for_records(index).await?;
             scan(&self.members[index].node).await
         };
-        let (mut all, mut reached, mut votes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut reached = Vec::new();
+        let mut votes = Vec::new();
         for (index, found) in join_all((0..self.members.len()).map(scan)).await.into_iter().enumerate() {
             votes.push(found.map_or_else(Vote::Failed, |found| {
                 all.push(found);
@@ -57,7 +59,8 @@ impl Quorum {
     {
         let mut pending: FuturesUnordered<_> = (0..self.members.len())
             .map(|index| {
-                let (quorum, reply) = (self.clone(), request(self.members[index].node.clone()));
+                let quorum = self.clone();
+                let reply = request(self.members[index].node.clone());
                 self.background
                     .run_and_wait(async move {
                         quorum.admit_for_records(index).await?;
@@ -67,7 +70,8 @@ impl Quorum {
                     .map(move |answer| (index, answer))
             })
             .collect();
-        let (mut answers, mut votes) = (Vec::new(), vec![Vote::Granted; self.members.len()]);
+        let mut answers = Vec::new();
+        let mut votes = vec![Vote::Granted; self.members.len()];
         while let Some((index, answer)) = pending.next().await {
             match answer {
                 Ok(answer) => answers.push(answer),
@@ -102,7 +106,8 @@ impl RecordStore for RedlockBackend {
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async {
             let request = |node| {
-                let (key, record) = (key.clone(), record.clone());
+                let key = key.clone();
+                let record = record.clone();
                 async move { records::write(&node, &key, &record).await }
             };
             Ok(self.quorum.query_majority(request).await?.into_iter().all(|written| written))
@@ -119,7 +124,8 @@ impl RecordStore for RedlockBackend {
                 })
                 .collect();
             // Wait until a majority has the change. Otherwise the caller's next read could miss it.
-            let (mut still_needed, mut result) = (quorum.majority(), Ok(()));
+            let mut still_needed = quorum.majority();
+            let mut result = Ok(());
             while let Some(change) = changes.next().await {
                 match change {
                     Ok(()) if still_needed == 1 => return Ok(()),

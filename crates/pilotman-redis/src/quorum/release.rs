@@ -60,7 +60,8 @@ impl QuorumRelease {
 
     /// Sends the release to one node. Returns whether the attempt held the lock there.
     async fn send(&self, index: usize) -> Result<bool> {
-        let (lock, id): (&QuorumLock, _) = (self.attempt.spec.prepared(), self.attempt.id);
+        let lock: &QuorumLock = self.attempt.spec.prepared();
+        let id = self.attempt.id;
         let node = &self.quorum.members[index].node;
         if !node.is_connected() {
             Box::pin(self.quorum.connect(index)).await?;
@@ -90,7 +91,8 @@ impl QuorumRelease {
 
     /// Releases on one node. Retries transient failures for the length of one lease.
     async fn send_until_done(self: Arc<Self>, index: usize) {
-        let (member, lease) = (&self.quorum.members[index], lease(&self.attempt));
+        let member = &self.quorum.members[index];
+        let lease = lease(&self.attempt);
         let _exit_delay = delay_exit(&self.quorum, bit(index));
         let until = self.quorum.now().after(lease);
         let mut pause = FIRST_RETRY_PAUSE;
@@ -129,14 +131,16 @@ pub(super) fn in_background(quorum: &Arc<Quorum>, attempt: &Attempt, nodes: Node
 pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Option<&QuorumHold>) -> Result<Released> {
     let (counted, touched, queued) =
         hold.map_or((0, NodeSet::MAX, NodeSet::MAX), |hold| (hold.counted(), hold.touched(), hold.end()));
-    let (needed, limit) = (attempt.spec.prepared::<QuorumLock>().needed, request_limit(attempt));
+    let needed = attempt.spec.prepared::<QuorumLock>().needed;
+    let limit = request_limit(attempt);
     let release = QuorumRelease::new(quorum, attempt, queued);
     let send = |index| {
         let release = release.clone();
         async move { (index, release.send(index).await) }
     };
     let mut pending: FuturesUnordered<_> = (0..quorum.members.len()).map(send).collect();
-    let (mut held_count, mut reply_count) = (0, 0);
+    let mut held_count = 0;
+    let mut reply_count = 0;
     // The nodes that replied that they don't have the hold.
     let mut missing: NodeSet = 0;
     let mut votes = vec![Vote::Open; quorum.members.len()];

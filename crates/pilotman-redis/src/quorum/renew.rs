@@ -52,7 +52,9 @@ pub(super) async fn renew(quorum: &Arc<Quorum>, holds: &[Arc<QuorumHold>]) -> Ve
     // One task per node: a hung node doesn't delay the others, and a late reply counts for the next round.
     let unfinished_nodes = Arc::new(Mutex::new(quorum.members.len()));
     for index in 0..quorum.members.len() {
-        let (task_quorum, shared, unfinished_nodes) = (quorum.clone(), renewals.clone(), unfinished_nodes.clone());
+        let task_quorum = quorum.clone();
+        let shared = renewals.clone();
+        let unfinished_nodes = unfinished_nodes.clone();
         quorum.background.run(async move {
             renew_on_node(&task_quorum, index, &shared, limit).await;
             *sync::lock(&unfinished_nodes) -= 1;
@@ -142,7 +144,8 @@ async fn renew_batch(
     batch: &[usize],
 ) -> Result<(Vec<Found>, u64)> {
     let Some(first) = batch.first().map(|nth| &renewals.holds[*nth].attempt) else { return Ok((Vec::new(), 0)) };
-    let (node, scripts) = (&quorum.members[index].node, first.spec.prepared::<QuorumLock>().scripts());
+    let node = &quorum.members[index].node;
+    let scripts = first.spec.prepared::<QuorumLock>().scripts();
     let lease = millis(lease(first)).to_string();
     let mut hold_ids = Vec::with_capacity(batch.len());
     let mut keys = Vec::with_capacity(2 * batch.len());

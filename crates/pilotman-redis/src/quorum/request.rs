@@ -61,7 +61,8 @@ impl Requests {
 
     /// Prepares the next request.
     pub(super) fn prepare(self: &Arc<Self>, started: Time, lease: Duration, proposal: u64) -> Arc<Request> {
-        let (proposal_text, lease) = (proposal.to_string(), millis(lease).to_string());
+        let proposal_text = proposal.to_string();
+        let lease = millis(lease).to_string();
         Arc::new(Request { requests: self.clone(), started, proposal, proposal_text, lease })
     }
 
@@ -120,8 +121,10 @@ impl Request {
 
     async fn exchange(&self, index: usize, number: u64, entry: Option<QueueEntry>) -> Result<(Reply, u64)> {
         let Requests { quorum, attempt, hold_id, is_single, is_stopped, reached } = &*self.requests;
-        let (lock, member): (&QuorumLock, _) = (attempt.spec.prepared(), &quorum.members[index]);
-        let (node, keys) = (&member.node, &lock.keys[index]);
+        let lock: &QuorumLock = attempt.spec.prepared();
+        let member = &quorum.members[index];
+        let node = &member.node;
+        let keys = &lock.keys[index];
         let mut queue_arguments = Vec::new();
         if let Some(QueueEntry { ticket, yields_until }) = entry {
             Box::pin(node.listen(keys.slot, &keys.channels)).await?;

@@ -61,7 +61,8 @@ async fn raise(
     limit: Duration,
 ) -> Result<bool> {
     let node = &quorum.members[index].node;
-    let (hold_id, token) = (lock.hold_id(attempt.id), token.to_string());
+    let hold_id = lock.hold_id(attempt.id);
+    let token = token.to_string();
     let arguments = ["0", hold_id.as_str(), token.as_str()];
     let keys = lock.script_keys(index);
     let work = node.run(&lock.scripts().raise, lock.keys[index].slot, &keys, &arguments);
@@ -76,8 +77,10 @@ async fn raise(
 /// Returns a new token for a local hand-off.
 pub(super) async fn next(quorum: &Arc<Quorum>, attempt: &Attempt, limit: Duration) -> Result<u64> {
     let lock: &QuorumLock = attempt.spec.prepared();
-    let (hold_id, proposed) = (lock.hold_id(attempt.id), quorum.median_time().to_string());
-    let (hold_id, proposed) = (&hold_id, &proposed);
+    let hold_id = lock.hold_id(attempt.id);
+    let proposed = quorum.median_time().to_string();
+    let hold_id = &hold_id;
+    let proposed = &proposed;
     let mut pending: FuturesUnordered<_> = (0..quorum.members.len())
         .map(|index| async move {
             let node = &quorum.members[index].node;

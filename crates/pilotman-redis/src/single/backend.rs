@@ -124,7 +124,8 @@ impl RedisBackend {
     }
 
     async fn attempt(&self, attempt: &Attempt, mode: AcquireMode<'_>) -> Result<Outcome> {
-        let (lock, sent) = (lock_of(attempt), self.node.now());
+        let lock = lock_of(attempt);
+        let sent = self.node.now();
         let acquire = pin!(async {
             // A mutex without a token needs no script, except in a cluster. There the driver retries requests, and only
             // a script can detect that the first try succeeded.
@@ -335,7 +336,8 @@ impl Backend for RedisBackend {
     fn release_detached<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {
         Box::pin(async move {
             // Several callers can have this id, and only the first ends the hold.
-            let (attempt, marker) = (&hold.attempt, AttemptId(self.node.random().into()));
+            let attempt = &hold.attempt;
+            let marker = AttemptId(self.node.random().into());
             let release = pin!(lock_of(attempt).release_with_marker(&self.node, attempt.id, None, marker));
             let was_held = self.in_batch(release).await?;
             Ok(if was_held { Released::Free { others_wait: false } } else { Released::Gone(LossReason::Gone) })

@@ -112,7 +112,8 @@ impl RedisLock {
         }
         let lease = attempt.spec.lease.unwrap_or(MIN_INITIAL_LEASE);
         let initial_lease = initial_lease(lease);
-        let (member, channels) = (self.member(attempt.id), &self.keys.channels);
+        let member = self.member(attempt.id);
+        let channels = &self.keys.channels;
         let mut entry = format!("{member}|{}|{channels}{process}|{process}", millis(initial_lease));
         if let Kind::Shared { permits, .. } = self.kind {
             entry.push_str(&format!("|{permits}"));
@@ -146,7 +147,8 @@ impl RedisLock {
         let Keys { lock, queue, details: free_turn, .. } = &self.keys;
         let value = [&format_id(attempt.id), ":0:0:", node.process()].concat();
         let mut commands = redis::Pipeline::with_capacity(2);
-        let (mut set, mut exists) = (Cmd::with_capacity(6, 256), Cmd::with_capacity(3, 256));
+        let mut set = Cmd::with_capacity(6, 256);
+        let mut exists = Cmd::with_capacity(3, 256);
         set.arg("SET")
             .arg(lock)
             .arg(value)

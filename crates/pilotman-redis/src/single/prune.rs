@@ -12,7 +12,8 @@ use crate::common::timeout::with_admin_timeout;
 use crate::node::Node;
 
 pub(crate) async fn prune(node: &Arc<Node>, older_than: Duration, is_dry_run: bool) -> Result<Vec<Leftover>> {
-    let (records, mut leftovers) = (Vec::from_iter(records(node).await?), Vec::new());
+    let records = Vec::from_iter(records(node).await?);
+    let mut leftovers = Vec::new();
     for batch in records.chunks(BATCH_SIZE) {
         let prune = |record: StoredRecord| record.prune(node.clone(), false, older_than, is_dry_run);
         let states = with_admin_timeout(node, try_join_all(batch.iter().cloned().map(prune))).await?;

@@ -124,7 +124,8 @@ async fn send_request(
 ) -> Result<(Reply, Arc<Live>)> {
     // Connecting has its own timeout.
     Box::pin(node.listen(lock.keys.slot, &lock.keys.channels)).await?;
-    let (sent, limit) = (node.now(), attempt.spec.operation_timeout());
+    let sent = node.now();
+    let limit = attempt.spec.operation_timeout();
     let limit = node.spec.response_timeout.map_or(limit, |configured| configured.min(limit));
     node.environment()?.events.asking(attempt.id);
     let reply = within(node, limit, lock.acquire(node, attempt, AcquireMode::Queued(entry))).await;

@@ -65,7 +65,8 @@ impl Options {
             return Err(Error::misconfigured("an item of this connection string is not option=value")
                 .with_advice("list the servers first; for a password with a comma, use a URL and write %2C"));
         };
-        let (key, value) = (key.trim().to_ascii_lowercase(), value.trim());
+        let key = key.trim().to_ascii_lowercase();
+        let value = value.trim();
         if self.seen_keys.contains(&key) {
             return Err(Error::misconfigured("an option of this connection string is given twice"));
         }

@@ -70,7 +70,8 @@ impl Request {
             }
             // The client's own commands reset the count before the query runs.
             (Some(query), Database::MySql) if query.contains("ROW_COUNT()") => {
-                let (id, max) = (RandomState::new().hash_one(()) >> 1, u64::MAX);
+                let id = RandomState::new().hash_one(()) >> 1;
+                let max = u64::MAX;
                 self.statements.push(format!("SET @pilotman_rows=ROW_COUNT(),@pilotman_request={id}"));
                 // If a proxy moves the query to another session, an overflow keeps it from reading another's count.
                 let count = format!("({max}+IF(@pilotman_request={id},0,1)-{max}+@pilotman_rows)");

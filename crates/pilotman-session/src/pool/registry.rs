@@ -129,7 +129,8 @@ impl<S: Session> SessionDropGuard<S> {
             let Some(registry) = self.registry.upgrade() else { return Vec::new() };
             let own = |sent: &SentAttempt<S>| Arc::ptr_eq(&sent.handle, &self.handle).then(|| sent.name.clone());
             let names: Vec<_> = registry.attempts().values().filter_map(own).collect();
-            let (events, limit) = (&self.environment.events, self.heartbeat.saturating_mul(2));
+            let events = &self.environment.events;
+            let limit = self.heartbeat.saturating_mul(2);
             let unsettled =
                 names.iter().filter_map(|name| Some((name.clone(), events.unsettled(name, limit)?))).collect();
             self.handle.state().close();

@@ -178,13 +178,15 @@ impl<D: Driver> Pool<D> {
 
     /// Returns the primitive of each hold and each pending attempt that the sessions have on this lock.
     pub(crate) fn primitives_on_lock(&self, request: &RequestOf<D>) -> Vec<Primitive> {
-        let (ids, attempts) = (self.attempts_on_lock(request), self.registry.attempts());
+        let ids = self.attempts_on_lock(request);
+        let attempts = self.registry.attempts();
         ids.iter().filter_map(|id| attempts.get(id)).map(|sent| sent.primitive).collect()
     }
 
     /// Returns the attempts on this lock that their callers have dropped, and that may still hold it.
     pub(crate) fn dropped_on_lock(&self, request: &RequestOf<D>) -> Vec<AttemptId> {
-        let (ids, attempts) = (self.attempts_on_lock(request), self.registry.attempts());
+        let ids = self.attempts_on_lock(request);
+        let attempts = self.registry.attempts();
         ids.into_iter().filter(|id| attempts.get(id).is_some_and(|sent| sent.is_dropped)).collect()
     }
 
@@ -326,7 +328,8 @@ impl<D: Driver> Pool<D> {
     fn add(self: &Arc<Self>, session: D::Session) -> Result<()> {
         let (sender, commands) = mpsc::unbounded_channel();
         let handle = Arc::new(SessionHandle::new(sender));
-        let (registry, environment) = (Arc::downgrade(&self.registry), self.environment.get()?.clone());
+        let registry = Arc::downgrade(&self.registry);
+        let environment = self.environment.get()?.clone();
         let drop_guard = SessionDropGuard::new(handle.clone(), registry, environment, self.options.heartbeat);
         let task = Task::new(session, commands, drop_guard, self.options.idle);
         let callers = handle.callers.clone();

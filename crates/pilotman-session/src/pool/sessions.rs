@@ -157,11 +157,14 @@ impl<D: Driver> Sessions<D> {
         // as others get theirs.
         let patience = before_timeout(attempt.spec.operation_timeout());
         let mut deadline = clock.now().after(if self.0.driver.shares_sessions() { Duration::ZERO } else { patience });
-        let (mut timeouts, mut opened, max_tries) = (0, 0, self.0.max_tries());
+        let mut timeouts = 0;
+        let mut opened = 0;
+        let max_tries = self.0.max_tries();
         loop {
             let freed = self.0.registry.freed.notified();
             let Some(handle) = self.0.choose(request, &tried) else {
-                let (wanted, already_tried) = (request.clone(), tried.clone());
+                let wanted = request.clone();
+                let already_tried = tried.clone();
                 if let Err(error) = self.0.open(move |pool| pool.choose(&wanted, &already_tried).map(drop)).await {
                     // The pool is full, so no session can make the attempt. Still report contention if the sessions'
                     // own holds and attempts exclude this attempt. If the caller waits, do so for any hold or attempt
@@ -237,7 +240,8 @@ impl<D: Driver> Sessions<D> {
         attempt: &Attempt,
         request: &RequestOf<D>,
     ) -> Option<Result<Attempted<CookieOf<D>>>> {
-        let (id, begun) = (attempt.id, self.0.environment.now());
+        let id = attempt.id;
+        let begun = self.0.environment.now();
         let shares_sessions = self.0.driver.shares_sessions();
         // The engine sees the requests of an attempt that doesn't wait.
         let events = self.0.environment.get().ok().filter(|_| attempt.waits).map(|environment| &environment.events);
@@ -271,10 +275,12 @@ impl<D: Driver> Sessions<D> {
         attempt: &Attempt,
         send: impl FnOnce(oneshot::Sender<Result<T>>),
     ) -> Option<Result<T>> {
-        let (name, primitive) = (attempt.spec.target.name.clone(), attempt.spec.target.primitive);
+        let name = attempt.spec.target.name.clone();
+        let primitive = attempt.spec.target.primitive;
         let sent = SentAttempt { handle: handle.clone(), name, primitive, is_dropped: false };
         self.0.registry.attempts().insert(attempt.id, sent);
-        let ((reply, answer), _caller) = (oneshot::channel(), handle.callers.join());
+        let (reply, answer) = oneshot::channel();
+        let _caller = handle.callers.join();
         send(reply);
         answer.await.ok().or_else(|| handle.is_over().then(|| Err(session_ended_error())))
     }
@@ -286,7 +292,8 @@ impl<D: Driver> Sessions<D> {
     ) -> Result<T> {
         let gone = || Error::lost(LossReason::SessionEnded);
         let handle = &hold.state::<SessionHold<D::Session>>().ok_or_else(gone)?.handle;
-        let ((reply, answer), _caller) = (oneshot::channel(), handle.callers.join());
+        let (reply, answer) = oneshot::channel();
+        let _caller = handle.callers.join();
         handle.send(command(reply));
         answer.await.map_err(|_| gone())?
     }
@@ -308,7 +315,8 @@ impl<D: Driver> Sessions<D> {
         let mut answers = Vec::with_capacity(attempts.len());
         for attempt in attempts {
             let handle = self.0.registry.attempts().get(&attempt.id).map(|sent| sent.handle.clone());
-            let (id, (reply, answer)) = (attempt.id, oneshot::channel());
+            let id = attempt.id;
+            let (reply, answer) = oneshot::channel();
             answers.push(
                 handle
                     .filter(|handle| handle.send(Command::Abandon { id, reply }))

@@ -49,7 +49,8 @@ impl<D: Driver> Sessions<D> {
         // One of our own dropped attempts may hold the lock. Wait locally until it is abandoned. Keep polling, though:
         // the holder may be another client, while the dropped attempt is stuck on an unresponsive session.
         let clock = &self.0.environment.get()?.clock;
-        let (until, mut is_gone) = (clock.now().after(self.0.options.heartbeat), dropped.is_empty());
+        let until = clock.now().after(self.0.options.heartbeat);
+        let mut is_gone = dropped.is_empty();
         while matches!(tried, Ok(None)) && !is_gone && clock.now() < until {
             let pause = self.0.pause()?;
             is_gone = tokio::select! {
@@ -108,7 +109,8 @@ impl<D: Driver> Sessions<D> {
     /// Waits on the server, and replaces sessions that break. After a timeout or any other error, the engine decides
     /// how to go on.
     async fn wait(&self, attempt: &Attempt, request: &RequestOf<D>) -> Result<Grant> {
-        let (id, mut broken_sessions) = (attempt.id, 0);
+        let id = attempt.id;
+        let mut broken_sessions = 0;
         let patience_ends = self.0.environment.now().after(self.0.options.heartbeat);
         loop {
             // Waiters for other locks may have all `max_waiting` permits, so poll the lock until one is available.

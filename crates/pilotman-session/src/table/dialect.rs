@@ -174,7 +174,8 @@ impl Dialect {
     /// Reads the time and the state. Every reply with rows starts with these two columns. On MySQL, the state is
     /// followed by the connection's database.
     pub(super) fn status(&self) -> String {
-        let (now, state) = (self.text(self.now), self.state);
+        let now = self.text(self.now);
+        let state = self.state;
         match self.is_postgres {
             true => format!("SELECT {now},{state}"),
             false => format!("SELECT {now},CONCAT_WS(' ',{state},DATABASE())"),

@@ -26,7 +26,8 @@ impl<C: Connections> Table<C> {
 
     /// Returns a warning if another schema has a table of the same name.
     pub(super) async fn find_namesake(&self) -> Result<Option<Finding>> {
-        let (schema, table) = (self.value(&self.statements.other_schema()).await?, &self.statements.table);
+        let schema = self.value(&self.statements.other_schema()).await?;
+        let table = &self.statements.table;
         if schema.is_empty() {
             return Ok(None);
         }

@@ -102,7 +102,8 @@ impl<C: Connect> ConnectionPool<C> {
     /// Returns an idle connection, or the error of a connect that has failed since the caller arrived. Otherwise sees
     /// to it that a connection is on its way.
     fn try_take(&self, environment: &Environment, earlier_failures: u64) -> Option<Result<C::Connection>> {
-        let (mut state, now) = (self.inner.state(), environment.clock.now());
+        let mut state = self.inner.state();
+        let now = environment.clock.now();
         // A firewall may have silently dropped a connection that was idle for long.
         state.idle.retain(|(_, used)| now.since(*used) < self.idle_timeout);
         if let Some((connection, _)) = state.idle.pop() {
@@ -130,10 +131,12 @@ impl<C: Connect> Inner<C> {
     }
 
     async fn grow(self: Arc<Self>, environment: Environment) {
-        let ((hosts, limit), inner) = (self.connector.hosts(), self.clone());
+        let (hosts, limit) = self.connector.hosts();
+        let inner = self.clone();
         let open = move |host, address| inner.clone().open_primary(host, address);
         let opened = connect_any(&environment.clock, hosts, limit, open).await;
-        let (mut state, now) = (self.state(), environment.clock.now());
+        let mut state = self.state();
+        let now = environment.clock.now();
         state.is_connecting = false;
         match opened {
             Ok(connection) => state.idle.push((connection, now)),

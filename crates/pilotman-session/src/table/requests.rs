@@ -132,9 +132,11 @@ impl<C: Connections> Table<C> {
 
     /// Sends a request from a task of its own, so that dropping this future never interrupts a driver.
     async fn request(&self, sql: Request) -> Result<Result<Rows, Failure>> {
-        let (connections, environment) = (self.connections.clone(), self.environment.get()?.clone());
+        let connections = self.connections.clone();
+        let environment = self.environment.get()?.clone();
         let _announcement = connections.expect_requests(environment.clock.now());
-        let ((mut connection, permit), is_locked) = (self.take().await?, self.is_locked.clone());
+        let (mut connection, permit) = self.take().await?;
+        let is_locked = self.is_locked.clone();
         let (mut reply, receiver) = oneshot::channel();
         self.connections.runtime().spawn(async move {
             let answer = tokio::select! {

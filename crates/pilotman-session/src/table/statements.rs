@@ -38,7 +38,8 @@ impl Statements {
 
     /// Reads the page of rows that follow `id`.
     pub(super) fn select_after(&self, id: &str) -> Request {
-        let (columns, table) = (self.select_columns(), &self.table);
+        let columns = self.select_columns();
+        let table = &self.table;
         Request::query(format!("{columns} FROM {table} t WHERE t.id>'{id}' ORDER BY t.id LIMIT {PAGE_SIZE}"))
     }
 
@@ -69,7 +70,8 @@ impl Statements {
         let ids = Vec::from_iter(rows.iter().map(|(id, _)| format!("'{id}'"))).join(",");
         // The plain list of ids lets every server use the primary key.
         let versions = Vec::from_iter(rows.iter().map(|(id, version)| format!("'{version:032x}{id}'"))).join(",");
-        let (status, id) = (dialect.status(), dialect.text("id"));
+        let status = dialect.status();
+        let id = dialect.text("id");
         Request::query(format!("{status},{id} FROM {table} WHERE id IN ({ids}) LIMIT {PAGE_SIZE}"))
             .after(&format!("DELETE FROM {table} WHERE id IN ({ids}) AND CONCAT(version,id) IN ({versions})"))
     }

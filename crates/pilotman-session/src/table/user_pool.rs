@@ -127,9 +127,12 @@ impl<P: Pool> UserPool<P> {
     /// place in the pool's queue isn't lost.
     async fn borrow(&self, clock: &Arc<dyn Clock>, patience: Duration) -> Result<()> {
         let share = self.0.shares.clone().acquire_owned().await.map_err(|_| runtime_ended())?;
-        let (lender, clock, limit) = (self.0.clone(), clock.clone(), patience.max(GET_TIMEOUT));
+        let lender = self.0.clone();
+        let clock = clock.clone();
+        let limit = patience.max(GET_TIMEOUT);
         let borrowed = self.runtime().spawn(async move {
-            let (owner, mut is_closed) = (lender.clone(), lender.is_closed.subscribe());
+            let owner = lender.clone();
+            let mut is_closed = lender.is_closed.subscribe();
             let get = call(P::BLOCKS, async move { owner.pool.get(limit - REPORT_TIME).await });
             let connection = tokio::select! {
                 biased;

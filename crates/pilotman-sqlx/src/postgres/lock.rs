@@ -43,7 +43,8 @@ pub async fn lock_in(
 
 /// Returns the key as the server's functions take it: one number, or two with a comma between them.
 fn key_of(locks: &Locks, name: &str) -> Result<String> {
-    let (kind, key) = (locks.backend_kind(), locks.physical_name(name, Primitive::Mutex)?);
+    let kind = locks.backend_kind();
+    let key = locks.physical_name(name, Primitive::Mutex)?;
     // The key becomes a part of the SQL, and any third-party backend can choose its kind.
     if kind == "postgres" && key.split(',').all(|number| number.parse::<i64>().is_ok()) {
         return Ok(key);

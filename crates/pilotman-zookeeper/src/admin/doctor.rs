@@ -106,7 +106,8 @@ async fn check_members(hosts: &[Host], clock: &Arc<dyn Clock>, findings: &mut Ve
 
 /// Checks the session timeout against the limits of all members.
 async fn check_session_limits(zookeeper: &ZooKeeper, session: &Session, findings: &mut Vec<Finding>) {
-    let (requested, granted) = (zookeeper.session_timeout, session.client.session_timeout());
+    let requested = zookeeper.session_timeout;
+    let granted = session.client.session_timeout();
     findings.push(match granted > requested {
         true => Finding::warning(
             "session time-out",

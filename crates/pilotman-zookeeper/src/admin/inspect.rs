@@ -143,7 +143,8 @@ fn holder(sibling: &Sibling, content: &Content) -> Holder {
     holder.owner = format!("the unreadable node number {}, which may not be a lock", sibling.number);
     if let Some((data, stat)) = content {
         let owner = if layout::has_marker_inside_word(&sibling.name, sibling.kind) {
-            let (number, session) = (sibling.number, stat.ephemeral_owner);
+            let number = sibling.number;
+            let session = stat.ephemeral_owner;
             Some(format!("node number {number} of session 0x{session:x}, which may not be a lock"))
         } else if data == ACQUIRED {
             None
@@ -165,7 +166,8 @@ async fn inspect_path(session: &Session, layout: Layout, path: &str) -> Result<O
     let names = children(session, path).await?;
     let mut inspection = Inspection::default();
     inspection.physical = path.to_owned();
-    let (mut waiters, mut is_lock) = (0, false);
+    let mut waiters = 0;
+    let mut is_lock = false;
     for kind in QUEUES {
         let queue = queue(session, layout, path, kind, &names).await?;
         is_lock |= !queue.nodes.is_empty();

@@ -34,7 +34,8 @@ pub(crate) async fn prune(
     is_dry_run: bool,
 ) -> Result<Vec<Leftover>> {
     let session = sessions.session().await?;
-    let (client, options) = (&session.client, &sessions.zookeeper);
+    let client = &session.client;
+    let options = &sessions.zookeeper;
     // A lagging member could show a held lock as free.
     client.sync(DIRECTORY).await.map_err(|error| request_error(error, DIRECTORY))?;
     // Applications with other lock directories share the directory of records.

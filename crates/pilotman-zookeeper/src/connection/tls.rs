@@ -97,7 +97,8 @@ fn authorities(tls: &Tls) -> Result<String> {
     let pem = |label, der: &[u8]| {
         format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", BASE64_STANDARD.encode(der))
     };
-    let (trusted, revoked) = (tls.certificates.trusted()?, revocation_lists(tls)?);
+    let trusted = tls.certificates.trusted()?;
+    let revoked = revocation_lists(tls)?;
     Ok(trusted
         .iter()
         .map(|der| pem("CERTIFICATE", der))

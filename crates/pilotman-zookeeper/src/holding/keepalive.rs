@@ -68,7 +68,8 @@ fn do_periodic_work(zookeeper: &ZooKeeper, parents: &Arc<ParentCleanup>, session
         tokio::spawn(async move { node.sweep().await });
     }
     if !parents.is_empty() {
-        let (parents, session) = (parents.clone(), session.clone());
+        let parents = parents.clone();
+        let session = session.clone();
         tokio::spawn(async move { parents.remove(&session.client, Some(session.now())).await });
         return true;
     }

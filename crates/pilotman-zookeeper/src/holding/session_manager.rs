@@ -131,7 +131,8 @@ impl SessionManager {
         }
         *lock(&self.runtime) = Some(tokio::runtime::Handle::current());
         let keepalive = keepalive::run(self.zookeeper.clone(), self.parents.clone(), session.clone());
-        let (manager, opened) = (Arc::downgrade(self), session.clone());
+        let manager = Arc::downgrade(self);
+        let opened = session.clone();
         tokio::spawn(async move {
             keepalive.await;
             if let Some(manager) = manager.upgrade() {
@@ -206,7 +207,8 @@ impl SessionManager {
     pub(crate) async fn close(&self) {
         self.closed.store(true, Ordering::Release);
         let Some(session) = self.current_session() else { return };
-        let (clock, mut states) = (session.clock().clone(), session.client.state_watcher());
+        let clock = session.clock().clone();
+        let mut states = session.client.state_watcher();
         let removal = self.parents.remove(&session.client, None).map(Ok);
         if Budget::current().request(removal).await.is_err() {
             tracing::debug!("can't delete the empty nodes of locks: the servers don't answer");

@@ -132,7 +132,8 @@ impl AttemptNode {
         let options = CreateMode::EphemeralSequential.with_acls(node_options.acls());
         let client = &self.session.client;
         let parent_options = node_options.layout.parent_mode().with_acls(node_options.acls());
-        let (mut new_parents, mut is_parent_missing) = (Vec::new(), false);
+        let mut new_parents = Vec::new();
+        let mut is_parent_missing = false;
         loop {
             // Pipeline the requests; the server answers them in order.
             let parent = std::mem::take(&mut is_parent_missing)

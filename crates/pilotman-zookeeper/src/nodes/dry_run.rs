@@ -19,7 +19,8 @@ pub(crate) async fn missing_nodes<'a>(
     client: &Client,
     lock: &'a str,
 ) -> std::result::Result<(Vec<&'a str>, &'a str), DriverError> {
-    let (mut missing, mut ancestor) = (vec![lock], path::parent(lock).unwrap_or("/"));
+    let mut missing = vec![lock];
+    let mut ancestor = path::parent(lock).unwrap_or("/");
     while let Some(parent) = path::parent(ancestor) {
         match client.check_stat(ancestor).await {
             Ok(Some(_)) | Err(DriverError::NoAuth) => break,

@@ -149,7 +149,8 @@ mod tests {
 
     #[test]
     fn certificate_subjects_keep_commas_and_spaces() {
-        let (all, subject) = (AccessControl::everybody, "CN=web 1,OU=a\\, b,O=Contoso Ltd");
+        let all = AccessControl::everybody;
+        let subject = "CN=web 1,OU=a\\, b,O=Contoso Ltd";
         let certificate = AccessControl::with_all_permissions("x509", subject);
         for (text, expected) in [
             ("world:anyone:cdrwa".to_owned(), vec![all()]),

@@ -57,7 +57,8 @@ pub(crate) async fn open_session(zookeeper: &ZooKeeper, environment: &Environmen
         // Choose again in each round, because no member serves clients during an election.
         let hosts = zookeeper.hosts.iter().zip(&known_addresses);
         let fallbacks = hosts.map(|(host, known)| fallback_address(clock, host, zookeeper.tls.as_ref(), known));
-        let (mut addresses, mut tunnel) = (join_all(fallbacks).await, None);
+        let mut addresses = join_all(fallbacks).await;
+        let mut tunnel = None;
         // The driver verifies certificates against the host it connects to. That fails if a fallback address replaces
         // the host name.
         if zookeeper.tls.is_some() && addresses.iter().any(Option::is_some) {
@@ -75,7 +76,8 @@ pub(crate) async fn open_session(zookeeper: &ZooKeeper, environment: &Environmen
         }
         let connector_with_login = with_credentials(zookeeper, connector.clone())?;
         tasks::ensure_driver_can_start()?;
-        let (connection_string, connect_started) = (connection_string(zookeeper, &addresses), clock.now());
+        let connection_string = connection_string(zookeeper, &addresses);
+        let connect_started = clock.now();
         match tasks::on_this_runtime(connect(zookeeper, &connector_with_login, &connection_string, clock)).await {
             Ok(client) => {
                 // The only way to learn whether the servers require a login is to connect again without one.
@@ -176,7 +178,8 @@ fn with_credentials(zookeeper: &ZooKeeper, mut connector: Connector) -> Result<C
 async fn probe(zookeeper: &ZooKeeper, rules: CertificateRules, clock: &Arc<dyn Clock>) -> Result<()> {
     let mut probes: FuturesUnordered<_> =
         zookeeper.hosts.iter().map(|host| probe_member(zookeeper, rules, host, clock)).collect();
-    let (mut config_error, mut reasons) = (None, Vec::new());
+    let mut config_error = None;
+    let mut reasons = Vec::new();
     while let Some(answer) = probes.next().await {
         match answer {
             // One usable member is enough, and another one may never answer.
@@ -226,7 +229,8 @@ fn init_session(
     watches: WatchBudget,
     connect_started: Time,
 ) -> Result<Arc<Session>> {
-    let (requested, granted) = (zookeeper.session_timeout, client.session_timeout());
+    let requested = zookeeper.session_timeout;
+    let granted = client.session_timeout();
     if granted < requested {
         return Err(Error::misconfigured(format!(
             "the servers keep a session for {granted:?} at most, not for {requested:?}"

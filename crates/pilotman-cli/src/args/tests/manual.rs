@@ -34,7 +34,9 @@ fn split(script: &str) -> Vec<(Vec<&'static str>, Vec<String>)> {
         quote: Option<char>,
         is_redirected: bool,
     }
-    let (mut commands, mut outer, mut level) = (Vec::new(), Vec::new(), Level::default());
+    let mut commands = Vec::new();
+    let mut outer = Vec::new();
+    let mut level = Level::default();
     let mut chars = script.chars().chain(['\n']).peekable();
     while let Some(c) = chars.next() {
         match (level.quote, c) {
@@ -158,7 +160,8 @@ fn calls_in_block(info: &str, code: &str, line: usize) -> Vec<Call> {
 }
 
 fn calls_on_page(page: &str) -> Vec<Call> {
-    let (mut calls, mut lines) = (Vec::new(), (1..).zip(page.lines()));
+    let mut calls = Vec::new();
+    let mut lines = (1..).zip(page.lines());
     while let Some((line, text)) = lines.next() {
         if let Some(info) = text.trim_start().strip_prefix("```") {
             let code = lines.by_ref().map(|(_, text)| text.trim_start()).take_while(|text| !text.starts_with("```"));
@@ -210,7 +213,8 @@ fn pages(directory: &Path) -> Vec<PathBuf> {
 #[test]
 fn every_command_line_of_the_manual_is_accepted() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap();
-    let (mut kinds, mut refused) = (BTreeSet::new(), Vec::new());
+    let mut kinds = BTreeSet::new();
+    let mut refused = Vec::new();
     for page in pages(root) {
         for call in calls_on_page(&fs::read_to_string(&page).unwrap()) {
             let place = format!("{}:{}", page.strip_prefix(root).unwrap().display(), call.line);

@@ -45,7 +45,9 @@ impl Child {
             take_terminal.map_err(|error| StartError::Other(Failure::system("can't use the terminal", error)))?;
         let mut environment = Environment::new(launch.variables, host.wrapper);
         let descriptors: Vec<_> = launch.inherited.iter().filter_map(Guard::descriptor).collect();
-        let (has_inherited_lock, blocked, parent) = (!descriptors.is_empty(), host.blocked, std::process::id());
+        let has_inherited_lock = !descriptors.is_empty();
+        let blocked = host.blocked;
+        let parent = std::process::id();
         let prepare = move || {
             setpgid(Pid::from_raw(0), Pid::from_raw(0))?;
             job_group::set(Some(Pid::this()));

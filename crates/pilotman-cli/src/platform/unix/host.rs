@@ -63,7 +63,9 @@ impl Host {
 
     /// Like [`Self::new`], but forks. Continues in the guardian. Breaks in the wrapper, once the guardian has ended.
     pub(crate) fn for_jobs() -> Result<ControlFlow<Ending, Self>, Failure> {
-        let (wrapper, group, blocked) = (getpid(), getpgrp(), BlockedSignals::take()?);
+        let wrapper = getpid();
+        let group = getpgrp();
+        let blocked = BlockedSignals::take()?;
         Ok(match fork_guardian(blocked)? {
             ControlFlow::Break(ending) => ControlFlow::Break(ending),
             ControlFlow::Continue(link) => {

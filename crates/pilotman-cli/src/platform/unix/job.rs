@@ -78,7 +78,8 @@ impl<'a> Job<'a> {
         let mut terminal = Terminal::new(host.wrapper, host.group);
         // No process group has id 0, so the terminal is taken back only if its foreground group is gone.
         let child = Child::start(host, launch, &terminal).inspect_err(|_| terminal.take_back(Pid::from_raw(0)))?;
-        let (may_restart, terminal_check) = (launch.may_restart, now().after(TERMINAL_INTERVAL));
+        let may_restart = launch.may_restart;
+        let terminal_check = now().after(TERMINAL_INTERVAL);
         Ok(Self { host, child, terminal, may_restart, terminal_check, state: State::default() })
     }
 

@@ -22,7 +22,8 @@ static GROUP: OnceLock<&AtomicI32> = OnceLock::new();
 /// Maps the memory. Call it before forking the guardian.
 #[expect(unsafe_code, reason = "shared memory has no safe wrapper")]
 pub(super) fn share() -> std::io::Result<()> {
-    let (access, flags) = (libc::PROT_READ | libc::PROT_WRITE, libc::MAP_SHARED | libc::MAP_ANON);
+    let access = libc::PROT_READ | libc::PROT_WRITE;
+    let flags = libc::MAP_SHARED | libc::MAP_ANON;
     // SAFETY: the system chooses the address, so no existing memory changes.
     let page = unsafe { libc::mmap(std::ptr::null_mut(), size_of::<AtomicI32>(), access, flags, -1, 0) };
     if page == libc::MAP_FAILED {

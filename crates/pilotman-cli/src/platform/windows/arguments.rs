@@ -45,7 +45,9 @@ fn command_line() -> &'static [u16] {
 
 /// Returns the line from its second word on, by the rules of the C runtime.
 fn skip_word(line: &[u16]) -> &[u16] {
-    let (mut is_quoted, mut is_escaped, mut has_ended) = (false, false, false);
+    let mut is_quoted = false;
+    let mut is_escaped = false;
+    let mut has_ended = false;
     for (index, byte) in line.iter().map(|unit| u8::try_from(*unit).ok()).enumerate() {
         match byte {
             Some(b' ' | b'\t') if !is_quoted => has_ended = true,

@@ -40,7 +40,9 @@ pub(crate) fn check_executable(path: &Path) -> Result<(), String> {
 /// Returns the profile directory of this process's user. In a scheduled task, `USERPROFILE` can name another one.
 #[expect(unsafe_code, reason = "system calls without a safe wrapper")]
 pub(crate) fn profile_directory() -> io::Result<String> {
-    let (mut token, mut path, mut length) = (std::ptr::null_mut(), [0; MAX_PATH as usize], MAX_PATH);
+    let mut token = std::ptr::null_mut();
+    let mut path = [0; MAX_PATH as usize];
+    let mut length = MAX_PATH;
     // SAFETY: the first call returns a new handle if it succeeds. The buffer has the stated length.
     unsafe {
         if OpenProcessToken(GetCurrentProcess(), TOKEN_QUERY, &raw mut token) == FALSE {

@@ -177,7 +177,8 @@ impl JobObject {
     fn set_limits(&self, flags: u32) -> io::Result<()> {
         let mut limits = JOBOBJECT_EXTENDED_LIMIT_INFORMATION::default();
         limits.BasicLimitInformation.LimitFlags = flags;
-        let (class, size) = (JobObjectExtendedLimitInformation, size_of_val(&limits) as u32);
+        let class = JobObjectExtendedLimitInformation;
+        let size = size_of_val(&limits) as u32;
         // SAFETY: the handle is open, and the buffer has the type and size that the class demands.
         check(unsafe { SetInformationJobObject(self.0.as_raw_handle(), class, (&raw const limits).cast(), size) })
     }
@@ -189,7 +190,8 @@ impl JobObject {
 
     fn has_processes(&self) -> bool {
         let mut counts = JOBOBJECT_BASIC_ACCOUNTING_INFORMATION::default();
-        let (class, size) = (JobObjectBasicAccountingInformation, size_of_val(&counts) as u32);
+        let class = JobObjectBasicAccountingInformation;
+        let size = size_of_val(&counts) as u32;
         let buffer = (&raw mut counts).cast();
         // SAFETY: the handle is open, and the buffer has the type and size that the class demands.
         let result = unsafe { QueryInformationJobObject(self.0.as_raw_handle(), class, buffer, size, ptr::null_mut()) };

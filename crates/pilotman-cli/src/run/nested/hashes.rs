@@ -38,7 +38,8 @@ impl<'a> Hashes<'a> {
 
     /// Returns one hash for each spelling of a lock. Two commands mean the same lock if they share one.
     pub(super) fn of_lock(&self, name: &str, primitive: Primitive) -> Result<Vec<u64>> {
-        let (kind, physical) = (self.locks.backend_kind(), self.locks.physical_name(name, primitive)?);
+        let kind = self.locks.backend_kind();
+        let physical = self.locks.physical_name(name, primitive)?;
         let mut all: Vec<u64> = match &self.identity.servers[..] {
             [] => vec![hash(&[], [kind, &physical], &[])],
             servers => servers.iter().map(|server| hash(&[], [kind, server, &physical], &[])).collect(),

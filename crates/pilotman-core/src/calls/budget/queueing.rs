@@ -222,7 +222,8 @@ impl<'a> InLine<'a> {
 
 impl Drop for InLine<'_> {
     fn drop(&mut self) {
-        let (Call { waits, pace, .. }, progress) = (self.call, &self.call.pace.progress);
+        let Call { waits, pace, .. } = self.call;
+        let progress = &self.call.pace.progress;
         let now = pace.clock.now();
         if self.is_for_pool {
             let latest = if self.is_served { &progress.last_answer } else { &progress.last_pool_wait };

@@ -36,7 +36,8 @@ impl LockQueue {
     /// A caller that `is_brief` waits only while the server answers, and within the limit of a call. The others wait
     /// until their timeout, or until an earlier attempt [finds the server silent](Self::report_silence).
     pub(crate) async fn admit(&self, since: Time, wait: Wait, is_brief: bool) -> Result<Option<AttemptSlot>> {
-        let (engine, timeout) = (&*self.engine, self.spec.operation_timeout());
+        let engine = &*self.engine;
+        let timeout = self.spec.operation_timeout();
         let Some(admission) = &engine.admission else { return Ok(None) };
         // Connecting has a time limit of its own, so a brief call's limit counts from its end.
         let connecting = Latest::default();

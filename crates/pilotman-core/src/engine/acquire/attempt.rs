@@ -122,7 +122,8 @@ impl AttemptGuard {
         slot: Option<AttemptSlot>,
     ) -> Result<Option<Outcome>> {
         let lock_queue = self.lock_queue.clone();
-        let (engine, is_brief) = (&lock_queue.engine, caller.as_ref().is_some_and(|caller| caller.is_brief));
+        let engine = &lock_queue.engine;
+        let is_brief = caller.as_ref().is_some_and(|caller| caller.is_brief);
         let now = engine.clock.now();
         let mut slot = slot.or_else(|| lock_queue.try_admit(now, now));
         if slot.is_none() && engine.admission.is_some() {
@@ -182,7 +183,8 @@ impl AttemptGuard {
             self.disarm();
             return;
         }
-        let (engine, error) = (self.lock_queue.engine.clone(), error.clone());
+        let engine = self.lock_queue.engine.clone();
+        let error = error.clone();
         let abandoned = engine.on_io(async move {
             self.abandon(&error).await;
             Ok(())

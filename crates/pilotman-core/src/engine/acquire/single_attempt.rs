@@ -33,7 +33,8 @@ impl LockQueue {
         mut caller: Option<&mut Waiter>,
         mut slot: Option<AttemptSlot>,
     ) -> Result<Option<Ownership>> {
-        let (engine, mut deadline) = (&self.engine, None);
+        let engine = &self.engine;
+        let mut deadline = None;
         let since = caller.as_ref().map_or_else(|| engine.clock.now(), |caller| caller.since);
         loop {
             let mut refused = match step {
@@ -88,7 +89,8 @@ impl LockQueue {
                 return Err(error);
             }
         };
-        let (is_reserved, attempt) = (attempt.reserved_ticket().is_some(), attempt.granted());
+        let is_reserved = attempt.reserved_ticket().is_some();
+        let attempt = attempt.granted();
         let mut waiter = None;
         if !is_reserved {
             let arrived_at = caller.as_ref().map_or(Time::NEVER, |caller| caller.since);

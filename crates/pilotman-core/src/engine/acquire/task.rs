@@ -178,8 +178,10 @@ impl AcquireTask {
 
     /// Makes attempts for at least `period`, and until they show a rival, so that the wait can resume.
     async fn poll(&self, period: Duration, outage: &mut Outage) {
-        let (lock_queue, clock) = (&self.lock_queue, &self.lock_queue.engine.clock);
-        let (began, mut pause) = (clock.now(), self.min_poll_interval());
+        let lock_queue = &self.lock_queue;
+        let clock = &self.lock_queue.engine.clock;
+        let began = clock.now();
+        let mut pause = self.min_poll_interval();
         // A failed probe doesn't end the wait, and can hold the lock while it fails. So one probe after another could
         // keep these attempts from ever meeting the error.
         let mut may_probe = true;

@@ -50,7 +50,8 @@ impl TimeLimit {
             Wait::For(limit) => (limit, started),
             Wait::No | Wait::Forever => (Duration::MAX, clock.now()),
         };
-        let (ends, probe_interval) = (since.after(limit), (limit / 4).min(MAX_FIRST_PROBE_DELAY));
+        let ends = since.after(limit);
+        let probe_interval = (limit / 4).min(MAX_FIRST_PROBE_DELAY);
         let first_probe = since.max(admitted).after(probe_interval).min(ends);
         let first_alarm = if evidence == Evidence::Contended { ends } else { first_probe };
         let timer = Sleep::until(clock, first_alarm);

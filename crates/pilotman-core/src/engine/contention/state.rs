@@ -190,7 +190,8 @@ impl NameState {
     /// Records a request that may be granted.
     pub(crate) fn sent(&mut self, id: AttemptId, is_for_wait: bool, now: Time) {
         self.sequence += 1;
-        let (sequence, proof) = (self.sequence, self.proof_at(now, is_for_wait));
+        let sequence = self.sequence;
+        let proof = self.proof_at(now, is_for_wait);
         self.requests.retain(|request| request.id != id);
         self.requests.reserve_exact(usize::from(self.requests.is_empty()));
         self.requests.push(Request { id, is_for_wait, is_answered: false, sequence, proof, is_rival_shown: false });
@@ -251,7 +252,8 @@ impl NameState {
         let id = id.filter(|_| wait != Some(WaitState::Suspected));
         let Some(proof) = id.map_or(Some(Proof::Nothing), |id| self.proof_of(id)) else { return Refusal::NotYetKnown };
         let is_held_here = (proof != Proof::Certain || wait == Some(WaitState::Doubtful)) && self.is_held_here(lock);
-        let (lock, proof) = (&mut self.locks[lock], if is_held_here { Proof::Certain } else { proof });
+        let lock = &mut self.locks[lock];
+        let proof = if is_held_here { Proof::Certain } else { proof };
         if !is_held_here && wait == Some(WaitState::Doubtful) {
             lock.set_wait(if proof.covers(since) { WaitState::Suspected } else { WaitState::Doubtful });
             return Refusal::AskAgain;

@@ -35,7 +35,8 @@ impl Drop for LeaseGuard {
 impl Ownership {
     pub(crate) async fn detach(self, duration: Duration) -> Result<AttemptId> {
         let hold = self.hold().clone();
-        let (lock_queue, engine) = (hold.lock_queue().clone(), hold.engine().clone());
+        let lock_queue = hold.lock_queue().clone();
+        let engine = hold.engine().clone();
         engine.check_not_forked()?;
         lock_queue.check_detach(Some(duration))?;
         hold.disable_hand_off();
@@ -87,7 +88,8 @@ impl LockQueue {
     pub(crate) async fn release_detached(self: &Arc<Self>, id: AttemptId) -> Result<Release> {
         self.engine.check_open()?;
         self.check_detach(None)?;
-        let (lock_queue, lease) = (self.clone(), self.holding_of(id));
+        let lock_queue = self.clone();
+        let lease = self.holding_of(id);
         let release = async move {
             match lock_queue.repeat_in_outage(|| lock_queue.engine.backend.release_detached(&lease)).await {
                 (Ok(Released::Gone(reason)), false) => Ok(Release::AlreadyLost(reason)),
@@ -102,7 +104,8 @@ impl LockQueue {
     pub(crate) async fn renew_detached(self: &Arc<Self>, id: AttemptId, duration: Duration) -> Result<()> {
         self.engine.check_open()?;
         self.check_detach(Some(duration))?;
-        let (lock_queue, lease) = (self.clone(), self.holding_of(id));
+        let lock_queue = self.clone();
+        let lease = self.holding_of(id);
         let renew = async move {
             let request = || lock_queue.engine.backend.renew_detached(&lease, duration);
             let error = match lock_queue.repeat_in_outage(request).await {

@@ -19,7 +19,8 @@ impl LockQueue {
     /// Creates the hold for a granted attempt, whose request went out at `sent`. The caller must already have
     /// added this hold to the queue's hold count.
     pub(crate) fn grant(self: &Arc<Self>, attempt: Attempt, grant: Grant, sent: Time) -> Result<Ownership> {
-        let (engine, options) = (&self.engine, &self.spec.options);
+        let engine = &self.engine;
+        let options = &self.spec.options;
         let is_token_omitted = grant.token.is_none() && options.declines_token();
         let needs_token = options.token || (engine.capabilities.fencing == Fencing::Always && !is_token_omitted);
         let lease_start = grant.valid_from.unwrap_or(sent);

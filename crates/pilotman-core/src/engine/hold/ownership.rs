@@ -92,13 +92,15 @@ impl Ownership {
     /// Ends the ownership without a release, because the hold goes on under another id.
     pub(crate) fn forget(mut self) {
         let hold = self.hold().clone();
-        let (lock_queue, mut status) = (hold.lock_queue(), hold.lease.status());
+        let lock_queue = hold.lock_queue();
+        let mut status = hold.lease.status();
         if !status.is_live() {
             return;
         }
         (self.hold, status.released) = (None, true);
         hold.epoch.store(self.epoch.wrapping_add(1), Ordering::Release);
-        let (limit_alarm, _wakers) = (status.limit_alarm.take(), status.wakers.take());
+        let limit_alarm = status.limit_alarm.take();
+        let _wakers = status.wakers.take();
         drop(status);
         if let Some(alarm) = limit_alarm {
             hold.engine().clock.disarm(alarm);
@@ -132,7 +134,8 @@ impl Ownership {
             let mut status = hold.lease.status();
             if let Some(reason) = status.loss.clone() {
                 let was_released = std::mem::replace(&mut status.released, true);
-                let (limit_alarm, wakers) = (status.limit_alarm.take(), status.wakers.take());
+                let limit_alarm = status.limit_alarm.take();
+                let wakers = status.wakers.take();
                 drop(status);
                 drop(wakers);
                 if let Some(alarm) = limit_alarm {
@@ -178,7 +181,8 @@ impl Ownership {
             lock_queue.changed.notify_one();
         }
         drop(queue);
-        let (limit_alarm, wakers) = (status.limit_alarm.take(), status.wakers.take());
+        let limit_alarm = status.limit_alarm.take();
+        let wakers = status.wakers.take();
         hold.epoch.store(epoch, Ordering::Release);
         status.released = !matches!(step, ReleaseStep::Next(_));
         drop(status);

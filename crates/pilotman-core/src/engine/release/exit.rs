@@ -146,7 +146,8 @@ extern "C" fn wait_at_exit() {
     let Some(thread) = io::other_live_thread() else { return };
     // Whether the wait is over, and whether it has made progress.
     let done = Arc::new((Mutex::new((false, false)), Condvar::new()));
-    let (task_thread, task_done) = (thread.clone(), done.clone());
+    let task_thread = thread.clone();
+    let task_done = done.clone();
     // A dropped acquire has only woken its task so far. That task must run first, because it starts the release.
     thread.spawn_behind_woken_tasks(async move {
         let delays = &task_thread.exit_delays;

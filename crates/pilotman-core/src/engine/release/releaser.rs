@@ -171,7 +171,8 @@ impl LockQueue {
     }
 
     pub(crate) fn abandon(self: &Arc<Self>, attempt: Attempt, delays_exit: bool) {
-        let (engine, spares_waits) = (&self.engine, !self.contention.state().is_asking(attempt.id));
+        let engine = &self.engine;
+        let spares_waits = !self.contention.state().is_asking(attempt.id);
         let stray = Stray { spares_waits, ..Stray::undoing(engine.lapse(&attempt)) };
         engine.add_stray(&self.contention, attempt.id, stray);
         let exit = if delays_exit { engine.delay_exit_for_cleanup() } else { None };
@@ -301,11 +302,13 @@ impl Group {
     }
 
     async fn send_with_retries(self, engine: Arc<Engine>, mut jobs: Vec<Job>) {
-        let (clock, is_clean_up) = (&engine.clock, self.operation == Operation::CleanUp);
+        let clock = &engine.clock;
+        let is_clean_up = self.operation == Operation::CleanUp;
         if is_clean_up {
             jobs.retain_mut(|job| engine.release_if_local(&job.begin_request()).map(|it| job.complete(it)).is_none());
         }
-        let (mut until, mut pause) = (clock.now().after(self.retry_period), INITIAL_PAUSE);
+        let mut until = clock.now().after(self.retry_period);
+        let mut pause = INITIAL_PAUSE;
         loop {
             let unsent = std::mem::take(&mut jobs);
             let mut batches = Batches::new(&engine, CallKind::Cleanup, self.timeout, self.retry_period, unsent);

@@ -68,7 +68,8 @@ impl Engine {
         match self.backend.local() {
             Some(local) => catch_panic(|| local.try_acquire(attempt)),
             None => {
-                let (timeout, queueing) = (attempt.spec.operation_timeout(), Queueing::in_order(patience));
+                let timeout = attempt.spec.operation_timeout();
+                let queueing = Queueing::in_order(patience);
                 let ends = slot.as_ref().filter(|_| patience.is_zero()).map_or(Time::NEVER, AttemptSlot::ends_briefly);
                 let call = Call::with(&self.pace, CallKind::Limited, timeout, queueing, ends);
                 let _slot = call.occupy(slot);
@@ -98,7 +99,8 @@ impl Engine {
             callback(catch_panic(|| local.mint(holding)));
             return Ok(());
         }
-        let (engine, holding) = (self.clone(), holding.clone());
+        let engine = self.clone();
+        let holding = holding.clone();
         self.spawn(
             async move { callback(engine.with_timeout(&holding.attempt.spec, engine.backend.mint(&holding)).await) },
         )

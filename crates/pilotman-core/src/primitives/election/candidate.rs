@@ -78,7 +78,8 @@ impl Candidate {
     }
 
     async fn campaign_with_retries(&mut self) -> Result<Leadership> {
-        let (clock, pause) = (self.election.clock().clone(), self.election.pause);
+        let clock = self.election.clock().clone();
+        let pause = self.election.pause;
         if pause.is_zero() {
             return Err(Error::misconfigured("the pause between two terms is zero")
                 .with_advice("set a pause, such as 1 s, so that other candidates get a chance to lead")

@@ -38,7 +38,8 @@ struct Inner {
 
 impl Term {
     pub(super) fn new(guard: &FencedGuard, records: Records, shutdown: Option<Arc<Shutdown>>) -> Self {
-        let (token, held) = (guard.token(), guard.held());
+        let token = guard.token();
+        let held = guard.held();
         Self(Arc::new(Inner {
             token,
             held,

@@ -200,7 +200,8 @@ impl JobClaim {
         if !self.job.has_record() {
             return guard.ensure_held().map(|()| JobStart::Started(run));
         }
-        let (records, waited) = (Records::new(&self.job.mutex, RecordKind::Job)?.of_holder(), self.waited());
+        let records = Records::new(&self.job.mutex, RecordKind::Job)?.of_holder();
+        let waited = self.waited();
         let record = records.read().await?;
         let is_in_future = record.as_ref().is_some_and(|record| record.age == Duration::MAX);
         if is_in_future && self.job.at_least.is_some() {

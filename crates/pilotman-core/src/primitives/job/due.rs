@@ -42,7 +42,8 @@ impl Job {
         let deadline = |time: SystemTime| clock.now().after(time.duration_since(clock.wall_time()).unwrap_or_default());
         let start_by = self.start_within.and_then(|limit| due.checked_add(limit)).map_or(Time::NEVER, deadline);
         let two_gaps = schedule.next_after(next).unwrap_or(next).duration_since(due).unwrap_or_default();
-        let (text, tick) = (schedule.to_string(), Schedule::tick(due));
+        let text = schedule.to_string();
+        let tick = Schedule::tick(due);
         let recorded = RecordedSchedule { text, due: tick.clone(), keep: two_gaps + TICK_LIFETIME };
         let due = super::Due { recorded, time, start_by, wait_end: start_by.min(deadline(next)) };
         Ok(Self { tick: Some(tick), due: Some(due), ..self })
@@ -57,7 +58,8 @@ impl Job {
 
     /// Returns a warning if the recorded schedule would give this run another tick.
     pub(super) fn schedule_warning(&self, history: &History) -> Option<String> {
-        let (due, recorded) = (self.due.as_ref()?, &history.schedule.as_ref()?.text);
+        let due = self.due.as_ref()?;
+        let recorded = &history.schedule.as_ref()?.text;
         let RecordedSchedule { text, due: own, .. } = &due.recorded;
         let other = Some(recorded).filter(|recorded| *recorded != text)?.parse::<Schedule>().ok()?;
         let other = Some(Schedule::tick(other.due(due.time).ok()?.0)).filter(|other| other != own)?;

@@ -102,7 +102,8 @@ impl History {
             _ => field("ok=").and_then(ago),
         };
         let schedule = || {
-            let (text, due) = (unescape(field("schedule=")?), field("due=")?.to_owned());
+            let text = unescape(field("schedule=")?);
+            let due = field("due=")?.to_owned();
             Some(RecordedSchedule { text, due, keep: parse_millis(field("keep=")?)? })
         };
         Self {
@@ -278,7 +279,8 @@ mod tests {
     /// Later releases must keep reading these texts too.
     #[test]
     fn schedule_and_retirement_are_read_and_written() {
-        let (due, name) = ("2026-03-29T03:00:00Z", Name::new("x").unwrap());
+        let due = "2026-03-29T03:00:00Z";
+        let name = Name::new("x").unwrap();
         let schedule = RecordedSchedule { text: "@daily UTC".into(), due: due.into(), keep: Duration::from_secs(9) };
         let run = LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some(due));
         let failed = read("failed pid 7 on a  tick=2026-03-28T03:00:00Z", Duration::from_secs(1));
@@ -308,7 +310,8 @@ mod tests {
     #[test]
     fn longest_schedule_fits_and_its_runs_outlast_a_backfill() {
         let owner = format!("pid {} on {} {}", u32::MAX, "h".repeat(64), "l".repeat(crate::Labels::MAX_LENGTH));
-        let (success, due) = ("2026-03-28T03:00:00Z", "2026-03-29T03:00:00Z");
+        let success = "2026-03-28T03:00:00Z";
+        let due = "2026-03-29T03:00:00Z";
         let century = Duration::from_secs(100 * 365 * 86_400);
         let schedule = RecordedSchedule { text: "1".repeat(260), due: due.into(), keep: century };
         let mut history = read(&format!("failed pid 7 on a  tick={due} s:1:{success}"), century);
@@ -325,7 +328,8 @@ mod tests {
     #[test]
     fn longest_record_fits_and_survives_a_withdrawn_start() {
         let owner = format!("pid {} on {} {}", u32::MAX, "h".repeat(64), "l".repeat(crate::Labels::MAX_LENGTH));
-        let (mut history, century) = (History::default(), Duration::from_secs(100 * 365 * 86_400));
+        let mut history = History::default();
+        let century = Duration::from_secs(100 * 365 * 86_400);
         for number in 1..400 {
             let run = LastRun::new(JobState::Succeeded, &owner, Duration::ZERO, Some(&format!("{number:064}")));
             let run = LastRun { duration: Some(century), exit_status: Some(u32::MAX), ..run };

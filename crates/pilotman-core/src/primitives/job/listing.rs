@@ -44,7 +44,8 @@ impl Locks {
         for mutex in &mutexes {
             mutex.target()?;
         }
-        let (limit, mut records) = (self.read_limit(), HashMap::new());
+        let limit = self.read_limit();
+        let mut records = HashMap::new();
         if limit.is_some_and(|limit| names.len() > limit * MAX_ROUNDS) {
             match self.list_jobs().await {
                 Ok(listed) => records.extend(listed.into_iter().filter_map(|job| self.named_record(job))),
@@ -145,7 +146,8 @@ where
 {
     let mut limit = limit.min(items.len()).max(1);
     let mut results: Vec<_> = items.iter().map(|_| None).collect();
-    let (mut waiting, mut running) = (VecDeque::from_iter(items.into_iter().enumerate()), Vec::new());
+    let mut waiting = VecDeque::from_iter(items.into_iter().enumerate());
+    let mut running = Vec::new();
     poll_fn(|context| {
         let mut at = 0;
         loop {
@@ -187,7 +189,8 @@ mod tests {
 
     /// Reads 100 items, ten at a time, from a server that serves `connections` at a time. Also returns the seconds.
     async fn read_from(connections: usize) -> (Result<Vec<u32>>, u64) {
-        let (start, open) = (Instant::now(), &AtomicUsize::new(0));
+        let start = Instant::now();
+        let open = &AtomicUsize::new(0);
         let read = |item| async move {
             let is_refused = open.fetch_add(1, Ordering::Relaxed) >= connections;
             sleep(Duration::from_secs(1)).await;

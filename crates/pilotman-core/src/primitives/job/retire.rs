@@ -19,7 +19,8 @@ impl Job {
             return Ok(false);
         }
         let guard = self.mutex.fenced()?.0.attempt_in_turn().await?.ok_or_else(|| self.mutex.timed_out(None))?;
-        let (history, token) = (History::of(records.read().await?.as_ref()), guard.token().unwrap_or_default());
+        let history = History::of(records.read().await?.as_ref());
+        let token = guard.token().unwrap_or_default();
         let record = NewRecord {
             version: RecordVersion { token, revision: State::Withdrawn as u32 },
             value: history.text_retired(&self.owner()),

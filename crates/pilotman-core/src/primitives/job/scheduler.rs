@@ -282,7 +282,8 @@ impl Scheduler {
         Ok(match begun {
             Ok(BeginOutcome::Running(guard, run)) => {
                 self.current.worked = run.start.as_ref().map(|start| start.attempts);
-                let (due, shutdown) = (self.current.due, self.shutdown.clone());
+                let due = self.current.due;
+                let shutdown = self.shutdown.clone();
                 let handle = ScheduledRun { held: guard.held(), token: run.token, due, shutdown };
                 SchedulerStep::Run(guard, run, handle)
             }

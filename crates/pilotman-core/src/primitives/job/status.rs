@@ -64,7 +64,8 @@ pub struct LastRun {
 impl LastRun {
     pub(super) fn new(state: JobState, owner: &str, ago: Duration, tick: Option<&str>) -> Self {
         let succeeded = matches!(state, JobState::Succeeded | JobState::Failed).then(|| state == JobState::Succeeded);
-        let (owner, tick) = (owner.to_owned(), tick.map(str::to_owned));
+        let owner = owner.to_owned();
+        let tick = tick.map(str::to_owned);
         Self { owner, ago, succeeded, state, tick, duration: None, exit_status: None, attempts: 1 }
     }
 }

@@ -79,7 +79,8 @@ impl Waiters {
         if path.path.symlink_metadata().ok()?.modified().ok()?.elapsed().is_ok_and(|age| age > IDLE_TIME) {
             return None;
         }
-        let (file, mut entry) = (open::open_existing(path, self.trust, Access::Lock).ok()??, Entry::default());
+        let file = open::open_existing(path, self.trust, Access::Lock).ok()??;
+        let mut entry = Entry::default();
         sys::read_at(file.fd(), entry.as_flattened_mut(), offset(key)).ok()?;
         (entry[0] == key.to_le_bytes()).then_some(entry[1])
     }

@@ -206,7 +206,8 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let open = |method| Waiters::open_with_method(directory.path(), trust(), move |_| Ok(method));
         for (one, two) in [(Method::Map, Method::Map), (Method::Syscall, Method::Map), (Method::Map, Method::Syscall)] {
-            let (one, two) = (open(one), open(two));
+            let one = open(one);
+            let two = open(two);
             assert_eq!(two.take(7), OtherWaiters::Nobody);
             one.mark(7);
             one.mark(7);

@@ -39,7 +39,8 @@ impl QuorumAcquire<'_> {
         self.ticket = Some(self.quorum.median_time());
         self.grant_lease = initial_lease(lease(self.attempt));
         let quorum = self.quorum.clone();
-        let (clock, attempt) = (quorum.clock()?, self.attempt.id);
+        let clock = quorum.clock()?;
+        let attempt = self.attempt.id;
         let registered: Vec<Registration<'_>> =
             quorum.members.iter().map(|member| member.node.pushes.register(attempt)).collect();
         quorum.environment()?.events.asking(attempt);

@@ -37,7 +37,8 @@ impl QuorumAcquire<'_> {
     pub(super) async fn rounds(&mut self) -> Result<Outcome> {
         let mut started = self.quorum.now();
         // The last round must be late enough to recognise a hold that is as old as this attempt; see `min_hold_age`.
-        let (last_start, end) = (started.after(self.limit * 7 / 6), started.after(self.limit * 5 / 4));
+        let last_start = started.after(self.limit * 7 / 6);
+        let end = started.after(self.limit * 5 / 4);
         let mut longest_pause = Duration::ZERO;
         let mut outcome = self.first_round().await?;
         loop {
@@ -133,8 +134,10 @@ impl QuorumAcquire<'_> {
     /// Releases the attempt's own grants. Returns `false` if that is not confirmed by `end`. No round may follow then,
     /// because a delayed release would remove a grant that the round has counted.
     async fn release_votes(&mut self, end: Time) -> bool {
-        let (quorum, lock) = (self.quorum, self.lock);
-        let (proposal, hold_id) = (&quorum.median_time().to_string(), &lock.hold_id(self.attempt.id));
+        let quorum = self.quorum;
+        let lock = self.lock;
+        let proposal = &quorum.median_time().to_string();
+        let hold_id = &lock.hold_id(self.attempt.id);
         let granted = self.nodes.iter_mut().enumerate().filter_map(|(index, node)| node.vote.take().map(|_| index));
         let granted: Vec<_> = granted.collect();
         let release = |index: usize| async move {

@@ -56,7 +56,9 @@ impl QuorumAcquire<'_> {
         };
         let is_quarantined =
             |index: usize| self.nodes[index].is_quarantined || self.quorum.members[index].is_quarantined(now);
-        let (mut unusable, mut pending, mut answered) = (0, 0, 0);
+        let mut unusable = 0;
+        let mut pending = 0;
+        let mut answered = 0;
         for (index, node) in self.nodes.iter().enumerate() {
             if has_failed(index, node) || !is_waiter && node.in_flight.is_none() && is_quarantined(index) {
                 unusable += 1;
@@ -124,7 +126,8 @@ impl QuorumAcquire<'_> {
     /// Returns whether old grants and silent nodes together rule out a quorum. The owner of such a grant is taken to
     /// have the silent nodes too, but only if it is known to be alive.
     pub(super) fn is_blocked_by_old_holds(&self) -> bool {
-        let (silent, min_age) = (self.silent(), self.min_hold_age());
+        let silent = self.silent();
+        let min_age = self.min_hold_age();
         let old = self.rivals().filter(|(rival, age)| *age >= min_age && (rival.is_alive || silent == 0)).count();
         old > 0 && self.nodes.len() - old - silent < self.lock.needed
     }

@@ -51,7 +51,8 @@ impl<D: Driver> Sessions<D> {
         loop {
             let permit = self.0.permit_to_visit().await?;
             let (handle, is_idle) = self.0.session_to_visit().await?;
-            let ((reply, answer), _caller) = (oneshot::channel(), handle.callers.join());
+            let (reply, answer) = oneshot::channel();
+            let _caller = handle.callers.join();
             let budget = Budget::current();
             let command = Command::Visit(Box::new(move |session: &mut D::Session| {
                 Box::pin(async move {
@@ -114,7 +115,8 @@ impl<D: Driver> Sessions<D> {
         let mut has_no_effect = true;
         // If each hold needs its own session, the hold is a transaction, which a query must not join.
         if let Some(lock) = lock.filter(|_| self.0.driver.shares_sessions()) {
-            let ((reply, answer), unchecked) = (oneshot::channel(), visit.clone());
+            let (reply, answer) = oneshot::channel();
+            let unchecked = visit.clone();
             let command = Command::Visit(Box::new(move |session: &mut D::Session| {
                 Box::pin(async move {
                     let answer = unchecked(session, false).await;

@@ -47,7 +47,8 @@ impl<S: Session> Task<S> {
         drop_guard: SessionDropGuard<S>,
         idle: Duration,
     ) -> Self {
-        let (handle, watchdog) = (drop_guard.handle.clone(), Watchdog::new(drop_guard, session.closed()));
+        let handle = drop_guard.handle.clone();
+        let watchdog = Watchdog::new(drop_guard, session.closed());
         Self { session, commands, backlog: VecDeque::new(), handle, watchdog, idle, visit_reply: None }
     }
 
@@ -268,7 +269,8 @@ impl<S: Session> Task<S> {
 
     /// Releases the holds of these attempts.
     async fn release(&mut self, ids: &[AttemptId]) -> Step<Vec<Result<Released>>> {
-        let (mut was_held, mut holds) = (Vec::new(), Vec::new());
+        let mut was_held = Vec::new();
+        let mut holds = Vec::new();
         {
             let mut shared = self.handle.state();
             for id in ids {

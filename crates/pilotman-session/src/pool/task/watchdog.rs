@@ -48,7 +48,8 @@ impl<S: Session> Watchdog<S> {
 
     /// Runs one statement, which the server must answer within a heartbeat.
     pub(super) async fn run<T>(&mut self, statement: impl Future<Output = Result<T>>) -> Step<Result<T>> {
-        let (clock, heartbeat) = (self.clock(), self.guard.heartbeat);
+        let clock = self.clock();
+        let heartbeat = self.guard.heartbeat;
         let timeout = async {
             Sleep::new(clock.clone(), heartbeat).await;
             // If this process was suspended, the answer may have arrived unread. Allow a little time to read it.
@@ -64,7 +65,8 @@ impl<S: Session> Watchdog<S> {
 
     /// Runs a statement that waits on the server. It must end within a heartbeat after `stopped` has completed.
     pub(super) async fn run_wait<T>(&mut self, wait: impl Future<Output = T>, stopped: impl Future) -> Step<T> {
-        let (clock, heartbeat) = (self.clock(), self.guard.heartbeat);
+        let clock = self.clock();
+        let heartbeat = self.guard.heartbeat;
         let timeout = async {
             stopped.await;
             Sleep::new(clock.clone(), heartbeat).await;

@@ -159,11 +159,13 @@ pub async fn advisory_lock_on<C: Connection>(
     let with_context = |error: Error| error.with_lock(lock.name).with_backend(C::DATABASE.backend());
     let (locked, loan, unlock) = match C::DATABASE {
         Database::Postgres => {
-            let (lock, mut loan) = (lock.on_postgres().map_err(with_context)?, Loan::new(connection));
+            let lock = lock.on_postgres().map_err(with_context)?;
+            let mut loan = Loan::new(connection);
             (lock.acquire_on(loan.get_mut(), wait.limit()).await, loan, lock.unlock())
         }
         Database::MySql => {
-            let (lock, mut loan) = (lock.on_mysql().map_err(with_context)?, Loan::new(connection));
+            let lock = lock.on_mysql().map_err(with_context)?;
+            let mut loan = Loan::new(connection);
             (lock.acquire_on(loan.get_mut(), wait.limit()).await, loan, lock.unlock())
         }
     };

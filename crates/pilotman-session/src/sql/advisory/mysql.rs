@@ -50,8 +50,10 @@ impl Lock {
     }
 
     fn attempt(&self, wait: Duration) -> Request {
-        let (name, wait) = (&self.name, wait.min(MAX_WAIT));
-        let (seconds, millis) = (wait.as_secs(), wait.subsec_millis());
+        let name = &self.name;
+        let wait = wait.min(MAX_WAIT);
+        let seconds = wait.as_secs();
+        let millis = wait.subsec_millis();
         Request::query(format!(
             "{UNLIMITED_SELECT} CASE WHEN ({})='on' THEN 'standby' \
              WHEN IS_USED_LOCK({name})=CONNECTION_ID() THEN 'own' \

@@ -39,7 +39,8 @@ pub(super) struct Lock {
 
 impl Lock {
     pub(super) async fn acquire_in(&self, client: &mut impl Client, limit: Duration) -> Result<bool> {
-        let (start, try_lock) = (Instant::now(), self.call("try_advisory_xact_lock"));
+        let start = Instant::now();
+        let try_lock = self.call("try_advisory_xact_lock");
         let is_own = self.is_held(if self.is_shared { " and mode<>'ShareLock'" } else { "" });
         let request = attempt(&is_own, &try_lock).after(REQUIRE_TRANSACTION);
         let [outcome, deadlock_millis, restore] = last_row(client, request).await.map_err(Failure::into_error)?;
@@ -69,7 +70,9 @@ impl Lock {
 
     /// After an error, the session may have the lock.
     pub(super) async fn acquire_on(&self, client: &mut impl Client, limit: Duration) -> Result<bool> {
-        let (start, try_lock, is_held) = (Instant::now(), self.call("try_advisory_lock"), self.is_held(""));
+        let start = Instant::now();
+        let try_lock = self.call("try_advisory_lock");
+        let is_held = self.is_held("");
         // A stray transaction would keep the lock of a slice beyond the release.
         let request = POSTGRES.request(attempt(&is_held, &try_lock), true);
         let [outcome, deadlock_millis, _] = last_row(client, request).await.map_err(Failure::into_error)?;
@@ -115,7 +118,8 @@ impl Lock {
     fn slice(&self, remaining: Duration, deadlock_millis: &str) -> Result<Option<String>> {
         let slice = Duration::from_millis(deadlock_millis.parse().map_err(|_| unexpected_reply())?) + SLICE_MARGIN;
         let millis = remaining.min(slice).as_millis().min(i32::MAX as u128);
-        let (key, lock) = (&self.key, self.function("advisory_xact_lock"));
+        let key = &self.key;
+        let lock = self.function("advisory_xact_lock");
         // A key in the block's text would add an entry to `pg_stat_statements` for each lock.
         let sql = format!(
             "select pg_catalog.set_config('pilotman.key','{key}',true),\

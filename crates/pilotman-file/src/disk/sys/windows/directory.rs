@@ -48,7 +48,8 @@ pub(crate) fn check_writable(path: &Path) -> sys::Result<()> {
 
 /// Returns whether the drive is known to have no room for another file.
 pub(crate) fn is_full(path: &Path) -> bool {
-    let (path, mut available) = (wide(&path.join("")), 0);
+    let path = wide(&path.join(""));
+    let mut available = 0;
     // SAFETY: the path ends with a NUL, and the other two results are optional.
     check(unsafe { GetDiskFreeSpaceExW(path.as_ptr(), &raw mut available, null_mut(), null_mut()) }).is_ok()
         && available == 0

@@ -46,7 +46,8 @@ pub(crate) fn create(
 ) -> Result<()> {
     let name = temporary_name();
     let temporary = lock_path.directory.join(&name);
-    let (from, to) = (wide(&temporary), wide(&lock_path.path));
+    let from = wide(&temporary);
+    let to = wide(&lock_path.path);
     let result = File::create_new(&temporary)
         .map(drop)
         .map_err(Errno::from)
