@@ -175,7 +175,8 @@ impl RequestGuard {
         match answer {
             Ok(token) => {
                 state.token = Some(token.clone());
-                (state.is_rejected, state.last_error) = (false, None);
+                state.is_rejected = false;
+                state.last_error = None;
             }
             Err(error) => {
                 let error_text = failure::printable(&copy_error(error).to_string());

@@ -244,7 +244,8 @@ impl Error {
     pub fn with_source(mut self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
         let inner = self.inner_mut();
         if inner.kind == ErrorKind::Misconfigured && is_out_of_descriptors(&source) {
-            (inner.kind, inner.retryable) = (ErrorKind::Unavailable, true);
+            inner.kind = ErrorKind::Unavailable;
+            inner.retryable = true;
         }
         inner.source = Some(redact::source(source));
         self

@@ -37,8 +37,10 @@ async fn queue(cluster: &Cluster, lock: &Lock) -> Result<Vec<Entry>> {
 
 fn inspection(cluster: &Cluster, lock: Lock, holders: Vec<Holder>, waiters: usize) -> Inspection {
     let mut inspection = Inspection::default();
-    (inspection.name, inspection.physical) = (lock.name(&cluster.options.prefix), lock.physical);
-    (inspection.holders, inspection.waiters) = (holders, Some(waiters));
+    inspection.name = lock.name(&cluster.options.prefix);
+    inspection.physical = lock.physical;
+    inspection.holders = holders;
+    inspection.waiters = Some(waiters);
     inspection
 }
 

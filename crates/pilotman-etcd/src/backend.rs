@@ -65,17 +65,30 @@ impl Backend for EtcdBackend {
 
     fn capabilities(&self) -> Capabilities {
         let mut can = Capabilities::default();
-        (can.mutex, can.rw_lock, can.semaphore, can.writer_preference, can.fifo) = (true, true, true, true, true);
-        (can.loss, can.cross_process, can.records, can.physical_names) = (true, true, true, true);
-        (can.inspect, can.list, can.force_release, can.prune) = (true, true, true, true);
+        can.mutex = true;
+        can.rw_lock = true;
+        can.semaphore = true;
+        can.writer_preference = true;
+        can.fifo = true;
+        can.loss = true;
+        can.cross_process = true;
+        can.records = true;
+        can.physical_names = true;
+        can.inspect = true;
+        can.list = true;
+        can.force_release = true;
+        can.prune = true;
         can.fencing = Fencing::Always;
         can.fencing_scope = "Tokens are etcd's revisions, so they keep increasing across any failure that the cluster \
                              survives. They can go back after a restore from a snapshot or a move to another cluster.";
-        (can.waiting, can.bounds_attempts, can.pipelines_attempts) = (Waiting::Queue, true, true);
+        can.waiting = Waiting::Queue;
+        can.bounds_attempts = true;
+        can.pipelines_attempts = true;
         can.lease = Some(LeaseBounds::new(SHORTEST_LEASE, LONGEST_LEASE, Some(DEFAULT_LEASE)));
         // Leases are rounded up to whole seconds, and the leader looks for expired ones twice a second.
         can.frees_dead_holder_within = Duration::from_secs(2);
-        (can.default_timeout, can.batch_size) = (Some(DEFAULT_TIMEOUT), Some(256));
+        can.default_timeout = Some(DEFAULT_TIMEOUT);
+        can.batch_size = Some(256);
         can.failover = Some(FAILOVER);
         can
     }

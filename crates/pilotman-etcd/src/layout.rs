@@ -174,7 +174,8 @@ impl Entry {
         if let Some(owner) = self.owner() {
             holder.set_process(owner.process);
             holder.since = SystemTime::UNIX_EPOCH.checked_add(owner.since);
-            (holder.owner, holder.owner_id) = (owner.process.to_owned(), Some(owner.id.to_owned()));
+            holder.owner = owner.process.to_owned();
+            holder.owner_id = Some(owner.id.to_owned());
         }
         holder
     }

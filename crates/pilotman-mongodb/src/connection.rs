@@ -77,12 +77,15 @@ impl Connection {
         };
         let mut options = in_task(async { ClientOptions::parse(text).await }).await?;
         let environment = self.environment();
-        (options.retry_reads, options.retry_writes, options.max_adaptive_retries) = (Some(false), Some(false), Some(0));
+        options.retry_reads = Some(false);
+        options.retry_writes = Some(false);
+        options.max_adaptive_retries = Some(0);
         options.server_selection_timeout = Some(selection_timeout(environment.operation_timeout()));
         options.connect_timeout.get_or_insert(CONNECT_TIMEOUT);
         options.max_idle_time = Some(MAX_IDLE_TIME);
         // By default, two logins that get no answer would block all others.
-        (options.max_pool_size, options.max_connecting) = (Some(POOL_SIZE), Some(POOL_SIZE));
+        options.max_pool_size = Some(POOL_SIZE);
+        options.max_connecting = Some(POOL_SIZE);
         options.app_name.get_or_insert_with(|| environment.labelled("pilotman", MAX_APP_NAME_BYTES));
         let database = Client::with_options(options)?.database(&self.options.database);
         Ok(self.database().get_or_insert(database).clone())

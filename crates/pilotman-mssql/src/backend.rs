@@ -89,7 +89,8 @@ impl Backend for MsSqlBackend {
         capabilities.waiting = Waiting::Queue;
         capabilities.wait_probe_interval = Some(self.connector.mssql.sessions.heartbeat.saturating_mul(2));
         capabilities.loss = true;
-        (capabilities.bounds_attempts, capabilities.queues_single_attempts) = (true, true);
+        capabilities.bounds_attempts = true;
+        capabilities.queues_single_attempts = true;
         capabilities.cross_process = true;
         capabilities.mutex_is_writer = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(500);

@@ -131,7 +131,8 @@ impl AsyncWrite for TlsSocket {
         while *offset < bytes.len() {
             *offset += ready!(Pin::new(&mut *socket).poll_write(cx, &bytes[*offset..]))?;
         }
-        (*bytes, *offset) = (Vec::new(), 0);
+        *bytes = Vec::new();
+        *offset = 0;
         Pin::new(socket).poll_flush(cx)
     }
 

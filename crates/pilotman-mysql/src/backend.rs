@@ -116,7 +116,8 @@ impl Backend for MySqlBackend {
                                       table is dropped.";
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
-        (capabilities.bounds_attempts, capabilities.queues_single_attempts) = (true, true);
+        capabilities.bounds_attempts = true;
+        capabilities.queues_single_attempts = true;
         capabilities.cross_process = true;
         // The server normally notices a disconnect at once, but while a session waits for a lock, the server checks its
         // connection only once a second.

@@ -73,7 +73,8 @@ pub(crate) async fn describe_holders(session: &mut MySqlSession, ids: &[u64]) ->
     let labels = session.rows(&sql).await.unwrap_or_default();
     let mut holders: BTreeMap<_, _> = ids.iter().map(|id| (*id, Holder::default())).collect();
     for (id, holder) in &mut holders {
-        (holder.owner, holder.primitive) = (format!("connection {id}"), Some("mutex"));
+        holder.owner = format!("connection {id}");
+        holder.primitive = Some("mutex");
     }
     for (rows, column, label) in [(&sessions, 1, "user "), (&sessions, 2, "from "), (&labels, 1, "")] {
         for row in rows {

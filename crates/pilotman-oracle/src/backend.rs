@@ -137,7 +137,8 @@ impl Backend for OracleBackend {
         capabilities.rw_lock = true;
         capabilities.upgradeable = true;
         capabilities.semaphore = true;
-        (capabilities.records, capabilities.prune) = (true, true);
+        capabilities.records = true;
+        capabilities.prune = true;
         capabilities.fencing = Fencing::OnRequest;
         capabilities.fencing_scope = "Tokens keep increasing across restarts and crashes, among clients that use the \
                                       same sequence. By default each user has a separate sequence; to share one, \
@@ -148,7 +149,8 @@ impl Backend for OracleBackend {
                                       one.";
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
-        (capabilities.bounds_attempts, capabilities.queues_single_attempts) = (true, true);
+        capabilities.bounds_attempts = true;
+        capabilities.queues_single_attempts = true;
         capabilities.cross_process = true;
         capabilities.mutex_is_writer = true;
         // The database normally notices a lost client at once. If the session is waiting for a lock, the database

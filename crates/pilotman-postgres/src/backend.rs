@@ -133,7 +133,8 @@ impl Backend for PostgresBackend {
                                       backup, unless the server's clock goes back.";
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
-        (capabilities.bounds_attempts, capabilities.queues_single_attempts) = (true, true);
+        capabilities.bounds_attempts = true;
+        capabilities.queues_single_attempts = true;
         capabilities.cross_process = true;
         capabilities.mutex_is_writer = true;
         // The slowest case is a dead holder's permit, which a waiter finds by polling.

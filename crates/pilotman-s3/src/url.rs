@@ -47,7 +47,8 @@ fn read(address: &mut Address) -> Result<S3> {
     }
     let mut s3 = S3::bucket(address.hosts()?.concat()).prefix(address.path()?);
     let query = &mut address.query;
-    (s3.endpoint, s3.region) = (query.take(ENDPOINT), query.take(REGION));
+    s3.endpoint = query.take(ENDPOINT);
+    s3.region = query.take(REGION);
     match (query.take(KEY_ID), secret::take(query, SECRET, None)?) {
         (Some(id), Some(secret)) => Ok(s3.access_key(id, secret)),
         (None, None) => Ok(s3),

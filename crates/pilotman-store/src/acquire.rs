@@ -84,7 +84,10 @@ impl<S: Store> Lock<S> {
                 let changed = self.requests.store.changed(&self.key, &version);
                 let now = self.requests.now();
                 match within(&environment.clock, until.since(now), changed).await {
-                    Some(Ok(object)) => (pushed, watched_for) = (object, self.requests.now().since(now)),
+                    Some(Ok(object)) => {
+                        pushed = object;
+                        watched_for = self.requests.now().since(now);
+                    }
                     Some(Err(error)) => tracing::debug!(%error, key = self.key, "can't watch the lock; polling it"),
                     None => {}
                 }

@@ -28,7 +28,8 @@ impl<S: Store> StoreBackend<S> {
     fn inspection(&self, key: String, name: Option<String>, mut view: View<S::Version>) -> Inspection {
         view.record.remove_expired(self.requests.now());
         let mut inspection = Inspection::default();
-        (inspection.name, inspection.physical) = (name, key);
+        inspection.name = name;
+        inspection.physical = key;
         inspection.holders = view.record.holds.iter().map(|hold| hold.holder(view.store_time)).collect();
         inspection.token = Some(view.record.token).filter(|token| *token > 0);
         inspection

@@ -112,18 +112,30 @@ impl<S: Store> Backend for StoreBackend<S> {
 
     fn capabilities(&self) -> Capabilities {
         let mut can = Capabilities::default();
-        (can.mutex, can.rw_lock, can.semaphore, can.writer_preference) = (true, true, true, true);
-        (can.loss, can.cross_process, can.records, can.detach) = (true, true, true, true);
-        (can.inspect, can.list, can.force_release, can.prune) = (true, true, true, S::DELETES);
+        can.mutex = true;
+        can.rw_lock = true;
+        can.semaphore = true;
+        can.writer_preference = true;
+        can.loss = true;
+        can.cross_process = true;
+        can.records = true;
+        can.detach = true;
+        can.inspect = true;
+        can.list = true;
+        can.force_release = true;
+        can.prune = S::DELETES;
         can.fencing = Fencing::Always;
         can.fencing_scope = "Tokens follow the store's clock, so they also increase over a deleted or restored record.";
         can.default_timeout = S::DEFAULT_TIMEOUT;
         can.failover = S::FAILOVER;
-        (can.waiting, can.bounds_attempts, can.queues_single_attempts) = (Waiting::Queue, true, true);
+        can.waiting = Waiting::Queue;
+        can.bounds_attempts = true;
+        can.queues_single_attempts = true;
         can.lease = Some(LeaseBounds::new(SHORTEST_LEASE, LONGEST_LEASE, Some(S::DEFAULT_LEASE)));
         let longest_pause = S::POLL.map_or(Duration::ZERO, |(_, longest)| longest);
         can.frees_dead_holder_within = S::DEFAULT_LEASE / 8 + S::CLOCK_RESOLUTION * 2 + longest_pause;
-        (can.physical_names, can.unverified) = (S::PHYSICAL_NAMES, S::UNVERIFIED);
+        can.physical_names = S::PHYSICAL_NAMES;
+        can.unverified = S::UNVERIFIED;
         can.needs_runtime = self.requests.store.needs_runtime();
         can
     }

@@ -232,7 +232,8 @@ impl<'a, S: Store> Contender<'a, S> {
             {
                 self.queued = self.queued.max(seen);
             }
-            (self.is_admitted, self.standing_back) = (false, None);
+            self.is_admitted = false;
+            self.standing_back = None;
             if self.claim.mode != Mode::Write || draft.now < self.queued.after(self.lease / 3) {
                 return Decision::Keep(self.taken(draft));
             }

@@ -52,8 +52,10 @@ impl<S: Store> Lock<S> {
     pub(crate) async fn mint(&self, id: AttemptId) -> Result<u64> {
         let token = self.update(|draft| {
             let token = draft.record.next_token(draft.store_time);
-            let minted =
-                draft.record.hold(&id.to_string()).map(|hold| (hold.token, hold.since) = (token, draft.store_time));
+            let minted = draft.record.hold(&id.to_string()).map(|hold| {
+                hold.token = token;
+                hold.since = draft.store_time;
+            });
             write_if(minted.is_some(), minted.map(|()| token))
         });
         token.await?.ok_or_else(|| Error::lost(LossReason::Gone))
@@ -84,7 +86,8 @@ impl<S: Store> Lock<S> {
         self.settle(&[old]);
         let is_held = self.update(|draft| match draft.record.hold(&old.to_string()) {
             Some(hold) => {
-                (hold.id, hold.lease_ms) = (new.to_string(), millis(lease));
+                hold.id = new.to_string();
+                hold.lease_ms = millis(lease);
                 hold.renew(draft.nonce);
                 Decision::Write(true)
             }

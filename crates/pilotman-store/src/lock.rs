@@ -135,7 +135,8 @@ impl<V> View<V> {
         let known: BTreeMap<_, _> = earlier.map(|entry| ((&*entry.id, &*entry.renewal), entry)).collect();
         for entry in record.entries() {
             if let Some(known) = known.get(&(&*entry.id, &*entry.renewal)) {
-                (entry.expires, entry.outlasted) = (known.expires, known.outlasted);
+                entry.expires = known.expires;
+                entry.outlasted = known.outlasted;
                 // The text can't keep the time of a foreign hold over a write of this process.
                 entry.renewed = entry.renewed.or(known.renewed.filter(|_| entry.is_foreign));
             }
@@ -293,7 +294,9 @@ impl<S: Store> Lock<S> {
                 Ok(false) if false_conflicts == MAX_FALSE_CONFLICTS => break always_conflicts(),
                 Ok(false) if now > gives_up && races > 0 && kind != Change::Wait => break Error::crowded(),
                 Ok(false) if is_current => {
-                    (races, slot, backoff) = (races + 1, requests.slot(), Backoff::default());
+                    races = races + 1;
+                    slot = requests.slot();
+                    backoff = Backoff::default();
                     false_conflicts = if is_unchanged { false_conflicts + 1 } else { 0 };
                     let has_yielded = turn.take_if(|_| matches!(kind, Change::Attempt | Change::Wait)).is_some();
                     self.back_off(races, traffic.pause).await;

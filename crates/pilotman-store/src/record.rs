@@ -159,8 +159,10 @@ impl Entry {
 
     /// Starts a new lease with the write that has this nonce.
     pub(crate) fn renew(&mut self, nonce: &str) {
-        (self.renewal, self.renewed) = (nonce.to_owned(), None);
-        (self.expires, self.outlasted) = (Time::NEVER, Time::NEVER);
+        self.renewal = nonce.to_owned();
+        self.renewed = None;
+        self.expires = Time::NEVER;
+        self.outlasted = Time::NEVER;
     }
 
     /// Returns how long the entry lasts for a process that sees this renewal for the first time, when the store's clock
@@ -198,7 +200,8 @@ impl Entry {
         holder.remaining = self.age(now).map(|age| self.lease().saturating_sub(age));
         if !self.is_foreign {
             holder.since = std::time::UNIX_EPOCH.checked_add(Duration::from_micros(self.since));
-            (holder.token, holder.owner_id) = (Some(self.token), self.owner_id());
+            holder.token = Some(self.token);
+            holder.owner_id = self.owner_id();
             holder.set_process(&self.owner);
         }
         holder
@@ -237,7 +240,8 @@ impl Record {
 
     /// Returns the text for the write with this nonce.
     pub(crate) fn seal(&mut self, nonce: &str) -> Result<String> {
-        (self.format, self.nonce) = (FORMAT, nonce.to_owned());
+        self.format = FORMAT;
+        self.nonce = nonce.to_owned();
         let mut stored = self.clone();
         stored.holds.retain(|hold| !hold.is_foreign);
         stored.next = (!stored.queue.is_empty()).then(|| stored.queue.remove(0));

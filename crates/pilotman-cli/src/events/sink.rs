@@ -106,7 +106,8 @@ impl Queue {
 
     fn close(&self) {
         let mut state = self.lock();
-        (state.closed, state.bytes) = (true, 0);
+        state.closed = true;
+        state.bytes = 0;
         state.lines.clear();
         self.changed.notify_all();
     }

@@ -91,7 +91,8 @@ impl<'a> Client<'a> {
         };
         let mut options = locks.default_options();
         options.retry_unreachable = wait.retries_unreachable;
-        (options.will_wait, options.wait_limit) = (wait.limit.is_some(), wait.limit);
+        options.will_wait = wait.limit.is_some();
+        options.wait_limit = wait.limit;
         let locks = locks.with_options(options);
         let locks = Locks::from(if kind.physical { locks.with_physical_names() } else { locks });
         reporter.explain(|| format!("backend: {}", backend.shown()));

@@ -236,7 +236,8 @@ impl<'a> Round<'a> {
             if !pause.is_zero() && !std::mem::replace(&mut has_warned, true) {
                 reporter.warn(&format!("trying again: {}", failure.message));
             }
-            (self.hold, self.record) = (Hold::Nothing, Record::Nothing);
+            self.hold = Hold::Nothing;
+            self.record = Record::Nothing;
             interruptible(main_loop, main_loop.sleep(now().after(pause))).await?;
         }
     }

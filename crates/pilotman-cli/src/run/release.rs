@@ -64,7 +64,8 @@ impl<'a> Cleanup<'a> {
 
     /// Forgets the deadline and the `-w` limit, because the job has started or the lock was kept.
     pub(super) fn restart(&mut self) {
-        (self.wait, self.deadline) = (None, None);
+        self.wait = None;
+        self.deadline = None;
     }
 
     fn time_left(&mut self) -> Duration {

@@ -87,7 +87,10 @@ impl View {
                 KeyCode::Char(c) => self.filter.push(c),
                 KeyCode::Backspace => drop(self.filter.pop()),
                 KeyCode::Enter => self.is_editing_filter = false,
-                KeyCode::Esc => (self.is_editing_filter, self.filter) = (false, String::new()),
+                KeyCode::Esc => {
+                    self.is_editing_filter = false;
+                    self.filter = String::new();
+                }
                 _ => {}
             }
             return Action::None;
@@ -285,7 +288,8 @@ fn wrapped_line_count(text: &str, width: u16) -> usize {
     let mut used = 0;
     for word_width in text.split(' ').map(|word| Line::from(word).width()) {
         if used > 0 && used + word_width > usize::from(width) {
-            (lines, used) = (lines + 1, 0);
+            lines = lines + 1;
+            used = 0;
         }
         used += word_width + 1;
     }

@@ -182,7 +182,8 @@ impl Query {
         options.operation_timeout =
             self.take_as(OPERATION_TIMEOUT, "a duration above zero, like 10s", parse_timeout)?;
         if let Some(tokens) = self.take_bool(TOKENS)? {
-            (options.token, options.without_token) = (tokens, !tokens);
+            options.token = tokens;
+            options.without_token = !tokens;
         }
         Ok(options)
     }

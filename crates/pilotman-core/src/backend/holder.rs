@@ -40,7 +40,8 @@ impl Holder {
         if let [Some("pid"), Some(pid), Some("on"), Some(host)] = std::array::from_fn(|_| words.next())
             && let Ok(pid) = pid.parse()
         {
-            (self.pid, self.host) = (Some(pid), Some(host.to_owned()));
+            self.pid = Some(pid);
+            self.host = Some(host.to_owned());
         }
     }
 

@@ -229,7 +229,8 @@ impl Future for Place<'_> {
                 return Poll::Ready(true);
             }
         } else if !state.waiting.contains_key(&rank) {
-            (state.offered, state.has_moved) = (state.offered.saturating_sub(1), true);
+            state.offered = state.offered.saturating_sub(1);
+            state.has_moved = true;
             let is_turned_away = rank.since <= state.turned_away.0 && rank.number <= state.turned_away.1;
             if is_turned_away || state.used < state.size {
                 state.used += usize::from(!is_turned_away);

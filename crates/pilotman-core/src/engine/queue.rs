@@ -78,7 +78,8 @@ impl<W> Queue<W> {
         }
         // While a hold remains, its turn continues: the new attempt may fail, and end in another hand-off.
         if self.hold_count == 0 {
-            (self.hand_offs, self.hand_off_limit) = (0, MAX_HAND_OFFS);
+            self.hand_offs = 0;
+            self.hand_off_limit = MAX_HAND_OFFS;
         }
         self.hold_count += 1;
         self.next_ticket += 1;
@@ -167,7 +168,8 @@ impl<W> Queue<W> {
     /// Counts a grant to a non-waiting attempt that bypassed the waiters. The hold can't be handed off locally.
     pub(crate) fn grant_ahead_of_waiters(&mut self) {
         self.hold_count += 1;
-        (self.hand_offs, self.hand_off_limit) = (0, 0);
+        self.hand_offs = 0;
+        self.hand_off_limit = 0;
     }
 
     /// Removes and returns the first waiter, which takes over a hold that is still valid. Returns `None` if no task is

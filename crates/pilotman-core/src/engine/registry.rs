@@ -168,7 +168,8 @@ impl Wake for Sweep {
         let Some(registry) = self.0.upgrade() else { return };
         let mut state = lock(&registry.state);
         let idle: Vec<_> = state.entries.extract_if(|_, entry| matches!(entry, Entry::Idle(..))).collect();
-        (state.idle_count, state.is_sweep_scheduled) = (0, false);
+        state.idle_count = 0;
+        state.is_sweep_scheduled = false;
         drop((state, idle));
         lock(&registry.state).prune_names(registry.clock.now());
     }

@@ -210,7 +210,8 @@ impl Entry<'_> {
     pub(super) fn detach(&mut self, old: AttemptId, new: AttemptId, lease: Duration) -> bool {
         if let Some(holder) = self.state.holder(old) {
             // Not `lease_start`: no holder renews this lease, so it runs out under test locks too.
-            (holder.id, holder.expires) = (new, self.context.now.after(lease));
+            holder.id = new;
+            holder.expires = self.context.now.after(lease);
         }
         self.holds(new)
     }

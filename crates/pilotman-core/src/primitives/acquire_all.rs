@@ -157,7 +157,8 @@ impl AcquireAll {
                     break;
                 }
                 let Some(miss) = self.try_together(&group).await else {
-                    (next, size) = (next + group.len(), group.len() * 2);
+                    next = next + group.len();
+                    size = group.len() * 2;
                     continue;
                 };
                 // A caller with overlapping names may have got this lock, but missed an earlier one of the group and

@@ -129,7 +129,10 @@ impl FileWatch {
         let Some(ticket) = queue.join(&self.shared, self.id)? else { return Ok(()) };
         let signal = self.signal.clone();
         match subscribe(ticket.file.fd(), Interest::Wake, Arc::new(move |_| signal.notify(OTHER_EVENT))) {
-            Ok(events) => (self.queue_events, self.ticket) = (Some(events), Some(ticket)),
+            Ok(events) => {
+                self.queue_events = Some(events);
+                self.ticket = Some(ticket);
+            }
             // Drop the ticket: a polling waiter at the head of the queue would leave the lock idle between polls.
             Err(errno) => tracing::debug!(%errno, "file events are not available; polling without the queue"),
         }

@@ -252,7 +252,8 @@ impl<'a> Holders<'a> {
             (None, ..) => "a process that is not visible from here".into(),
         };
         holder.acquired_by = found.taker.or(record.map(|record| record.pid)).map(|pid| format!("pid {pid} on {host}"));
-        (holder.pid, holder.host) = (live_pid, live_pid.map(|_| pilotman_core::backend::host_name()));
+        holder.pid = live_pid;
+        holder.host = live_pid.map(|_| pilotman_core::backend::host_name());
         holder.since = since;
         holder.token = record.and_then(|record| record.token);
         holder

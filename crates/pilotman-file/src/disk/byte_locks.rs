@@ -45,7 +45,9 @@ fn call_fcntl(file: &LockFile, request: Request, bytes: Range<u64>) -> Result<Op
     #[allow(unsafe_code)]
     let (result, lock) = unsafe {
         let mut lock: libc::flock = std::mem::zeroed();
-        (lock.l_type, lock.l_start, lock.l_len) = (kind as _, bytes.start as _, (bytes.end - bytes.start) as _);
+        lock.l_type = kind as _;
+        lock.l_start = bytes.start as _;
+        lock.l_len = (bytes.end - bytes.start) as _;
         (libc::fcntl(file.fd().as_raw_fd(), command, &raw mut lock), lock)
     };
     if result != 0 {

@@ -168,7 +168,10 @@ fn next_number(file: &LockFile) -> sys::Result<u64> {
     let mut step = 0;
     loop {
         match find(file, next + step..MAX_TICKETS)? {
-            Some(bytes) => (next, step) = (bytes.start / TICKET_BYTES + 1, step * 2 + 1),
+            Some(bytes) => {
+                next = bytes.start / TICKET_BYTES + 1;
+                step = step * 2 + 1;
+            }
             None if step == 0 => return Ok(next),
             None => step = 0,
         }

@@ -188,7 +188,8 @@ impl Snapshot {
                 let command = read_proc(pid, "comm").map_or_else(|| "unknown".to_owned(), text);
                 let user = member.user.load(Ordering::Relaxed);
                 let labels = member.labels();
-                (holder.pid, holder.host) = (Some(pid), Some(pilotman_core::backend::host_name()));
+                holder.pid = Some(pid);
+                holder.host = Some(pilotman_core::backend::host_name());
                 let separator = if labels.is_empty() { "" } else { " " };
                 format!("pid {pid} ({command}){separator}{labels}, user {user}")
             }

@@ -68,7 +68,8 @@ pub(super) fn size(bytes: u64) -> String {
     let mut value = bytes;
     let mut unit = 0;
     while value >= 10 * 1024 && unit + 1 < units.len() {
-        (value, unit) = (value / 1024, unit + 1);
+        value = value / 1024;
+        unit = unit + 1;
     }
     format!("{value} {}", units[unit])
 }

@@ -70,7 +70,8 @@ impl NodeState {
         let mut state = lock(&self.state);
         state.is_creating = false;
         if let Some((path, zxid)) = created {
-            (state.path, state.zxid) = (Some(path), zxid);
+            state.path = Some(path);
+            state.zxid = zxid;
         }
         let is_abandoned = state.is_abandoned;
         drop(state);

@@ -50,7 +50,10 @@ fn split(script: &str) -> Vec<(Vec<&'static str>, Vec<String>)> {
                 outer.push(std::mem::take(&mut level));
                 level.kinds.push("substitution");
             }
-            (None, '\'' | '"') => (level.quote, level.word) = (Some(c), level.word.take().or(Some(String::new()))),
+            (None, '\'' | '"') => {
+                level.quote = Some(c);
+                level.word = level.word.take().or(Some(String::new()));
+            }
             (None, '#') if level.word.is_none() => while chars.next_if(|c| *c != '\n').is_some() {},
             (None, '<' | '>') => {
                 level.words.extend(level.word.take().filter(|word| word != "2"));

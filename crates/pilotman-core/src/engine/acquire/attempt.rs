@@ -77,7 +77,8 @@ impl AttemptGuard {
 
     /// Disarms the guard after a grant. The new hold takes over the reservation.
     pub(crate) fn granted(mut self) -> Attempt {
-        (self.reserved_ticket, self.is_armed) = (None, false);
+        self.reserved_ticket = None;
+        self.is_armed = false;
         self.attempt.clone()
     }
 

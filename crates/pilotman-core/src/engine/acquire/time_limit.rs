@@ -78,7 +78,8 @@ impl TimeLimit {
                 // The time for a probe has passed unnoticed, because the limit is tiny or the executor was busy.
                 Evidence::Nothing if now >= self.ends => {
                     lock_queue.probe_in_background();
-                    (self.evidence, self.grace_ends) = (Evidence::Asked, now.after(GRACE));
+                    self.evidence = Evidence::Asked;
+                    self.grace_ends = now.after(GRACE);
                     self.grace_ends
                 }
                 Evidence::Asked if now >= self.grace_ends => {

@@ -201,7 +201,8 @@ impl NameState {
     pub(crate) fn refused(&mut self, id: AttemptId) {
         self.sequence += 1;
         if let Some(request) = self.requests.iter_mut().find(|request| request.id == id) {
-            (request.is_answered, request.sequence) = (true, self.sequence);
+            request.is_answered = true;
+            request.sequence = self.sequence;
         }
     }
 
@@ -235,7 +236,8 @@ impl NameState {
 
     pub(crate) fn undo_failed(&mut self, id: AttemptId, reported_until: Time) {
         if let Some(stray) = self.strays.get_mut(&id) {
-            (stray.reported_until, stray.spares_waits) = (Some(reported_until), false);
+            stray.reported_until = Some(reported_until);
+            stray.spares_waits = false;
         }
     }
 

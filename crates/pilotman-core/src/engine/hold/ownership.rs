@@ -97,7 +97,8 @@ impl Ownership {
         if !status.is_live() {
             return;
         }
-        (self.hold, status.released) = (None, true);
+        self.hold = None;
+        status.released = true;
         hold.epoch.store(self.epoch.wrapping_add(1), Ordering::Release);
         let limit_alarm = status.limit_alarm.take();
         let _wakers = status.wakers.take();

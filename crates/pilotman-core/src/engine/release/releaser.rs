@@ -315,7 +315,8 @@ impl Group {
             while let Some(batch) = batches.next_batch() {
                 let answers = self.send_batch(&engine, &mut batches, &batch).await;
                 if !is_clean_up && answers.iter().any(Result::is_ok) {
-                    (until, pause) = (clock.now().after(self.retry_period), INITIAL_PAUSE);
+                    until = clock.now().after(self.retry_period);
+                    pause = INITIAL_PAUSE;
                 }
                 for (mut job, answer) in batch.into_iter().zip(answers) {
                     match answer {
