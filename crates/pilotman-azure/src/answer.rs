@@ -42,10 +42,7 @@ fn not_from_service(status: StatusCode, retry_after: Option<Duration>) -> SdkErr
 /// Passes the service's own responses and errors through. Any other response becomes [`NotFromService`].
 pub(crate) fn require_service_reply<T, F>(answer: Answer<Response<T, F>>) -> Answer<Response<T, F>> {
     let answer = answer.map_err(reclassify_proxy_error)?;
-    match is_from_service(answer.headers()) {
-        true => Ok(answer),
-        false => Err(not_from_service(answer.status(), None)),
-    }
+    if is_from_service(answer.headers()) { Ok(answer) } else { Err(not_from_service(answer.status(), None)) }
 }
 
 /// Returns the response if it is from the service and echoes the lease id `id`.

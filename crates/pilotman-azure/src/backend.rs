@@ -47,9 +47,10 @@ impl AzureBackend {
     /// Returns `Misconfigured` for contradictory options, or if they contain no credential.
     pub fn new(azure: AzureBlob) -> Result<Self> {
         let default_lease = azure.lease;
-        let locking = match azure.uses_etags {
-            true => EtagStore::new(azure).map(|store| Box::new(StoreBackend::new(store)) as Box<dyn Locking>),
-            false => LeaseBackend::new(azure).map(|backend| Box::new(backend) as Box<dyn Locking>),
+        let locking = if azure.uses_etags {
+            EtagStore::new(azure).map(|store| Box::new(StoreBackend::new(store)) as Box<dyn Locking>)
+        } else {
+            LeaseBackend::new(azure).map(|backend| Box::new(backend) as Box<dyn Locking>)
         };
         Ok(Self { locking: locking.map_err(|error| error.with_backend("azure"))?, default_lease })
     }

@@ -52,10 +52,11 @@ impl ConnectionString {
             seen_names.push(name);
         }
         let has_location = parsed.account.is_some() || parsed.blob_endpoint.is_some();
-        match parsed.emulator || has_location {
-            true => Ok(parsed),
-            false => Err(invalid("has no account")
-                .with_advice("give AccountName and AccountKey, or BlobEndpoint and SharedAccessSignature")),
+        if parsed.emulator || has_location {
+            Ok(parsed)
+        } else {
+            Err(invalid("has no account")
+                .with_advice("give AccountName and AccountKey, or BlobEndpoint and SharedAccessSignature"))
         }
     }
 

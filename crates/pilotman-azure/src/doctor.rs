@@ -138,12 +138,13 @@ fn check_immutability(headers: &Headers) -> Finding {
 
 /// Checks whether deleted blobs are kept for a while.
 async fn check_soft_delete(store: &Store) -> Finding {
-    let (cause, advice) = match store.options.uses_etags {
-        true => ("each write of a lock leaves a deleted snapshot", "use an account without soft delete and versioning"),
-        false => (
+    let (cause, advice) = if store.options.uses_etags {
+        ("each write of a lock leaves a deleted snapshot", "use an account without soft delete and versioning")
+    } else {
+        (
             "each release leaves a deleted blob",
             "keep the blobs (keep-blobs=true), or disable soft delete for this account",
-        ),
+        )
     };
     if store.keeps_blobs() {
         return Finding::fine("soft delete", "the blobs of locks are never deleted");

@@ -225,10 +225,7 @@ fn innermost(error: &SdkError) -> Option<String> {
     while let Some(next) = inner.source() {
         inner = next;
     }
-    match inner.is::<reqwest::Error>() {
-        true => None,
-        false => Some(inner.to_string()),
-    }
+    if inner.is::<reqwest::Error>() { None } else { Some(inner.to_string()) }
 }
 
 /// Returns the cause and the advice for a TLS failure that a retry can't fix.

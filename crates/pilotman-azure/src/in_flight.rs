@@ -70,11 +70,12 @@ impl InFlight {
         if acquired_nothing || answer.is_ok() {
             store.unsettled.settle(&lock.blob, &lease_id(id));
         }
-        match acquired_nothing && attempt.waits {
+        if acquired_nothing && attempt.waits {
             // A waiter tries again, so keep its entry. The engine calls `abandon` when the waiter gives up.
-            true => drop(self.attempts().insert(id, AttemptState::Refused)),
+            drop(self.attempts().insert(id, AttemptState::Refused));
+        } else {
             // The attempt has ended, so a release need not wait for it.
-            false => drop(self.attempts().remove(&id)),
+            drop(self.attempts().remove(&id));
         }
         answer
     }

@@ -204,9 +204,10 @@ pub(crate) async fn force_release(store: &Store, blob: &Blob, selected: Option<&
     let has_ended = |current: Option<Properties>| {
         current.is_none_or(|current| !current.is_leased() || holder(&current) != old_holder)
     };
-    match failure::is_transient(&error) && properties(store, blob).await.is_ok_and(has_ended) {
-        true => Ok(vec![old_holder]),
-        false => Err(store.request_error("can't break the lease", &error)),
+    if failure::is_transient(&error) && properties(store, blob).await.is_ok_and(has_ended) {
+        Ok(vec![old_holder])
+    } else {
+        Err(store.request_error("can't break the lease", &error))
     }
 }
 

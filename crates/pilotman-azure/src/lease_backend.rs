@@ -60,10 +60,7 @@ impl LeaseBackend {
             Some(environment) => repeat(environment, renew).await?,
             None => renew().await?,
         };
-        Ok(match is_renewed {
-            true => Renewal::Renewed { valid_from: sent_at },
-            false => Renewal::Gone(LossReason::Gone),
-        })
+        Ok(if is_renewed { Renewal::Renewed { valid_from: sent_at } } else { Renewal::Gone(LossReason::Gone) })
     }
 
     async fn release_one(&self, hold: &Holding) -> Result<Released> {
@@ -72,10 +69,7 @@ impl LeaseBackend {
         self.store.unsettled.begin(blob, &id, self.store.now());
         let was_held = hold::release(&self.store, blob, &id, lease_of(hold)?).await?;
         self.store.unsettled.settle(blob, &id);
-        Ok(match was_held {
-            true => Released::Free { others_wait: true },
-            false => Released::Gone(LossReason::Gone),
-        })
+        Ok(if was_held { Released::Free { others_wait: true } } else { Released::Gone(LossReason::Gone) })
     }
 }
 
@@ -165,10 +159,7 @@ impl Backend for LeaseBackend {
     }
 
     fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        match self.store.is_ready() {
-            true => None,
-            false => Some(Box::pin(setup::prepare(&self.store))),
-        }
+        if self.store.is_ready() { None } else { Some(Box::pin(setup::prepare(&self.store))) }
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
@@ -196,12 +187,7 @@ impl Backend for LeaseBackend {
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {
         let undo = |attempt: &'a Attempt| {
             let acquired_nothing = self.in_flight.take_refused(attempt);
-            async move {
-                match acquired_nothing {
-                    true => Ok(()),
-                    false => self.in_flight.undo(&self.store, attempt).await,
-                }
-            }
+            async move { if acquired_nothing { Ok(()) } else { self.in_flight.undo(&self.store, attempt).await } }
         };
         Box::pin(run_batch(attempts.iter().map(undo).collect()))
     }

@@ -84,21 +84,17 @@ pub(crate) fn lock_of_record(blob: &str) -> Option<&str> {
 /// Maps a name as the .NET library and the Azure SDK for .NET do.
 fn dotnet(name: &str, max_units: usize) -> String {
     let valid = make_valid(name);
-    let mapped = match valid == name && utf16_len(name) <= max_units {
-        true => valid,
-        false => hashed(&valid, name, max_units),
-    };
+    let mapped = if valid == name && utf16_len(name) <= max_units { valid } else { hashed(&valid, name, max_units) };
     // Azure treats backslashes as slashes, and the SDK omits leading slashes.
     let mapped = mapped.replace('\\', "/");
     let mapped = mapped.trim_start_matches('/');
     // If Azure rejects any character, hash the name. The .NET library can't lock such a name, so there is no mapping
     // to match.
-    match mapped.chars().any(is_forbidden) {
-        true => {
-            let plain: String = mapped.chars().map(|c| if is_forbidden(c) { '_' } else { c }).collect();
-            hashed(&plain, name, max_units)
-        }
-        false => mapped.to_owned(),
+    if mapped.chars().any(is_forbidden) {
+        let plain: String = mapped.chars().map(|c| if is_forbidden(c) { '_' } else { c }).collect();
+        hashed(&plain, name, max_units)
+    } else {
+        mapped.to_owned()
     }
 }
 
@@ -112,10 +108,7 @@ fn make_valid(name: &str) -> String {
         match char {
             '/' | '\\' => {
                 slashes += 1;
-                match slashes > MAX_SLASHES || is_last {
-                    true => valid.push_str("SLASH"),
-                    false => valid.push(char),
-                }
+                if slashes > MAX_SLASHES || is_last { valid.push_str("SLASH") } else { valid.push(char) }
             }
             '.' if is_last => valid.push_str("DOT"),
             char => valid.push(char),

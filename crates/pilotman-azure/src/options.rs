@@ -403,10 +403,11 @@ fn check_container(name: &str) -> Result<()> {
         && !name.starts_with('-')
         && !name.ends_with('-')
         && !name.contains("--");
-    match is_valid || name == "$root" {
-        true => Ok(()),
-        false => Err(misconfigured("the name of the container is invalid")
-            .with_advice("use 3 to 63 lower-case letters, digits and single dashes, as in azblob://locks")),
+    if is_valid || name == "$root" {
+        Ok(())
+    } else {
+        Err(misconfigured("the name of the container is invalid")
+            .with_advice("use 3 to 63 lower-case letters, digits and single dashes, as in azblob://locks"))
     }
 }
 

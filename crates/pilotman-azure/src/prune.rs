@@ -60,9 +60,10 @@ async fn prune_blob(store: &Store, name: &str, older_than: Duration, is_dry_run:
             return Ok(None);
         }
         let is_in_use = failure::is_changed(&error) || failure::has_code(&error, &["LeaseIdMissing"]);
-        return match is_in_use || failure::is_missing_blob(&error) {
-            true => Ok(None),
-            false => Err(store.request_error("can't delete an unused blob", &error)),
+        return if is_in_use || failure::is_missing_blob(&error) {
+            Ok(None)
+        } else {
+            Err(store.request_error("can't delete an unused blob", &error))
         };
     }
     Ok(Some(Leftover::new(store.naming.lock_name(lock), name.to_owned(), age)))

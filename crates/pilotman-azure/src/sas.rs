@@ -28,12 +28,13 @@ impl Sas {
             text.split_once('?').filter(|(before, _)| before.starts_with("http")).map_or(text, |(_, query)| query);
         let query = query.trim_start_matches('?').split('&').map(encode).collect::<Vec<_>>().join("&");
         let parsed = Self { query };
-        match parsed.value("sig").is_some_and(|signature| !signature.is_empty()) && parsed.value("sv").is_some() {
-            true => Ok(parsed),
-            false => Err(Error::misconfigured("the shared access signature is invalid").with_advice(
+        if parsed.value("sig").is_some_and(|signature| !signature.is_empty()) && parsed.value("sv").is_some() {
+            Ok(parsed)
+        } else {
+            Err(Error::misconfigured("the shared access signature is invalid").with_advice(
                 "write it as sv=…&sp=rwdl&se=…&sr=c&sig=…, and within a URL write each & as %26; a stored access \
                  policy can replace some of the parts",
-            )),
+            ))
         }
     }
 

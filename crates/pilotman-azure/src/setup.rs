@@ -15,10 +15,11 @@ pub(crate) async fn prepare(store: &Store) -> Result<()> {
     let limit = store.options.connect_timeout;
     let prepared = within(store.environment(), limit, prepare_without_timeout(store)).await;
     prepared.unwrap_or_else(|| {
-        let error = match store.lacks_token() {
-            true => Error::unavailable(format!("no Entra ID token arrived within {limit:?}"))
-                .with_advice("check the connection to Entra ID, or raise connect-timeout"),
-            false => Error::unavailable(format!("the service did not respond within {limit:?}")),
+        let error = if store.lacks_token() {
+            Error::unavailable(format!("no Entra ID token arrived within {limit:?}"))
+                .with_advice("check the connection to Entra ID, or raise connect-timeout")
+        } else {
+            Error::unavailable(format!("the service did not respond within {limit:?}"))
         };
         Err(error.no_effect(true))
     })?;

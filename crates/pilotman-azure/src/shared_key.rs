@@ -93,9 +93,10 @@ fn string_to_sign(account: &str, method: Method, url: &Url, headers: &Headers, l
     pairs.sort();
     let mut last = None;
     for (name, value) in &pairs {
-        match last == Some(name) {
-            true => text += &format!(",{value}"),
-            false => text += &format!("\n{name}:{value}"),
+        if last == Some(name) {
+            text += &format!(",{value}");
+        } else {
+            text += &format!("\n{name}:{value}");
         }
         last = Some(name);
     }

@@ -243,10 +243,7 @@ impl Store {
     pub(crate) fn release_error(&self, action: &str, error: &SdkError) -> Error {
         // The error describes only the last try, and an earlier one may have released the lock.
         let failed = self.request_error(action, error).may_have_taken_effect();
-        match failure::is_auth_failure(error) {
-            true => failed.retryable(true),
-            false => failed,
-        }
+        if failure::is_auth_failure(error) { failed.retryable(true) } else { failed }
     }
 
     /// Returns the cached properties of a *permanent* blob, one that is not deleted on release.

@@ -35,9 +35,10 @@ pub(crate) fn prune(args: &Prune, backend: Option<String>) -> Result<Ending, Fai
         }
     };
     locks.report_warnings();
-    match args.json {
-        true => print_parts(as_json(leftovers.sorted(), args.dry_run))?,
-        false => print_parts(as_text(leftovers.sorted(), args.dry_run))?,
+    if args.json {
+        print_parts(as_json(leftovers.sorted(), args.dry_run))?;
+    } else {
+        print_parts(as_text(leftovers.sorted(), args.dry_run))?;
     }
     Ok(Ending::Success)
 }

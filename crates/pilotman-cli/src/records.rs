@@ -26,9 +26,10 @@ impl Records {
             let leader = if inspection.holders.is_empty() { None } else { locks.election(name).leader()? };
             Ok(Self { leader, job: Some(locks.mutex(name).job().status()?), error: None })
         };
-        match locks.capabilities().records {
-            true => read().unwrap_or_else(|error: Error| Self { error: Some(error), ..Self::default() }),
-            false => Self::default(),
+        if locks.capabilities().records {
+            read().unwrap_or_else(|error: Error| Self { error: Some(error), ..Self::default() })
+        } else {
+            Self::default()
         }
     }
 

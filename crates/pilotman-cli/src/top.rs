@@ -62,21 +62,20 @@ pub(crate) fn top(args: &Top, backend: Option<String>) -> Result<Ending, Failure
     if let Some(signals) = signals {
         return live::watch(args, &backend.server(), &locks, query, &signals);
     }
-    match args.json {
-        true => print_json_snapshots(args, &locks, &query),
-        false => {
-            let mut history = LockHistory::default();
-            history.add_snapshot(query.fetch(&locks)?, Instant::now());
-            let shown = history.rows(Order::Waiting, args.all || query.has_names());
-            let rows: Vec<_> = shown.iter().map(|lock| (&lock.inspection, lock.record_lines())).collect();
-            if !rows.is_empty() {
-                print(&table::render_locks(&rows, table::Names::Logical))?;
-            }
-            let free = shown.iter().filter(|lock| query.has_names() && !lock.is_held());
-            let hint = |name| physical::hint(&locks, name, args.kind);
-            free.filter_map(|lock| hint(lock.inspection.name.as_deref()?)).for_each(|hint| say(&hint));
-            Ok(Ending::Success)
+    if args.json {
+        print_json_snapshots(args, &locks, &query)
+    } else {
+        let mut history = LockHistory::default();
+        history.add_snapshot(query.fetch(&locks)?, Instant::now());
+        let shown = history.rows(Order::Waiting, args.all || query.has_names());
+        let rows: Vec<_> = shown.iter().map(|lock| (&lock.inspection, lock.record_lines())).collect();
+        if !rows.is_empty() {
+            print(&table::render_locks(&rows, table::Names::Logical))?;
         }
+        let free = shown.iter().filter(|lock| query.has_names() && !lock.is_held());
+        let hint = |name| physical::hint(&locks, name, args.kind);
+        free.filter_map(|lock| hint(lock.inspection.name.as_deref()?)).for_each(|hint| say(&hint));
+        Ok(Ending::Success)
     }
 }
 

@@ -278,9 +278,10 @@ fn check_free(client: &Client, capabilities: &Capabilities, kind: &Kind, name: &
     }
     eventually(STEP_TIMEOUT, "no holder and no waiter is left", || {
         let found = client.inspect(&exclusive, name).unwrap_or_else(|error| panic!("inspect: {error}"));
-        match found.holders.is_empty() && found.waiters.is_none_or(|waiters| waiters == 0) {
-            true => Ok(()),
-            false => Err(format!("{found:?}")),
+        if found.holders.is_empty() && found.waiters.is_none_or(|waiters| waiters == 0) {
+            Ok(())
+        } else {
+            Err(format!("{found:?}"))
         }
     });
 }

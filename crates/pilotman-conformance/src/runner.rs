@@ -180,9 +180,12 @@ fn trial(under_test: &Arc<UnderTest>, place: &Place, prefix: &str, variant: Vari
     Trial::ignorable_test(name.clone(), move || {
         let is_heavy = HEAVY_CASES.iter().any(|case| variant.name.ends_with(case));
         let _heavy_case_guard = is_heavy.then(|| HEAVY_CASE_MUTEX.lock().unwrap_or_else(PoisonError::into_inner));
-        let _place_guards = (place != Place::PerCase).then(|| match variant.needs.contains(&"prune") {
-            true => (None, Some(SHARED_PLACE.write())),
-            false => (Some(SHARED_PLACE.read()), None),
+        let _place_guards = (place != Place::PerCase).then(|| {
+            if variant.needs.contains(&"prune") {
+                (None, Some(SHARED_PLACE.write()))
+            } else {
+                (Some(SHARED_PLACE.read()), None)
+            }
         });
         // Run the case on its own thread, to detect a hang.
         let (sender, done) = std::sync::mpsc::channel();

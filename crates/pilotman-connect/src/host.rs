@@ -120,8 +120,9 @@ pub fn host_and_port(text: &str, default_port: u16) -> Result<(&str, u16), &'sta
             None => (text, default_port),
         },
     };
-    match host.is_empty() || host.contains(|c: char| c.is_whitespace() || c.is_control() || "/@?#".contains(c)) {
-        true => Err("is not a valid host name"),
-        false => Ok((host, number)),
+    if host.is_empty() || host.contains(|c: char| c.is_whitespace() || c.is_control() || "/@?#".contains(c)) {
+        Err("is not a valid host name")
+    } else {
+        Ok((host, number))
     }
 }

@@ -209,10 +209,11 @@ impl Capabilities {
 
     /// Fails if `name` is a physical name and the backend doesn't support physical names.
     pub(crate) fn check_name(&self, name: &crate::Name) -> crate::Result<()> {
-        match name.is_physical() && !self.physical_names {
-            true => Err(crate::Error::unsupported("this backend doesn't support physical names")
-                .with_advice("use the lock's logical name")),
-            false => Ok(()),
+        if name.is_physical() && !self.physical_names {
+            Err(crate::Error::unsupported("this backend doesn't support physical names")
+                .with_advice("use the lock's logical name"))
+        } else {
+            Ok(())
         }
     }
 

@@ -121,9 +121,8 @@ impl Fence {
             return Ok(());
         }
         let show_epochs = (self.epoch, seen_epoch) != (0, 0);
-        let shown = |epoch: u32, token: u64| match show_epochs {
-            true => format!("token {token} of epoch {epoch}"),
-            false => format!("token {token}"),
+        let shown = |epoch: u32, token: u64| {
+            if show_epochs { format!("token {token} of epoch {epoch}") } else { format!("token {token}") }
         };
         let message = format!(
             "the write was rejected: its fencing {} is older than {}, which the resource has already seen ({})",

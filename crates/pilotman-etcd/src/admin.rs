@@ -91,9 +91,10 @@ pub(crate) async fn force_release(cluster: &Cluster, target: &Target, only: Opti
 async fn end_hold(cluster: &Cluster, entry: &Entry, spares_successor: bool) -> Result<Option<Holder>> {
     let key = &*entry.stored.key;
     // A hand-off inside a process keeps the key, and writes it again.
-    let condition = match spares_successor {
-        true => Condition::written_at(key, entry.stored.mod_revision),
-        false => Condition::none_newer(Keys::one(key), entry.stored.create_revision),
+    let condition = if spares_successor {
+        Condition::written_at(key, entry.stored.mod_revision)
+    } else {
+        Condition::none_newer(Keys::one(key), entry.stored.create_revision)
     };
     let then = vec![Operation::delete(key)];
     let otherwise = vec![Operation::read(Keys::one(key))];

@@ -170,9 +170,12 @@ impl Cluster {
                 repeat(&environment, open).await
             }
         };
-        let explain = move |error: Error| match error.advice() == connect_timed_out(&"", limit).advice() {
-            true => failure::explain_silence(error, "connect-timeout"),
-            false => error,
+        let explain = move |error: Error| {
+            if error.advice() == connect_timed_out(&"", limit).advice() {
+                failure::explain_silence(error, "connect-timeout")
+            } else {
+                error
+            }
         };
         Box::pin(async move { connect_any(&clock, &hosts, limit, open).await.map(Arc::new).map_err(explain) })
     }

@@ -209,9 +209,10 @@ pub(crate) fn records(prefix: &str, kind: RecordKind) -> String {
 
 /// Returns the key of a mutex's record. A mutex outside the prefix has the record that it would have without one.
 pub(crate) fn record_key(prefix: &str, name: &Name, kind: RecordKind) -> String {
-    let (prefix, name) = match name.is_physical() {
-        true => name.as_str().strip_prefix(prefix).map_or(("", name.as_str()), |rest| (prefix, rest)),
-        false => (prefix, name.as_str()),
+    let (prefix, name) = if name.is_physical() {
+        name.as_str().strip_prefix(prefix).map_or(("", name.as_str()), |rest| (prefix, rest))
+    } else {
+        (prefix, name.as_str())
     };
     records(prefix, kind) + &escape(name)
 }

@@ -106,10 +106,11 @@ impl FileBackend {
         let locked = file.try_lock(LockMode::Exclusive).map_err(fail);
         drop(file);
         sys::remove(&directory, &lock_path.name).map_err(fail)?;
-        match locked? {
-            true => Ok(()),
-            false => Err(Error::misconfigured(format!("a new file in {} is already locked", path.display()))
-                .with_advice("use another directory; some other program is locking new files in this one")),
+        if locked? {
+            Ok(())
+        } else {
+            Err(Error::misconfigured(format!("a new file in {} is already locked", path.display()))
+                .with_advice("use another directory; some other program is locking new files in this one"))
         }
     }
 }

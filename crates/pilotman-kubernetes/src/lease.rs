@@ -28,9 +28,10 @@ impl Lease {
         let is_complete = ["uid", "resourceVersion"].iter().all(|field| lease["metadata"][field].is_string());
         let is_map = |value: &Value| value.is_object() || value.is_null();
         let maps = [&lease["spec"], &lease["metadata"]["annotations"], &lease["metadata"]["labels"]];
-        match is_complete && maps.into_iter().all(is_map) {
-            true => Ok(Self(Arc::new(lease))),
-            false => Err(Error::unavailable("the API server's answer is not a Lease")),
+        if is_complete && maps.into_iter().all(is_map) {
+            Ok(Self(Arc::new(lease)))
+        } else {
+            Err(Error::unavailable("the API server's answer is not a Lease"))
         }
     }
 
@@ -80,15 +81,16 @@ pub(crate) fn for_put(name: &str, put: &Put<'_, Lease>, now: Timestamp) -> Value
     // The server keeps its own copy. But it tracks no writes of a Lease that was created empty, until it gets a first
     // entry. It then adds the time, by which others know that a holder has died.
     let is_tracked = put.expected.is_none() || lease["metadata"]["managedFields"][0].is_object();
-    lease["metadata"]["managedFields"] = match is_tracked {
-        true => Value::Null,
-        false => json!([{
+    lease["metadata"]["managedFields"] = if is_tracked {
+        Value::Null
+    } else {
+        json!([{
             "manager": "pilotman",
             "operation": "Update",
             "apiVersion": lease["apiVersion"],
             "fieldsType": "FieldsV1",
             "fieldsV1": { "f:metadata": { "f:annotations": { format!("f:{RECORD}"): {} } } },
-        }]),
+        }])
     };
     match put.holder {
         _ if put.keeps_foreign => {}

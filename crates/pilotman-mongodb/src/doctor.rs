@@ -105,9 +105,10 @@ fn rights(user: &Document, options: &MongoDb) -> Vec<Finding> {
         Finding::new(*severity, "permissions", format!("this user may not {action} in {namespace}, so {effect}"))
             .advice(format!("add the action {action} to its role"))
     }));
-    match findings.is_empty() {
-        true => vec![Finding::fine("permissions", format!("this user has all the rights it needs in {namespace}"))],
-        false => findings,
+    if findings.is_empty() {
+        vec![Finding::fine("permissions", format!("this user has all the rights it needs in {namespace}"))]
+    } else {
+        findings
     }
 }
 

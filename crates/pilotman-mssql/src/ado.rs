@@ -300,9 +300,10 @@ fn parse_quoted(text: &str, quote: char) -> Option<(String, &str)> {
             value.push(quote);
         } else {
             let remainder = text[offset + 1..].trim_start();
-            return match remainder.is_empty() {
-                true => Some((value, "")),
-                false => remainder.strip_prefix(';').map(|remainder| (value, remainder)),
+            return if remainder.is_empty() {
+                Some((value, ""))
+            } else {
+                remainder.strip_prefix(';').map(|remainder| (value, remainder))
             };
         }
     }

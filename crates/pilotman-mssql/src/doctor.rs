@@ -63,12 +63,13 @@ pub(crate) async fn diagnose(
             ),
         ),
     ];
-    findings.push(match AZURE_EDITIONS.contains(&identity.edition) {
-        true => Finding::note(
+    findings.push(if AZURE_EDITIONS.contains(&identity.edition) {
+        Finding::note(
             "idle sessions",
             "Azure ends sessions that are idle for half an hour; sessions with locks are checked every half heartbeat",
-        ),
-        false => Finding::fine("idle sessions", "sessions with locks are checked every half heartbeat"),
+        )
+    } else {
+        Finding::fine("idle sessions", "sessions with locks are checked every half heartbeat")
     });
     findings.push(match number(6) {
         Some(max_connections) if max_connections < i64::try_from(max_sessions).unwrap_or(i64::MAX) => Finding::warning(

@@ -146,12 +146,9 @@ pub(crate) fn read_only_error(host: &str, database: &str, had_session: bool) -> 
         "the database {} on {host} is read-only, like a secondary replica: its locks don't exclude clients of the primary",
         printable(database)
     );
-    match had_session {
-        true => Error::unavailable(text),
-        false => Error::misconfigured(text),
-    }
-    .with_advice("connect to the primary, or through the listener of the availability group")
-    .no_effect(true)
+    if had_session { Error::unavailable(text) } else { Error::misconfigured(text) }
+        .with_advice("connect to the primary, or through the listener of the availability group")
+        .no_effect(true)
 }
 
 /// Returns the error for an established connection that broke.

@@ -46,15 +46,16 @@ impl MsSqlSession {
     /// Records a grant, and fetches its fencing token if the request needs one. Releases the lock if the fetch fails.
     async fn complete_grant(&mut self, request: &MsSqlRequest, cookie: Cookie) -> Result<Granted<Cookie>> {
         let resource = request.held_resource(cookie);
-        let token = match request.needs_token {
-            false => None,
-            true => match tokens::next(self).await {
+        let token = if request.needs_token {
+            match tokens::next(self).await {
                 Ok(token) => Some(token),
                 Err(error) => {
                     self.undo_grant(&resource).await;
                     return Err(error);
                 }
-            },
+            }
+        } else {
+            None
         };
         self.held.insert(resource);
         Ok(Granted { cookie, token })
@@ -125,10 +126,7 @@ impl Session for MsSqlSession {
     }
 
     async fn mint(&mut self, _: &MsSqlRequest) -> Result<u64> {
-        match self.is_usable() {
-            true => tokens::next(self).await,
-            false => Err(Error::lost(LossReason::SessionEnded)),
-        }
+        if self.is_usable() { tokens::next(self).await } else { Err(Error::lost(LossReason::SessionEnded)) }
     }
 
     async fn ping(&mut self) -> Result<()> {

@@ -51,10 +51,13 @@ impl Naming {
         let without_gate = |name: String| Resource { name: name.into(), gate: None };
         Ok(match target.primitive {
             Primitive::Mutex => without_gate(resource_name(&name, self.rule)?),
-            Primitive::Read | Primitive::UpgradeableRead | Primitive::Write => match self.dotnet_rw {
-                true => without_gate(resource_name(&name, self.rule)?),
-                false => without_gate(hashed('r', &name, VISIBLE_UNITS)),
-            },
+            Primitive::Read | Primitive::UpgradeableRead | Primitive::Write => {
+                if self.dotnet_rw {
+                    without_gate(resource_name(&name, self.rule)?)
+                } else {
+                    without_gate(hashed('r', &name, VISIBLE_UNITS))
+                }
+            }
             Primitive::Permit(_) => match self.rule {
                 NameRule::DotNet => {
                     let base = dotnet_semaphore(&name);

@@ -71,15 +71,16 @@ pub(crate) async fn negotiate(
         }
         _ => (true, false),
     };
-    let stream = match is_encrypted {
-        true => match encrypt(TlsSocket::new(socket.clone(), true), tls, name).await {
+    let stream = if is_encrypted {
+        match encrypt(TlsSocket::new(socket.clone(), true), tls, name).await {
             // A server that requires encryption disconnects a client that didn't offer it.
             Err(_) if client_encryption == NOT_SUPPORTED => {
                 return Err(protocol_error("the server requires encryption").into());
             }
             encrypted => Stream::Encrypted(encrypted?),
-        },
-        false => plain,
+        }
+    } else {
+        plain
     };
     Ok(Transport::new(stream, socket, answer, is_login_only))
 }

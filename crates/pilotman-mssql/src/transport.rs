@@ -267,9 +267,10 @@ impl Transport {
         self.traffic.end_wait();
         let mut packet = std::mem::take(&mut self.packet);
         if self.traffic.is_cancelling() && packet[1] & END_OF_MESSAGE != 0 {
-            match acknowledges(&packet) {
-                true => self.traffic.end_cancel(),
-                false => packet[1] &= !END_OF_MESSAGE,
+            if acknowledges(&packet) {
+                self.traffic.end_cancel()
+            } else {
+                packet[1] &= !END_OF_MESSAGE;
             }
         }
         self.buffered = (packet, 0);

@@ -61,9 +61,10 @@ impl MySqlBackend {
         if target.name.is_physical() {
             return LockName::new(target.name.as_str(), NameRule::Exact);
         }
-        match prefix.is_empty() {
-            true => LockName::new(target.name.as_str(), *names),
-            false => LockName::new(&format!("{prefix}{}", target.name.as_str()), *names),
+        if prefix.is_empty() {
+            LockName::new(target.name.as_str(), *names)
+        } else {
+            LockName::new(&format!("{prefix}{}", target.name.as_str()), *names)
         }
     }
 

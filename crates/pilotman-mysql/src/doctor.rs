@@ -38,13 +38,14 @@ pub(crate) async fn diagnose(session: &mut MySqlSession, max_sessions: usize) ->
         }
         Err(error) => return Err(error),
     });
-    findings.push(match session.mysql().trusts_proxy {
-        true => Finding::note(
+    findings.push(if session.mysql().trusts_proxy {
+        Finding::note(
             "proxy",
             "proxy=session claims that the proxy keeps each connection on its own session; the client can check \
              that only in part",
-        ),
-        false => Finding::fine("proxy", "no proxy was found between this client and the server"),
+        )
+    } else {
+        Finding::fine("proxy", "no proxy was found between this client and the server")
     });
     findings.push(match is_on(row, 4) {
         true => Finding::problem("primary", "the server has become read-only: its locks may exclude nobody")
@@ -169,45 +170,46 @@ async fn connections_finding(
         return Finding::note("connections", "this user lacks permission to count the open connections");
     };
     let available = max_connections.saturating_sub(used);
-    match available < max_sessions {
-        true => Finding::warning(
+    if available < max_sessions {
+        Finding::warning(
             "connections",
             format!(
                 "the server has {available} of {max_connections} connections left, and this client may open \
                  {max_sessions}"
             ),
         )
-        .advice("raise max_connections, or lower max-sessions"),
-        false => {
-            Finding::fine("connections", format!("the server has {available} of {max_connections} connections left"))
-        }
+        .advice("raise max_connections, or lower max-sessions")
+    } else {
+        Finding::fine("connections", format!("the server has {available} of {max_connections} connections left"))
     }
 }
 
 fn idle_timeout_finding(server_timeout: u64, session_timeout: u64) -> Finding {
     // A timeout of a day or more counts as keeping the session open.
-    match session_timeout >= 86_400 {
-        true => Finding::fine(
+    if session_timeout >= 86_400 {
+        Finding::fine(
             "idle sessions",
             format!("these sessions are kept open; the server ends other idle ones after {server_timeout} s"),
-        ),
-        false => Finding::warning(
+        )
+    } else {
+        Finding::warning(
             "idle sessions",
             format!("the server ends these sessions after {session_timeout} s, despite their settings"),
         )
-        .advice("check for the server option maximum-wait-timeout, or a proxy that doesn't forward settings"),
+        .advice("check for the server option maximum-wait-timeout, or a proxy that doesn't forward settings")
     }
 }
 
 /// Reports whether this user can end sessions of other users.
 async fn kill_rights_finding(session: &mut MySqlSession, user: &str, version: &str) -> Finding {
     let rows = session.rows("SHOW GRANTS").await.unwrap_or_default();
-    match rows.iter().filter_map(|row| text(row, 0)).any(|grant| allows_kill(&grant, version)) {
-        true => Finding::fine("rights", format!("{user} may end the sessions of other users")),
-        false => Finding::note(
+    if rows.iter().filter_map(|row| text(row, 0)).any(|grant| allows_kill(&grant, version)) {
+        Finding::fine("rights", format!("{user} may end the sessions of other users"))
+    } else {
+        Finding::note(
             "rights",
             format!("{user} may only end sessions of the same user, so it can't break locks of others"),
-        ),
+        )
     }
 }
 

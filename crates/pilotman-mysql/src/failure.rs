@@ -236,12 +236,13 @@ pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error
         if let (ClientError::Io(IoError::Io(_)), Some(cause)) = (&error, tls_cause(&error)) {
             let failed = tls_error(&host, cause);
             // Only Unix has the tunnel.
-            return match cfg!(not(unix)) && is_certificate(&error) {
-                true => failed.with_advice(
+            return if cfg!(not(unix)) && is_certificate(&error) {
+                failed.with_advice(
                     "set ca-file to the authority of an X.509 version 3 certificate with a subjectAltName; on this \
                      system, the driver can't pin a certificate",
-                ),
-                false => failed,
+                )
+            } else {
+                failed
             };
         }
         let converted = match &error {

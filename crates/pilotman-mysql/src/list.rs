@@ -21,11 +21,10 @@ const HASH_LENGTH: usize = 32;
 pub(crate) async fn list(session: &mut MySqlSession) -> Result<Vec<Inspection>> {
     // MariaDB allows names that the column can't store: it keeps 64 characters, and shows one of four bytes as `????`.
     // If nobody holds such a text, it isn't the real name.
-    let is_cut = match session.is_mariadb() {
-        true => {
-            "(CHAR_LENGTH(l.OBJECT_NAME)>=64 OR l.OBJECT_NAME LIKE '%????%') AND IS_USED_LOCK(l.OBJECT_NAME) IS NULL"
-        }
-        false => "0",
+    let is_cut = if session.is_mariadb() {
+        "(CHAR_LENGTH(l.OBJECT_NAME)>=64 OR l.OBJECT_NAME LIKE '%????%') AND IS_USED_LOCK(l.OBJECT_NAME) IS NULL"
+    } else {
+        "0"
     };
     // The query itself locks the table that it reads. So a server that records locks returns at least that row.
     let sql = format!(

@@ -196,9 +196,10 @@ impl Session for MySqlSession {
     }
 
     async fn mint(&mut self, request: &MySqlRequest) -> Result<u64> {
-        match self.is_usable() {
-            true => tokens::next(self, request.name.as_str()).await,
-            false => Err(Error::lost(LossReason::SessionEnded)),
+        if self.is_usable() {
+            tokens::next(self, request.name.as_str()).await
+        } else {
+            Err(Error::lost(LossReason::SessionEnded))
         }
     }
 

@@ -82,9 +82,10 @@ fn parse_host(text: &str) -> Result<Host> {
             .with_advice("write it as in db.example, db.example:3306, [::1]:3306, or as the path of a socket")
     };
     if text.starts_with('/') {
-        return match text.contains('\0') {
-            true => Err(invalid("is not a valid socket path")),
-            false => Ok(Host::Unix(text.to_owned())),
+        return if text.contains('\0') {
+            Err(invalid("is not a valid socket path"))
+        } else {
+            Ok(Host::Unix(text.to_owned()))
         };
     }
     let (host, port) = host_and_port(text, DEFAULT_PORT).map_err(invalid)?;

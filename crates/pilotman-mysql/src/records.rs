@@ -132,9 +132,12 @@ impl RecordTable for MySqlSession {
             format!("(id='{id}' AND token={} AND revision={})", version.token, version.revision)
         });
         let sql = format!("DELETE FROM {table} WHERE {}", versions.collect::<Vec<_>>().join(" OR "));
-        self.rows(&sql).await.map_err(|error| match failure::lacks_permission(&error) {
-            true => failure::statement_error(error).with_advice(format!("pruning needs SELECT and DELETE on {table}")),
-            false => failure::statement_error(error),
+        self.rows(&sql).await.map_err(|error| {
+            if failure::lacks_permission(&error) {
+                failure::statement_error(error).with_advice(format!("pruning needs SELECT and DELETE on {table}"))
+            } else {
+                failure::statement_error(error)
+            }
         })?;
         let mut ids: Vec<_> = records.iter().map(|record| record.id.clone()).collect();
         let sql = format!("SELECT id FROM {table} WHERE id IN ('{}')", ids.join("','"));

@@ -220,11 +220,12 @@ pub(crate) fn create_table_advice(table: &str) -> String {
 
 /// Returns the last token of a lock, if there is one and its table isn't locked.
 pub(crate) async fn last(session: &mut MySqlSession, name: &str) -> Option<u64> {
-    let select = match session.is_mariadb() {
+    let select = if session.is_mariadb() {
         // Versions before 10.1.2 skip the comment.
-        true => "/*M!100102 SET STATEMENT lock_wait_timeout=0 FOR */ SELECT",
+        "/*M!100102 SET STATEMENT lock_wait_timeout=0 FOR */ SELECT"
+    } else {
         // MySQL's shortest `lock_wait_timeout` is a second.
-        false => "SELECT /*+ MAX_EXECUTION_TIME(250) */",
+        "SELECT /*+ MAX_EXECUTION_TIME(250) */"
     };
     read(session, select, name).await.ok().flatten()
 }

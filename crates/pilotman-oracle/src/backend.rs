@@ -80,9 +80,10 @@ impl OracleBackend {
 
     /// Builds the lock request for `target`. Sends nothing.
     fn request(&self, target: &Target, wants_token: bool) -> Result<OracleRequest> {
-        let name = match target.name.is_physical() {
-            true => LockName::physical(target.name.as_str())?,
-            false => LockName::new(target.name.as_str(), target.primitive, &self.connector.oracle)?,
+        let name = if target.name.is_physical() {
+            LockName::physical(target.name.as_str())?
+        } else {
+            LockName::new(target.name.as_str(), target.primitive, &self.connector.oracle)?
         };
         if let Primitive::Permit(_) = target.primitive {
             name.ensure_semaphore()?;
@@ -99,19 +100,16 @@ delegate_records!(OracleBackend);
 
 /// Returns the driver that the options select.
 fn driver(oracle: &Oracle) -> Result<Arc<dyn Driver>> {
-    match oracle.client_library {
-        true => {
-            #[cfg(feature = "odpi")]
-            return Ok(Arc::new(crate::driver::odpi::Odpi::new(oracle)?));
-            #[cfg(not(feature = "odpi"))]
-            return Err(missing_driver_error("the client library", "odpi"));
-        }
-        false => {
-            #[cfg(feature = "thin")]
-            return Ok(Arc::new(crate::driver::thin::Thin::new(oracle)?));
-            #[cfg(not(feature = "thin"))]
-            return Err(missing_driver_error("the thin driver", "thin"));
-        }
+    if oracle.client_library {
+        #[cfg(feature = "odpi")]
+        return Ok(Arc::new(crate::driver::odpi::Odpi::new(oracle)?));
+        #[cfg(not(feature = "odpi"))]
+        return Err(missing_driver_error("the client library", "odpi"));
+    } else {
+        #[cfg(feature = "thin")]
+        return Ok(Arc::new(crate::driver::thin::Thin::new(oracle)?));
+        #[cfg(not(feature = "thin"))]
+        return Err(missing_driver_error("the thin driver", "thin"));
     }
 }
 

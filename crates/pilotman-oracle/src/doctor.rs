@@ -138,13 +138,14 @@ async fn check_limits(session: &mut OracleSession, max_sessions: usize) -> Vec<F
     let limited =
         work_limits.iter().filter(|(name, _)| limit(name).is_some()).map(|(name, what)| format!("{what} ({name})"));
     let limited: Vec<_> = limited.collect();
-    let work = match limited.is_empty() {
-        true => Finding::fine("work", "the profile doesn't limit the work of sessions"),
-        false => Finding::warning(
+    let work = if limited.is_empty() {
+        Finding::fine("work", "the profile doesn't limit the work of sessions")
+    } else {
+        Finding::warning(
             "work",
             format!("the profile limits the {} per session; at the limit, its locks are lost", limited.join(" or ")),
         )
-        .advice("give the user a profile in which these limits are UNLIMITED"),
+        .advice("give the user a profile in which these limits are UNLIMITED")
     };
     vec![connect_time, idle_time, sessions, work]
 }

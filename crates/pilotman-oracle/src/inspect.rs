@@ -110,11 +110,12 @@ pub(crate) fn kill_advice(user: &str) -> String {
 }
 
 fn map_view_error(session: &OracleSession, failure: Failure) -> Error {
-    match failure::is_missing(&failure) || failure::is_forbidden(&failure) {
-        true => Error::misconfigured("the user has no permission to list lock holders")
+    if failure::is_missing(&failure) || failure::is_forbidden(&failure) {
+        Error::misconfigured("the user has no permission to list lock holders")
             .with_source(failure)
-            .with_advice(view_advice(session.user())),
-        false => session.error(failure),
+            .with_advice(view_advice(session.user()))
+    } else {
+        session.error(failure)
     }
 }
 
@@ -175,9 +176,10 @@ pub(crate) async fn end_holders(
             Err(failure) if failure.code == Some(OWN_SESSION) || session.id() == Some(id) => session.mark_lost(),
             Err(failure) if failure.code == Some(NO_SUCH_SESSION) => continue,
             Err(failure) => {
-                let error = match failure::is_forbidden(&failure) {
-                    true => session.error(failure).with_advice(kill_advice(session.user())),
-                    false => session.error(failure),
+                let error = if failure::is_forbidden(&failure) {
+                    session.error(failure).with_advice(kill_advice(session.user()))
+                } else {
+                    session.error(failure)
                 };
                 return Err(if ended.is_empty() { error } else { error.may_have_taken_effect() });
             }

@@ -62,10 +62,11 @@ impl LockName {
 
     /// Fails unless this is the name of a semaphore, as a physical name may not be.
     pub(crate) fn ensure_semaphore(&self) -> Result<()> {
-        match is_semaphore(&self.0) && self.permit(u32::MAX).0.len() <= MAX_LENGTH {
-            true => Ok(()),
-            false => Err(Error::invalid_name("this is not the physical name of a semaphore")
-                .with_advice("use the lock's name, or the physical name that `pilotman list` shows")),
+        if is_semaphore(&self.0) && self.permit(u32::MAX).0.len() <= MAX_LENGTH {
+            Ok(())
+        } else {
+            Err(Error::invalid_name("this is not the physical name of a semaphore")
+                .with_advice("use the lock's name, or the physical name that `pilotman list` shows"))
         }
     }
 
@@ -97,18 +98,14 @@ pub(crate) fn semaphore_of(lock: &str) -> Option<(&str, bool)> {
 /// Maps a name as the .NET library does. If the result exceeds 128 bytes, uses [`strict`] instead: the server rejects
 /// such a name when .NET sends it, so there is no .NET lock to stay compatible with.
 fn dotnet(name: &str) -> String {
-    let mapped = match name.encode_utf16().count() <= MAX_LENGTH {
-        true => name.to_owned(),
-        false => {
-            // Cut by UTF-16 units, as in .NET: half a surrogate pair is sent as a replacement character.
-            let start: Vec<u16> = name.encode_utf16().take(MAX_LENGTH - DOTNET_HASH_LENGTH).collect();
-            String::from_utf16_lossy(&start) + &BASE64_STANDARD.encode(Sha512::digest(name.as_bytes()))
-        }
+    let mapped = if name.encode_utf16().count() <= MAX_LENGTH {
+        name.to_owned()
+    } else {
+        // Cut by UTF-16 units, as in .NET: half a surrogate pair is sent as a replacement character.
+        let start: Vec<u16> = name.encode_utf16().take(MAX_LENGTH - DOTNET_HASH_LENGTH).collect();
+        String::from_utf16_lossy(&start) + &BASE64_STANDARD.encode(Sha512::digest(name.as_bytes()))
     };
-    match mapped.len() <= MAX_LENGTH {
-        true => mapped,
-        false => strict(name, ""),
-    }
+    if mapped.len() <= MAX_LENGTH { mapped } else { strict(name, "") }
 }
 
 /// Returns a readable prefix, the marker `kind` (`.rw`, `.sem` or empty) and a hash of the name. The result is ASCII,

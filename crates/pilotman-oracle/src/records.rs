@@ -24,9 +24,10 @@ const ENCODED: &str = "base64:";
 /// Returns a value in ASCII, because the database replaces the characters that its character set lacks. With
 /// percent-encoding, the longest value wouldn't fit its column.
 fn encode(value: &str) -> String {
-    match value.is_ascii() && !value.starts_with(ENCODED) {
-        true => value.to_owned(),
-        false => format!("{ENCODED}{}", BASE64_STANDARD.encode(value)),
+    if value.is_ascii() && !value.starts_with(ENCODED) {
+        value.to_owned()
+    } else {
+        format!("{ENCODED}{}", BASE64_STANDARD.encode(value))
     }
 }
 

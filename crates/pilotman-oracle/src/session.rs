@@ -133,10 +133,7 @@ impl OracleSession {
 
     /// Fails if an earlier call has made the session unusable.
     pub(crate) fn ensure_usable(&self) -> Result<()> {
-        match self.is_lost {
-            true => Err(self.error(Failure::session_lost("the session has ended"))),
-            false => Ok(()),
-        }
+        if self.is_lost { Err(self.error(Failure::session_lost("the session has ended"))) } else { Ok(()) }
     }
 
     pub(crate) fn mark_lost_if_unusable<T>(&mut self, answer: Result<T, Failure>) -> Result<T, Failure> {

@@ -56,10 +56,11 @@ fn parse_settings(text: &str) -> Option<Settings> {
 /// Fails if the sequence descends or cycles. Otherwise, returns whether it has room for clock-based tokens.
 async fn check_sequence(session: &mut OracleSession, sequence: &str) -> Result<bool> {
     let settings = settings(session).await?;
-    match settings.as_ref().is_none_or(|settings| settings.is_increasing) {
-        true => Ok(settings.is_none_or(|settings| settings.fits_clock)),
-        false => Err(Error::misconfigured(format!("the sequence {sequence} can't be used for fencing tokens"))
-            .with_advice(format!("ALTER SEQUENCE {sequence} INCREMENT BY 1 NOCYCLE"))),
+    if settings.as_ref().is_none_or(|settings| settings.is_increasing) {
+        Ok(settings.is_none_or(|settings| settings.fits_clock))
+    } else {
+        Err(Error::misconfigured(format!("the sequence {sequence} can't be used for fencing tokens"))
+            .with_advice(format!("ALTER SEQUENCE {sequence} INCREMENT BY 1 NOCYCLE")))
     }
 }
 

@@ -130,9 +130,10 @@ fn serve(mut connection: Box<dyn Connection>, reply: oneshot::Sender<Result<Work
 /// Closes the connection, or aborts it if `abort` is set. A failure is only logged.
 fn finish(connection: Box<dyn Connection>, abort: bool) {
     let done = catch_panic(|| {
-        match abort {
-            true => connection.abort(),
-            false => connection.close(),
+        if abort {
+            connection.abort();
+        } else {
+            connection.close();
         }
         Ok(())
     });

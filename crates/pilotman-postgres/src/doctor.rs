@@ -151,18 +151,17 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
     let available = (number(0) + 1).max(0);
     let max_connections = number(1);
     let max_sessions = i64::try_from(postgres.sessions.max_sessions).unwrap_or(i64::MAX);
-    findings.push(match available < max_sessions {
-        true => Finding::warning(
+    findings.push(if available < max_sessions {
+        Finding::warning(
             "connections",
             format!(
                 "{available} of the server's {max_connections} connections are left for this role, but this client \
                  may open {max_sessions} sessions"
             ),
         )
-        .advice("allow fewer sessions with max-sessions, or more connections at the server"),
-        false => {
-            Finding::fine("connections", format!("{available} of the server's {max_connections} connections are left"))
-        }
+        .advice("allow fewer sessions with max-sessions, or more connections at the server")
+    } else {
+        Finding::fine("connections", format!("{available} of the server's {max_connections} connections are left"))
     });
     findings.push(match lock_test {
         Ok(()) if text(5) != "t" => {

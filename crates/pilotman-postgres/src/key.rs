@@ -120,9 +120,10 @@ impl PostgresKey {
             Self::Big(first) => {
                 let key = "(classid::int8<<32|objid::int8)";
                 let last = first.wrapping_add(i64::from(count) - 1);
-                let within = match first <= last {
-                    true => format!("{key} between '{first}'::int8 and '{last}'::int8"),
-                    false => format!("({key}>='{first}'::int8 or {key}<='{last}'::int8)"),
+                let within = if first <= last {
+                    format!("{key} between '{first}'::int8 and '{last}'::int8")
+                } else {
+                    format!("({key}>='{first}'::int8 or {key}<='{last}'::int8)")
                 };
                 format!("objsubid=1 and {within}")
             }

@@ -73,9 +73,10 @@ impl PostgresSession {
             attempt = format!("case when {} then {attempt} else false end", waiting::WaitQueue::of(key).no_writer());
         }
         let floor = self.token_floor();
-        let sql = match wants_token {
-            true => format!("select case when {attempt} then {} end", self.next_number_sql()),
-            false => format!("select case when {attempt} then 0 end"),
+        let sql = if wants_token {
+            format!("select case when {attempt} then {} end", self.next_number_sql())
+        } else {
+            format!("select case when {attempt} then 0 end")
         };
         match self.query_value(&format!("{}{sql}", self.pooler_check(Some(&key.pg_locks_condition(1))))).await {
             Ok(None) => Ok(Attempted::Contended),
@@ -205,10 +206,11 @@ impl Session for PostgresSession {
     type Cookie = Cookie;
 
     async fn try_lock(&mut self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
-        match self.can_use_fast_path(request) && !request.wants_token {
-            true => Ok(fast_path_result(self.try_lock_fast(&[request.key]).await? == [true])),
+        if self.can_use_fast_path(request) && !request.wants_token {
+            Ok(fast_path_result(self.try_lock_fast(&[request.key]).await? == [true]))
+        } else {
             // Boxing the slow path keeps this future small for the fast path.
-            false => Box::pin(self.attempt(request, held)).await,
+            Box::pin(self.attempt(request, held)).await
         }
     }
 

@@ -96,10 +96,8 @@ pub(crate) async fn wait(
     // A paused process must not keep the gate, so the session gets an idle timeout. An idle-in-transaction timeout
     // won't do, because a session in a transaction receives no notifications.
     let has_idle_timeout = session.identity.version >= statements::VERSION_14;
-    let idle_timeout = |seconds| match has_idle_timeout {
-        true => format!("set idle_session_timeout='{seconds}s';"),
-        false => String::new(),
-    };
+    let idle_timeout =
+        |seconds| if has_idle_timeout { format!("set idle_session_timeout='{seconds}s';") } else { String::new() };
     let channel = statements::channel(gate);
     let seconds = session.connector.postgres.sessions.claim_seconds();
     // `listen` must commit before the first attempt, or a notification could be missed.

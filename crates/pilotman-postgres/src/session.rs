@@ -117,12 +117,11 @@ impl PostgresSession {
     /// Returns an expression that sets `lock_timeout` for the rest of the transaction.
     pub(crate) fn lock_timeout_sql(&self) -> String {
         let limit = self.lock_timeout_millis();
-        let millis = match self.shares_lock_timeout {
-            true => {
-                let start = format!("nullif(pg_catalog.current_setting('{BATCH_START_SETTING}',true),'')::int8");
-                format!("greatest(1,{limit}-greatest(0,{NOW_MICROS}-{start})/1000)::text")
-            }
-            false => format!("'{limit}'"),
+        let millis = if self.shares_lock_timeout {
+            let start = format!("nullif(pg_catalog.current_setting('{BATCH_START_SETTING}',true),'')::int8");
+            format!("greatest(1,{limit}-greatest(0,{NOW_MICROS}-{start})/1000)::text")
+        } else {
+            format!("'{limit}'")
         };
         format!("pg_catalog.set_config('lock_timeout',{millis},true)")
     }

@@ -128,9 +128,12 @@ fn with_ports(hosts: Vec<String>, ports: Option<&str>) -> Result<Vec<String>> {
     let ports = ports
         .filter(|ports| ports.len() == 1 || ports.len() == hosts.len())
         .ok_or_else(|| Error::misconfigured("the option 'port' must be a number, or a list with one for each host"))?;
-    let with_port = |(host, port): (&String, &u16)| match host.contains(':') && !host.starts_with(['/', '[']) {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
+    let with_port = |(host, port): (&String, &u16)| {
+        if host.contains(':') && !host.starts_with(['/', '[']) {
+            format!("[{host}]:{port}")
+        } else {
+            format!("{host}:{port}")
+        }
     };
     Ok(hosts.iter().zip(ports.iter().cycle()).map(with_port).collect())
 }

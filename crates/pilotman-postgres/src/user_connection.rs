@@ -143,9 +143,10 @@ pub(crate) fn convert_error(error: tokio_postgres::Error) -> Error {
     if error.as_db_error().is_some() {
         return failure::statement_error(error);
     }
-    match error.is_closed() {
-        true => Error::unavailable("the connection is closed").with_source(error).retryable(false).no_effect(true),
-        false => failure::connection_error(error),
+    if error.is_closed() {
+        Error::unavailable("the connection is closed").with_source(error).retryable(false).no_effect(true)
+    } else {
+        failure::connection_error(error)
     }
 }
 

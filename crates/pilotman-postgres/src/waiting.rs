@@ -281,8 +281,8 @@ fn long_wait_block(mode: Mode, is_resumed: bool) -> String {
     };
     let take_place =
         "while not pg_catalog.pg_try_advisory_lock(places|place) loop place:=(place+1)&4294967295;end loop;";
-    let start = match is_resumed {
-        true => format!(
+    let start = if is_resumed {
+        format!(
             "select s[1],s[2],s[3] into place,writes,slice \
                from pg_catalog.string_to_array(pg_catalog.current_setting('{PAUSED_SETTING}'),';') s;\
              set {PAUSED_SETTING}='';\
@@ -290,11 +290,12 @@ fn long_wait_block(mode: Mode, is_resumed: bool) -> String {
                perform pg_catalog.pg_advisory_unlock(places|place);\
                place:=({WAIT_START}-{MAX_PLACE_AGE_MILLIS}/2)&4294967295;{take_place}\
              end if;"
-        ),
-        false => format!(
+        )
+    } else {
+        format!(
             "{take_place}loop execute texts[3] into has;exit when has;perform pg_catalog.pg_sleep(0.001);end loop;\
              {bar_readers}commit;"
-        ),
+        )
     };
     format!(
         "do $line$ declare texts text[]:=\

@@ -92,9 +92,12 @@ pub(crate) async fn diagnose_quorum(
     nodes: &[(String, Arc<Node>)],
     membership: &Membership<'_>,
 ) -> Result<Vec<Finding>> {
-    let role = |node: &Node| match membership.quarantine && !node.spec.is_clustered() {
-        true => Role::QuorumMember,
-        false => Role::MemberWithoutQuarantine,
+    let role = |node: &Node| {
+        if membership.quarantine && !node.spec.is_clustered() {
+            Role::QuorumMember
+        } else {
+            Role::MemberWithoutQuarantine
+        }
     };
     let examined = join_all(nodes.iter().map(|(_, node)| examine(node, role(node)))).await;
     if let Some(Err(error)) = examined.first()
@@ -152,9 +155,10 @@ pub(crate) async fn diagnose_quorum(
 /// Reports whether a majority can vote, and whether the quorum can survive another node failure.
 fn majority_finding(nodes: usize, reached: usize, voting: usize) -> Finding {
     let needed = nodes / 2 + 1;
-    let (verb, remedy) = match voting < reached {
-        true => ("can vote", "start any missing nodes, and see the membership findings"),
-        false => ("answer", "start the nodes that are missing"),
+    let (verb, remedy) = if voting < reached {
+        ("can vote", "start any missing nodes, and see the membership findings")
+    } else {
+        ("answer", "start the nodes that are missing")
     };
     let message = format!("{voting} of {} {verb}, and {needed} are needed", count(nodes, "node"));
     match nodes {

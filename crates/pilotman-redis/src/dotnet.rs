@@ -108,9 +108,10 @@ pub(crate) fn quorum_keys(node: &RedisNode, target: &Target) -> Result<(Keys, St
 
 /// Returns a `doctor` note on the limitations of the .NET layouts in use.
 pub(crate) fn limits(node: &RedisNode, is_quorum: bool) -> Option<Finding> {
-    let waiting = match is_quorum {
-        true => "waiters poll while .NET holds the lock, a waiting .NET writer overtakes them",
-        false => "waiters poll and have no order",
+    let waiting = if is_quorum {
+        "waiters poll while .NET holds the lock, a waiting .NET writer overtakes them"
+    } else {
+        "waiters poll and have no order"
     };
     let rw = node.dotnet_rw.then(|| {
         format!(

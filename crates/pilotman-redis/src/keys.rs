@@ -141,9 +141,10 @@ impl Keys {
     pub(crate) fn for_target(format: &KeyFormat, clustered: bool, quorum: bool, target: &Target) -> Result<Self> {
         let name = target.name.as_str();
         let primitive = target.primitive;
-        let keys = match target.name.is_physical() {
-            true => Self::from_physical(format, clustered, name, primitive)?,
-            false => Self::new(format, clustered, name, primitive),
+        let keys = if target.name.is_physical() {
+            Self::from_physical(format, clustered, name, primitive)?
+        } else {
+            Self::new(format, clustered, name, primitive)
         };
         Ok(if quorum { keys.on_quorum(format) } else { keys })
     }
@@ -189,13 +190,12 @@ impl Keys {
                 ("rw", format!("{internal}rw:{tagged}"), "rw:details")
             }
         };
-        let (counter, channels, membership) = match clustered {
-            true => {
-                let tag = slots::tag(slot);
-                let tagged = |purpose: &str| format!("{internal}{purpose}:{{{tag}}}");
-                (tagged("token"), format!("{internal}push:{{{tag}}}:"), tagged("quorum"))
-            }
-            false => ["token", "push:", "quorum"].map(|purpose| [&internal, purpose].concat()).into(),
+        let (counter, channels, membership) = if clustered {
+            let tag = slots::tag(slot);
+            let tagged = |purpose: &str| format!("{internal}{purpose}:{{{tag}}}");
+            (tagged("token"), format!("{internal}push:{{{tag}}}:"), tagged("quorum"))
+        } else {
+            ["token", "push:", "quorum"].map(|purpose| [&internal, purpose].concat()).into()
         };
         Self {
             membership,

@@ -86,12 +86,11 @@ pub(crate) fn failure(cause: Cause, reply: &Reply) -> Error {
     let text = cause.to_string();
     if let Some(kind) = transport_failure(&cause) {
         let reason = sources(&cause).last().map(ToString::to_string).unwrap_or_default();
-        let error = match text.contains("/latest/api/token") {
-            true => {
-                Error::unavailable("no AWS credentials are set, and the instance's metadata service doesn't answer")
-                    .with_advice(CREDENTIALS_ADVICE)
-            }
-            false => Error::unavailable(format!("can't reach the object store ({reason})")),
+        let error = if text.contains("/latest/api/token") {
+            Error::unavailable("no AWS credentials are set, and the instance's metadata service doesn't answer")
+                .with_advice(CREDENTIALS_ADVICE)
+        } else {
+            Error::unavailable(format!("can't reach the object store ({reason})"))
         };
         return error.with_source(cause).no_effect(kind == HttpErrorKind::Connect);
     }

@@ -113,9 +113,10 @@ pub(crate) async fn check_missing_object(store: &dyn ObjectStore, path: &Path) -
         Err(cause) if !is_absent(&cause, &Reply::default()) => return Err(failure(cause, &Reply::default())),
         _ => {}
     }
-    Ok(Some(match write(store, path, wrong_version(), BODY).await? == Outcome::Written {
-        true => Finding::note("deleted-object", "the store re-creates a deleted object despite If-Match")
-            .advice("let nobody delete the objects of locks, and keep lifecycle rules away from them"),
-        false => Finding::fine("deleted-object", "the store refuses to replace a deleted object"),
+    Ok(Some(if write(store, path, wrong_version(), BODY).await? == Outcome::Written {
+        Finding::note("deleted-object", "the store re-creates a deleted object despite If-Match")
+            .advice("let nobody delete the objects of locks, and keep lifecycle rules away from them")
+    } else {
+        Finding::fine("deleted-object", "the store refuses to replace a deleted object")
     }))
 }

@@ -11,9 +11,10 @@ pub mod postgres;
 /// Fails with `InvalidName` if a lock name is too long for `pilotman_fence`, the table that stores each lock's newest
 /// token. `length` and `max` are measured in `unit`.
 pub fn check_length(length: usize, max: usize, unit: &str) -> Result<()> {
-    match length <= max {
-        true => Ok(()),
-        false => Err(Error::invalid_name(format!("the table pilotman_fence accepts lock names of up to {max} {unit}"))),
+    if length <= max {
+        Ok(())
+    } else {
+        Err(Error::invalid_name(format!("the table pilotman_fence accepts lock names of up to {max} {unit}")))
     }
 }
 

@@ -23,9 +23,10 @@ impl ObjectNames {
     /// `Misconfigured` if the name is invalid.
     pub fn check(&self, kind: &str, name: String) -> Result<String> {
         let is_part = |part: &str| (1..=self.max_length).contains(&part.len()) && part.chars().all(self.allows);
-        match name.split('.').count() <= 2 && name.split('.').all(is_part) {
-            true => Ok(name),
-            false => Err(Error::misconfigured(format!("invalid {kind} name")).with_advice(self.advice)),
+        if name.split('.').count() <= 2 && name.split('.').all(is_part) {
+            Ok(name)
+        } else {
+            Err(Error::misconfigured(format!("invalid {kind} name")).with_advice(self.advice))
         }
     }
 

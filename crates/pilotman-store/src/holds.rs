@@ -42,9 +42,8 @@ impl<S: Store> Lock<S> {
         });
         // Lost races can take a good part of a lease, so the new one counts from the write that won.
         let (renewed, sent) = renewed.await?;
-        let renewal = |is_renewed| match is_renewed {
-            true => Renewal::Renewed { valid_from: Some(sent) },
-            false => Renewal::Gone(LossReason::Gone),
+        let renewal = |is_renewed| {
+            if is_renewed { Renewal::Renewed { valid_from: Some(sent) } } else { Renewal::Gone(LossReason::Gone) }
         };
         Ok(renewed.into_iter().map(renewal).collect())
     }

@@ -58,9 +58,10 @@ impl ZooKeeperBackend {
         let kind = Kind::from_primitive(target.primitive).ok_or_else(unsupported)?;
         let ZooKeeper { directory, names: rule, .. } = &self.sessions.zookeeper;
         let name = target.name.as_str();
-        let path = match target.name.is_physical() {
-            true => names::physical(name)?,
-            false => path::child(directory, &names::node_name(name, directory, *rule)?),
+        let path = if target.name.is_physical() {
+            names::physical(name)?
+        } else {
+            path::child(directory, &names::node_name(name, directory, *rule)?)
         };
         Ok(ZkLock::new(path, kind, target.primitive, self.node_options.clone()))
     }

@@ -222,10 +222,11 @@ impl ZooKeeper {
     /// Returns `Misconfigured` for an empty list.
     pub fn acl(mut self, entries: impl IntoIterator<Item = AccessControl>) -> Result<Self> {
         self.acl = entries.into_iter().collect();
-        match self.acl.is_empty() {
-            true => Err(Error::misconfigured("the access control list is empty, so nobody could use a lock")
-                .with_advice("leave it out, or give it an entry such as auth::cdrwa")),
-            false => Ok(self),
+        if self.acl.is_empty() {
+            Err(Error::misconfigured("the access control list is empty, so nobody could use a lock")
+                .with_advice("leave it out, or give it an entry such as auth::cdrwa"))
+        } else {
+            Ok(self)
         }
     }
 

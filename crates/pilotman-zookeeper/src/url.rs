@@ -101,9 +101,10 @@ fn read(address: &mut Address) -> Result<ZooKeeper> {
             // Report an unreadable password file or variable now, not at the first connection.
             password.read()?;
             let password = move || password.read();
-            zookeeper = match is_sasl {
-                true => zookeeper.sasl_digest_md5_with(user, password),
-                false => zookeeper.digest_with(&user, password),
+            zookeeper = if is_sasl {
+                zookeeper.sasl_digest_md5_with(user, password)
+            } else {
+                zookeeper.digest_with(&user, password)
             };
         }
         (None, None) if is_sasl => {

@@ -51,9 +51,10 @@ impl LockRequest {
         };
         let lock = locks.lock(name, self.primitive);
         let lock = if let Some(lease) = self.lease { lock.lease(lease) } else { lock };
-        Ok(match self.needs_token {
-            false => lock.try_acquire_for(limit).await?.map(Hold::One),
-            true => lock.fenced()?.try_acquire_for(limit).await?.map(Hold::Fenced),
+        Ok(if self.needs_token {
+            lock.fenced()?.try_acquire_for(limit).await?.map(Hold::Fenced)
+        } else {
+            lock.try_acquire_for(limit).await?.map(Hold::One)
         })
     }
 }

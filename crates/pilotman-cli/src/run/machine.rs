@@ -426,9 +426,10 @@ impl<'a> Round<'a> {
                 if matches!(stop, Stop::Exit(Ending::Signal(_))) {
                     self.cleanup.hurry();
                 }
-                match self.has_started {
-                    true => self.record_end(Some(Code::Internal.into()), "the end of the command").await,
-                    false => self.record_end(None, "that the command was not started").await,
+                if self.has_started {
+                    self.record_end(Some(Code::Internal.into()), "the end of the command").await;
+                } else {
+                    self.record_end(None, "that the command was not started").await;
                 }
                 if matches!(stop, Stop::Failed(Failure { code: Code::Unavailable, .. })) {
                     self.cleanup.hurry();

@@ -27,13 +27,14 @@ fn find(program: &OsStr, path: &OsStr) -> Result<PathBuf, Failure> {
     if program.is_empty() {
         return Err(Failure::new(Code::NotFound, "the command is empty"));
     }
-    let places: Vec<PathBuf> = match program.to_string_lossy().contains(std::path::is_separator) {
-        true => vec![program.into()],
+    let places: Vec<PathBuf> = if program.to_string_lossy().contains(std::path::is_separator) {
+        vec![program.into()]
+    } else {
         // An empty entry means the working directory on Unix. On Windows it is a stray semicolon.
-        false => env::split_paths(path)
+        env::split_paths(path)
             .filter(|directory| cfg!(unix) || !directory.as_os_str().is_empty())
             .map(|directory| Path::new(".").join(directory).join(program))
-            .collect(),
+            .collect()
     };
     let mut refusal = None;
     for file in places.into_iter().flat_map(platform::executable_names) {

@@ -16,9 +16,10 @@ fn take(characters: impl Iterator<Item = char>, width: usize) -> Vec<char> {
 
 /// Cuts off the end of a text that is too wide.
 pub(super) fn cut_end(text: &str, width: usize) -> String {
-    match text.width() <= width {
-        true => text.to_owned(),
-        false => String::from_iter(take(text.chars(), width.saturating_sub(1))) + "…",
+    if text.width() <= width {
+        text.to_owned()
+    } else {
+        String::from_iter(take(text.chars(), width.saturating_sub(1))) + "…"
     }
 }
 

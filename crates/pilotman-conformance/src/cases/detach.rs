@@ -97,9 +97,10 @@ fn an_ended_hold_stays_ended(ctx: &Ctx) {
         let is_untouched = matches!(&holders[..], [holder] if holder.remaining.is_none_or(|left| left > HOUR / 2));
         assert!(is_untouched, "an old id must not affect the next holder: {holders:?}");
     }
-    match ctx.capabilities.force_release {
-        true => assert_eq!(client.force_release(&Kind::Mutex, &name).unwrap().len(), 1),
-        false => assert_eq!(client.release_lease(&name, &next).unwrap(), Release::Released),
+    if ctx.capabilities.force_release {
+        assert_eq!(client.force_release(&Kind::Mutex, &name).unwrap().len(), 1);
+    } else {
+        assert_eq!(client.release_lease(&name, &next).unwrap(), Release::Released);
     }
     assert_ended(&other, &name, &next, HOUR);
 }

@@ -190,9 +190,10 @@ fn many_names_at_once(ctx: &Ctx) {
             }
             crate::api::Form::Blocking => Vec::new(),
         };
-        match waiters.is_empty() {
-            false => holds.extend(waiters.into_iter().map(|waiter| waiter.hold_within(STEP_TIMEOUT * 4).0)),
-            true => holds.extend(batch.iter().map(|name| client.mutex(name).take())),
+        if waiters.is_empty() {
+            holds.extend(batch.iter().map(|name| client.mutex(name).take()))
+        } else {
+            holds.extend(waiters.into_iter().map(|waiter| waiter.hold_within(STEP_TIMEOUT * 4).0))
         }
     }
     println!("{count} names taken in {:?}", start.elapsed());

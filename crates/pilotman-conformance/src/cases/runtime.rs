@@ -64,9 +64,10 @@ fn drop_while_the_runtime_shuts_down(ctx: &Ctx) {
         runtime.spawn(async move { drop(waiting.acquire().await) });
         taken.recv_timeout(STEP_TIMEOUT).expect("the task should get the lock");
         std::thread::sleep(settle_time());
-        match in_background {
-            true => runtime.shutdown_background(),
-            false => drop(runtime),
+        if in_background {
+            runtime.shutdown_background();
+        } else {
+            drop(runtime);
         }
         // Dropping the tasks must release the hold and cancel the wait.
         other.mutex(&held_name).take().release();

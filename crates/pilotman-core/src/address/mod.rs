@@ -49,9 +49,10 @@ impl Address {
         // The parser's error names the problem without quoting the text.
         let url = Url::parse(&format!("{scheme}://{rest}")).map_err(|error| {
             let error = Error::misconfigured(format!("this {scheme}:// URL can't be read")).with_source(error);
-            match rest.contains('@') {
-                true => error.with_advice("if the user or password contains / ? # @, write them as %2F %3F %23 %40"),
-                false => error,
+            if rest.contains('@') {
+                error.with_advice("if the user or password contains / ? # @, write them as %2F %3F %23 %40")
+            } else {
+                error
             }
         })?;
         if url.fragment().is_some() {

@@ -359,9 +359,10 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let current = self.inspect(target).await?.holders;
-            match current.iter().all(|holder| holder.is_among(holders)) {
-                true => self.force_release(target).await,
-                false => Ok(Vec::new()),
+            if current.iter().all(|holder| holder.is_among(holders)) {
+                self.force_release(target).await
+            } else {
+                Ok(Vec::new())
             }
         })
     }

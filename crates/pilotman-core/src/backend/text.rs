@@ -5,10 +5,7 @@
 pub fn printable(text: &str, max_chars: usize) -> String {
     let mut shown = String::new();
     for character in text.chars().take(max_chars) {
-        match character.is_ascii_graphic() {
-            true => shown.push(character),
-            false => shown.extend(character.escape_debug()),
-        }
+        if character.is_ascii_graphic() { shown.push(character) } else { shown.extend(character.escape_debug()) }
     }
     shown
 }

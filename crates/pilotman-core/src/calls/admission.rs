@@ -114,9 +114,10 @@ impl AttemptSlot {
 
     /// Returns when a brief call must end, because its limit includes its wait in line.
     pub(crate) fn ends_briefly(&self) -> Time {
-        match self.admitted > self.since {
-            true => self.since.after(self.timeout().saturating_mul(self.admission.brief_timeouts)),
-            false => Time::NEVER,
+        if self.admitted > self.since {
+            self.since.after(self.timeout().saturating_mul(self.admission.brief_timeouts))
+        } else {
+            Time::NEVER
         }
     }
 }

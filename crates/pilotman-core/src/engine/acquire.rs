@@ -138,10 +138,13 @@ impl LockQueue {
                 if wait != Wait::No
                     && (self.should_retry(&error) || error.is_outage() && self.engine.adapter.has_outages) =>
             {
-                let reserved_ticket = attempt_guard.and_then(|attempt_guard| match error.has_no_effect() {
-                    true => attempt_guard.disarm(),
-                    // Dropping the guard abandons the attempt in the background.
-                    false => attempt_guard.reserved_ticket(),
+                let reserved_ticket = attempt_guard.and_then(|attempt_guard| {
+                    if error.has_no_effect() {
+                        attempt_guard.disarm()
+                    } else {
+                        // Dropping the guard abandons the attempt in the background.
+                        attempt_guard.reserved_ticket()
+                    }
                 });
                 self.note_failure(error);
                 (reserved_ticket, Evidence::Asked)

@@ -130,10 +130,7 @@ impl Hold {
             self.lose(reason.clone(), None);
             return (HoldState::Lost, Some(reason));
         }
-        match self.lease.is_at_risk() {
-            true => (HoldState::AtRisk, None),
-            false => (HoldState::Held, None),
-        }
+        if self.lease.is_at_risk() { (HoldState::AtRisk, None) } else { (HoldState::Held, None) }
     }
 
     /// Marks the hold lost if its deadline has passed, even if the timer hasn't fired yet.

@@ -151,10 +151,11 @@ impl<W> Queue<W> {
         self.hold_count += 1;
         self.hand_offs = 0;
         let next = self.waiting.pop_front().map(|(_, waiter)| waiter);
-        self.hand_off_limit = match self.fair {
+        self.hand_off_limit = if self.fair {
             // Allow at least one hand-off: the next local task may still arrive before the waiters of other processes.
-            true => u32::try_from(self.waiting.len()).unwrap_or(u32::MAX).clamp(1, MAX_HAND_OFFS),
-            false => MAX_HAND_OFFS,
+            u32::try_from(self.waiting.len()).unwrap_or(u32::MAX).clamp(1, MAX_HAND_OFFS)
+        } else {
+            MAX_HAND_OFFS
         };
         next
     }

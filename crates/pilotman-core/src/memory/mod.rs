@@ -110,10 +110,7 @@ impl MemoryBackend {
         let now = self.environment().clock.now();
         let gone =
             self.space.with(&Key::for_target(&hold.attempt.spec.target), now, |entry| !entry.release(hold.attempt.id));
-        match gone {
-            true => Released::Gone(LossReason::Gone),
-            false => Released::Free { others_wait: false },
-        }
+        if gone { Released::Gone(LossReason::Gone) } else { Released::Free { others_wait: false } }
     }
 }
 
@@ -229,9 +226,10 @@ impl Backend for MemoryBackend {
             let renew = |hold: &Arc<Holding>| {
                 let attempt = &hold.attempt;
                 let key = Key::for_target(&attempt.spec.target);
-                Ok(match self.space.with(&key, now, |entry| entry.renew(attempt)) {
-                    true => Renewal::Renewed { valid_from: None },
-                    false => Renewal::Gone(LossReason::Gone),
+                Ok(if self.space.with(&key, now, |entry| entry.renew(attempt)) {
+                    Renewal::Renewed { valid_from: None }
+                } else {
+                    Renewal::Gone(LossReason::Gone)
                 })
             };
             holds.iter().map(renew).collect()

@@ -53,10 +53,7 @@ where
     let started = engine.clock.now();
     let mut call = AcquireAll { engine, wait, started, locks: Vec::new(), guards: Vec::new(), is_contended: false };
     let may_have_aliases = call.prepare(locks, names, primitive)?;
-    let acquired = match may_have_aliases {
-        true => call.acquire_with_rollback().await,
-        false => call.acquire_in_order().await,
-    };
+    let acquired = if may_have_aliases { call.acquire_with_rollback().await } else { call.acquire_in_order().await };
     let held = call.take_guards(0);
     // An earlier lock may have been lost during the wait for a later one.
     let acquired = acquired.and_then(|has_all| held.ensure_held().map(|()| has_all));

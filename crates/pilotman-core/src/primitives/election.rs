@@ -171,9 +171,10 @@ impl Election {
                 _ => deadline.since(self.clock().now()).max(Duration::from_micros(1)),
             };
             let acquire = async {
-                match is_in_turn {
-                    true => Ok(fenced.0.attempt_in_turn().await?.map(FencedGuard)),
-                    false => fenced.try_acquire_for(time_left).await,
+                if is_in_turn {
+                    Ok(fenced.0.attempt_in_turn().await?.map(FencedGuard))
+                } else {
+                    fenced.try_acquire_for(time_left).await
                 }
             };
             match either(pin!(acquire), pin!(self.until_unhealthy())).await {

@@ -140,14 +140,15 @@ impl Lock {
     /// Fails if `guard` belongs to a different lock.
     pub(super) fn check_guard(&self, guard: &Guard) -> Result<()> {
         let lock_queue = guard.0.hold().lock_queue();
-        match Arc::ptr_eq(guard.0.hold().engine(), &self.engine) && lock_queue.spec.target == *self.target()? {
-            true => Ok(()),
-            false => Err(Error::misconfigured(format!(
+        if Arc::ptr_eq(guard.0.hold().engine(), &self.engine) && lock_queue.spec.target == *self.target()? {
+            Ok(())
+        } else {
+            Err(Error::misconfigured(format!(
                 "the guard belongs to another lock, '{}'",
                 crate::error::printable_name(guard.name())
             ))
             .with_advice("pass a guard for the mutex with this name, acquired through the same Locks")
-            .with_lock(self.name())),
+            .with_lock(self.name()))
         }
     }
 

@@ -108,9 +108,10 @@ impl Observer {
     pub async fn next(&mut self) -> Result<Option<Leader>> {
         let clock = self.election.clock().clone();
         loop {
-            match self.last_read_failed {
-                true => Sleep::until(clock.clone(), self.next_poll).await,
-                false => self.election.records()?.changed(self.last_read_version, self.next_poll).await,
+            if self.last_read_failed {
+                Sleep::until(clock.clone(), self.next_poll).await;
+            } else {
+                self.election.records()?.changed(self.last_read_version, self.next_poll).await;
             }
             self.election.check_open()?;
             let found = self.election.read().await;

@@ -79,9 +79,12 @@ impl ExclusiveFile {
                 }
             };
             let file = &*open.file;
-            let try_lock = || match no_retry {
-                true => file.try_lock_despite_probes(LockMode::Exclusive, self.is_rw_lock),
-                false => file.try_lock(LockMode::Exclusive),
+            let try_lock = || {
+                if no_retry {
+                    file.try_lock_despite_probes(LockMode::Exclusive, self.is_rw_lock)
+                } else {
+                    file.try_lock(LockMode::Exclusive)
+                }
             };
             let locked = if caller_will_wait { try_lock() } else { sys::outlast_brief_opens(file.fd(), try_lock) };
             let locked = match locked {

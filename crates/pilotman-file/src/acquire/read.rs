@@ -54,9 +54,10 @@ impl Readers {
         let fail = |errno| failed("can't lock", &self.lock_path.path, errno);
         for _ in 0..MAX_RACES {
             let file = self.take_spare(shared)?;
-            let locked = match no_retry {
-                true => file.try_lock_despite_probes(LockMode::Shared, true),
-                false => file.try_lock(LockMode::Shared),
+            let locked = if no_retry {
+                file.try_lock_despite_probes(LockMode::Shared, true)
+            } else {
+                file.try_lock(LockMode::Shared)
             }
             .map_err(fail)?;
             // A waiter always checks the path: the writer may have released the lock because its file was moved.

@@ -51,11 +51,12 @@ pub(crate) fn prune(shared: &Shared, older_than: Duration, is_dry_run: bool) -> 
 
 fn exclude_other_prunes(shared: &Shared, path: &LockPath) -> Result<LockFile> {
     let file = open::open_or_create(path, shared.trust, Access::Lock, None)?;
-    match lock_in_place(&file, path, LockMode::Exclusive)? {
-        true => Ok(file),
-        false => Err(Error::unavailable(format!("another process is pruning {}", path.directory.display()))
+    if lock_in_place(&file, path, LockMode::Exclusive)? {
+        Ok(file)
+    } else {
+        Err(Error::unavailable(format!("another process is pruning {}", path.directory.display()))
             .with_advice("try again when it has finished")
-            .no_effect(true)),
+            .no_effect(true))
     }
 }
 

@@ -72,10 +72,9 @@ pub(crate) fn temporary_name() -> String {
 
 /// Returns the error for a path at which there is something other than a regular file.
 pub(crate) fn not_a_file(path: &Path, is_directory: bool) -> Error {
-    match is_directory {
-        true => unusable(path, "is a directory, so it can't be a lock file", "use another name or directory"),
-        false => {
-            unusable(path, "is not a regular file, so it can't be a lock file", "remove it, or use another directory")
-        }
+    if is_directory {
+        unusable(path, "is a directory, so it can't be a lock file", "use another name or directory")
+    } else {
+        unusable(path, "is not a regular file, so it can't be a lock file", "remove it, or use another directory")
     }
 }

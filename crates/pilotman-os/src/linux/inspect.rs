@@ -28,9 +28,10 @@ pub(crate) async fn inspect(shared: &Shared, target: &Target) -> Result<Inspecti
     let Some(process) = shared.join_existing_table()? else { return Ok(inspection) };
     let own_domain = [domain(lock_id.kind)];
     for domain_name in if target.name.is_physical() { &own_domain[..] } else { &DOMAINS } {
-        let key = match target.name.is_physical() {
-            true => lock_id.key,
-            false => key(shared.options.names, domain_name, target.name.as_str())?,
+        let key = if target.name.is_physical() {
+            lock_id.key
+        } else {
+            key(shared.options.names, domain_name, target.name.as_str())?
         };
         let snapshots = retry_while_stalled(shared, || Snapshot::all_in_bucket(&process, bucket(key))).await?;
         let holders_before = inspection.holders.len();

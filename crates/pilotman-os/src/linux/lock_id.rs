@@ -54,9 +54,10 @@ impl LockId {
             }
         };
         let name = target.name.as_str();
-        match target.name.is_physical() {
-            true => Ok(Self { key: parse_physical_name(location, domain(kind), name)?, kind, limit, name: "".into() }),
-            false => Ok(Self { key: key(rule, domain(kind), name)?, kind, limit, name: name.into() }),
+        if target.name.is_physical() {
+            Ok(Self { key: parse_physical_name(location, domain(kind), name)?, kind, limit, name: "".into() })
+        } else {
+            Ok(Self { key: key(rule, domain(kind), name)?, kind, limit, name: name.into() })
         }
     }
 

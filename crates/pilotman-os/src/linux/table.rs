@@ -51,10 +51,11 @@ impl TablePath {
             .map_err(|error| refuse("is not a valid path").with_source(error))?
             .components()
             .collect::<PathBuf>();
-        let file = match shared {
-            true => format!("{FILE_PREFIX}shared"),
+        let file = if shared {
+            format!("{FILE_PREFIX}shared")
+        } else {
             // Older versions use the uid inside the user namespace too. Another name would not exclude them.
-            false => format!("{FILE_PREFIX}{}", rustix::process::geteuid().as_raw()),
+            format!("{FILE_PREFIX}{}", rustix::process::geteuid().as_raw())
         };
         let path = directory.join(&file);
         let c_path = CString::new(path.as_os_str().as_bytes()).map_err(|_| refuse("contains a NUL"))?;
@@ -337,9 +338,10 @@ fn is_being_created(location: &TablePath) -> bool {
 pub(super) fn check_creatable(location: &TablePath) -> Result<()> {
     let fail = |errno| failed("can't create the lock table", &location.path, errno);
     let nearest = location.nearest_existing_directory();
-    let directory = match nearest == location.directory {
-        true => directory::open(nearest, location.shared)?,
-        false => rustix::fs::open(nearest, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(fail)?,
+    let directory = if nearest == location.directory {
+        directory::open(nearest, location.shared)?
+    } else {
+        rustix::fs::open(nearest, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(fail)?
     };
     with_temporary_table(location, &directory, &PidContext::current().map_err(fail)?, |_| Ok(()))
 }

@@ -201,9 +201,10 @@ impl LocalBackend for OsBackend {
     }
 
     fn release(&self, hold: &Holding) -> Result<Released> {
-        Ok(match self.release_attempt(hold.attempt.id)? {
-            true => Released::Free { others_wait: false },
-            false => Released::Gone(LossReason::Gone),
+        Ok(if self.release_attempt(hold.attempt.id)? {
+            Released::Free { others_wait: false }
+        } else {
+            Released::Gone(LossReason::Gone)
         })
     }
 

@@ -53,9 +53,10 @@ pub(crate) enum Layout {
 
 impl Physical {
     pub(crate) fn new(options: &OsOptions, security: Arc<Security>, target: &Target) -> Result<Self> {
-        let name = match target.name.is_physical() {
-            true => exact(target.name.as_str(), session())?,
-            false => object_name(options, target.name.as_str(), session())?,
+        let name = if target.name.is_physical() {
+            exact(target.name.as_str(), session())?
+        } else {
+            object_name(options, target.name.as_str(), session())?
         };
         let layout = match (target.primitive, options.dotnet_compatible) {
             (Primitive::Mutex, false) => Layout::Mutex,

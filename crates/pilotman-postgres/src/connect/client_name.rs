@@ -38,12 +38,13 @@ impl SoleLock {
 /// Adds the process and the lock to `labelled`, which is [`DEFAULT`] with the labels. Leaves out what doesn't fit.
 pub(crate) fn describe(labelled: &str, pid: u32, host: &str, lock: Option<&str>) -> String {
     let mut room = MAX_APPLICATION_NAME.saturating_sub(labelled.len());
-    let mut if_it_fits = |word: String| match word.len() < room && word.bytes().all(|byte| byte.is_ascii_graphic()) {
-        true => {
+    let mut if_it_fits = |word: String| {
+        if word.len() < room && word.bytes().all(|byte| byte.is_ascii_graphic()) {
             room -= word.len() + 1;
             format!(" {word}")
+        } else {
+            String::new()
         }
-        false => String::new(),
     };
     // The lock comes first, because the server at least knows the client's address.
     let lock = lock.map(|lock| if_it_fits(format!("#{lock}"))).unwrap_or_default();

@@ -78,9 +78,10 @@ pub(super) fn check_scheme(spec: &RedisNode, server_info: &ServerInfo) -> Option
         return None;
     }
     // A hash tag in the prefix puts all keys into one slot.
-    let finding = match spec.key_format.internal_prefix().contains('{') {
-        true => Finding::warning("cluster", "this server is a cluster node: locks work only while it has their slot"),
-        false => Finding::problem("cluster", "this server is a cluster node, so locks are refused (CROSSSLOT)"),
+    let finding = if spec.key_format.internal_prefix().contains('{') {
+        Finding::warning("cluster", "this server is a cluster node: locks work only while it has their slot")
+    } else {
+        Finding::problem("cluster", "this server is a cluster node, so locks are refused (CROSSSLOT)")
     };
     Some(finding.advice("use redis-cluster:// instead of redis://"))
 }

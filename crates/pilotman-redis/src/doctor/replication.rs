@@ -124,9 +124,10 @@ fn check_replica_count(setup: Setup<'_>, online: usize) -> Finding {
         };
     }
     if online > 0 {
-        let advice = match setup.spec.is_clustered() {
-            true => "a cluster can't wait for replicas: compare fencing tokens, or use a quorum of independent servers",
-            false => "use wait-replicas, or a quorum of independent servers (redlock://)",
+        let advice = if setup.spec.is_clustered() {
+            "a cluster can't wait for replicas: compare fencing tokens, or use a quorum of independent servers"
+        } else {
+            "use wait-replicas, or a quorum of independent servers (redlock://)"
         };
         let message = format!(
             "{} connected, and no lock waits for them: a failover can lose the most recent locks",
@@ -139,13 +140,11 @@ fn check_replica_count(setup: Setup<'_>, online: usize) -> Finding {
             }
         };
     }
-    match setup.fails_over() {
-        true => Finding::warning(
-            "replicas",
-            "no replica is connected and in sync: when this server fails, nothing takes over",
-        )
-        .advice("start a replica"),
-        false => Finding::fine("replicas", "there are no replicas, and no failover that could lose locks"),
+    if setup.fails_over() {
+        Finding::warning("replicas", "no replica is connected and in sync: when this server fails, nothing takes over")
+            .advice("start a replica")
+    } else {
+        Finding::fine("replicas", "there are no replicas, and no failover that could lose locks")
     }
 }
 

@@ -45,10 +45,11 @@ pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Option<Findin
         .filter(|(used, min_version, _)| *used && number < *min_version)
         .map(|(_, (major, minor), feature)| format!("{major}.{minor} for {feature}"))
         .collect();
-    Some(match missing.is_empty() {
-        true => Finding::fine("version", format!("{shown} supports all configured features")),
-        false => Finding::problem("version", format!("{shown} is too old: you need {}", missing.join(", and ")))
-            .advice("upgrade the server, or turn these features off"),
+    Some(if missing.is_empty() {
+        Finding::fine("version", format!("{shown} supports all configured features"))
+    } else {
+        Finding::problem("version", format!("{shown} is too old: you need {}", missing.join(", and ")))
+            .advice("upgrade the server, or turn these features off")
     })
 }
 

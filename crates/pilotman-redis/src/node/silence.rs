@@ -88,10 +88,8 @@ impl Node {
         live: &Arc<Live>,
         request: impl Future<Output = RedisResult<T>>,
     ) -> RedisResult<T> {
-        let reply = match self.watch_silence(live) {
-            true => Box::pin(self.until_replaced(live, request)).await,
-            false => request.await,
-        };
+        let reply =
+            if self.watch_silence(live) { Box::pin(self.until_replaced(live, request)).await } else { request.await };
         live.silence.record_reply();
         reply
     }

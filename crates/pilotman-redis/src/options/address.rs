@@ -16,9 +16,10 @@ pub(super) fn parse_all(
         }
         parsed.push(one);
     }
-    match parsed.is_empty() {
-        true => Err(Error::misconfigured(format!("no {noun} is given")).with_advice("name one, as in 127.0.0.1:6379")),
-        false => Ok(parsed),
+    if parsed.is_empty() {
+        Err(Error::misconfigured(format!("no {noun} is given")).with_advice("name one, as in 127.0.0.1:6379"))
+    } else {
+        Ok(parsed)
     }
 }
 
@@ -29,9 +30,10 @@ fn parse_address(text: &str, default_port: u16) -> Result<ConnectionAddr> {
             .with_advice("write host:port, a host, or the full path of a Unix socket"))
     };
     if text.starts_with('/') {
-        return match cfg!(unix) {
-            true => Ok(ConnectionAddr::Unix(text.into())),
-            false => refuse("is the path of a Unix socket, which this system doesn't have"),
+        return if cfg!(unix) {
+            Ok(ConnectionAddr::Unix(text.into()))
+        } else {
+            refuse("is the path of a Unix socket, which this system doesn't have")
         };
     }
     let (host, port) = match text.strip_prefix('[') {

@@ -66,9 +66,10 @@ async fn run_on_all_nodes<T>(
     let mut votes = vec![Vote::Open; pending.len()];
     let mut values = Vec::new();
     loop {
-        let next = match values.len() >= quorum.majority() && is_decided(&values) {
-            true => tokio::time::timeout(STRAGGLER_TIMEOUT, pending.next()).await.unwrap_or_default(),
-            false => pending.next().await,
+        let next = if values.len() >= quorum.majority() && is_decided(&values) {
+            tokio::time::timeout(STRAGGLER_TIMEOUT, pending.next()).await.unwrap_or_default()
+        } else {
+            pending.next().await
         };
         let Some((index, answer)) = next else { break };
         votes[index] = match answer {
@@ -79,10 +80,7 @@ async fn run_on_all_nodes<T>(
             Err(error) => Vote::Failed(error),
         };
     }
-    match values.len() >= quorum.majority() {
-        true => Ok(values),
-        false => Err(no_quorum(quorum.votes(quorum.majority(), votes))),
-    }
+    if values.len() >= quorum.majority() { Ok(values) } else { Err(no_quorum(quorum.votes(quorum.majority(), votes))) }
 }
 
 fn parse_hold(kind: Kind, hold: &Value) -> Option<(String, Holder)> {

@@ -149,10 +149,7 @@ impl Quorum {
     /// may have voted and then lost its data, and another client, finding all nodes unused, could then lift their
     /// quarantine while we still rely on that vote.
     pub(super) fn votes_count_from(&self) -> Time {
-        match self.options.quarantine {
-            true => Time::from_nanos(self.voting_since.load(Ordering::Acquire)),
-            false => Time::ZERO,
-        }
+        if self.options.quarantine { Time::from_nanos(self.voting_since.load(Ordering::Acquire)) } else { Time::ZERO }
     }
 
     pub(super) fn status(&self) -> QuorumStatus {
@@ -419,9 +416,10 @@ pub(super) fn no_quorum(votes: Votes) -> Error {
     let kind = if is_misconfigured { ErrorKind::Misconfigured } else { ErrorKind::NoQuorum };
     // A misconfiguration can be retryable too: a rejected password may be in the middle of a rotation.
     let is_retryable = !rules_out_quorum(|error| !error.is_retryable());
-    let advice = match is_quarantined {
-        true => "start the missing nodes, or wait: a restarted or emptied node is quarantined for the longest lease",
-        false => "check the nodes that failed",
+    let advice = if is_quarantined {
+        "start the missing nodes, or wait: a restarted or emptied node is quarantined for the longest lease"
+    } else {
+        "check the nodes that failed"
     };
     let error = Error::new(kind, "too few nodes can vote").with_advice(advice).retryable(is_retryable);
     error.with_votes(votes).may_have_taken_effect()

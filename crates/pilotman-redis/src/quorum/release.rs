@@ -148,17 +148,16 @@ pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Op
     let mut unfinished = touched & all_nodes;
     let mut timer = pin!(Sleep::new(quorum.clock()?, limit));
     loop {
-        let next = match held_count < needed {
-            true => {
-                poll_fn(|cx| match pending.poll_next_unpin(cx) {
-                    Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
-                    next => next,
-                })
-                .await
-            }
+        let next = if held_count < needed {
+            poll_fn(|cx| match pending.poll_next_unpin(cx) {
+                Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
+                next => next,
+            })
+            .await
+        } else {
             // Take only the replies that have arrived. This poll uses a no-op waker, so later replies don't wake the
             // caller.
-            false => tokio::task::unconstrained(pending.next()).now_or_never().flatten(),
+            tokio::task::unconstrained(pending.next()).now_or_never().flatten()
         };
         let Some((index, result)) = next else { break };
         if is_final(&result) {

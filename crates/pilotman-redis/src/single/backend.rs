@@ -151,10 +151,11 @@ impl RedisBackend {
         let lock = lock_of(&hold.attempt);
         let released = self.with_response_timeout(pin!(lock.release(&self.node, hold.attempt.id, None))).await;
         let lease = hold.attempt.spec.lease.unwrap_or(Self::DEFAULT_LEASE);
-        Ok(match released.map_err(|error| not_released(error, lease))? {
+        Ok(if released.map_err(|error| not_released(error, lease))? {
             // The script has already handed the lock to the first waiter, so the engine need not pause for waiters.
-            true => Released::Free { others_wait: false },
-            false => Released::Gone(LossReason::Gone),
+            Released::Free { others_wait: false }
+        } else {
+            Released::Gone(LossReason::Gone)
         })
     }
 

@@ -53,9 +53,10 @@ async fn read_holds(node: &Arc<Node>, lock: &RedisLock) -> Result<(Vec<Hold>, Op
 
 /// Fails if the lock's key holds data rather than a lock.
 fn refuse_data(node: &Node, lock: &RedisLock, holds: &[Hold]) -> Result<()> {
-    match !node.spec.foreign_without_expiry && holds.iter().any(|hold| is_data(&hold.identifiers[0])) {
-        true => Err(not_a_lock(&lock.keys.lock)),
-        false => Ok(()),
+    if !node.spec.foreign_without_expiry && holds.iter().any(|hold| is_data(&hold.identifiers[0])) {
+        Err(not_a_lock(&lock.keys.lock))
+    } else {
+        Ok(())
     }
 }
 

@@ -174,11 +174,10 @@ impl RedisLock {
         self.release(node, id, None).await?;
         // Fail if the connection was replaced meanwhile. A copy of the release request could be stuck in the old
         // connection, and later end the next hold of this id.
-        match node.generation() == Some(generation) {
-            true => Ok(()),
-            false => {
-                Err(Error::unavailable("the connection to Redis was lost during the acquire").with_advice("try again"))
-            }
+        if node.generation() == Some(generation) {
+            Ok(())
+        } else {
+            Err(Error::unavailable("the connection to Redis was lost during the acquire").with_advice("try again"))
         }
     }
 

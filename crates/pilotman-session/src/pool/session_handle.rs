@@ -167,11 +167,10 @@ impl<S: Session> State<S> {
             return None;
         }
         let pending = || self.pending.iter().map(|(_, other)| other).filter(|other| other.key() == request.key());
-        match self.keys.contains_key(request.key()) || pending().next().is_some() {
-            false => Some(Placement::Shared),
-            true => {
-                (self.can_join(request) && pending().all(|other| request.can_join(other))).then_some(Placement::Joined)
-            }
+        if self.keys.contains_key(request.key()) || pending().next().is_some() {
+            (self.can_join(request) && pending().all(|other| request.can_join(other))).then_some(Placement::Joined)
+        } else {
+            Some(Placement::Shared)
         }
     }
 

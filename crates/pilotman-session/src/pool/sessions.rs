@@ -82,9 +82,10 @@ fn excludes(held: &[Primitive], wanted: Primitive) -> bool {
 
 /// Returns the error for a request that got no answer within a heartbeat.
 pub(crate) fn timeout_error(request: &impl Request) -> Error {
-    Error::unavailable("the server gave no answer within a heartbeat").with_advice(match request.needs_token() {
-        true => "check whether the server is reachable and can commit writes, and the token table or sequence is free",
-        false => "check whether the server is reachable; if it is only slow, raise heartbeat",
+    Error::unavailable("the server gave no answer within a heartbeat").with_advice(if request.needs_token() {
+        "check whether the server is reachable and can commit writes, and the token table or sequence is free"
+    } else {
+        "check whether the server is reachable; if it is only slow, raise heartbeat"
     })
 }
 
@@ -426,10 +427,11 @@ impl<D: Driver> Sessions<D> {
     ///
     /// One wait on the server.
     pub async fn upgrade(&self, hold: &Holding) -> Result<()> {
-        match self.request_upgrade(hold, true).await? {
-            true => Ok(()),
+        if self.request_upgrade(hold, true).await? {
+            Ok(())
+        } else {
             // A wait stops early only if its caller is gone or the session ends.
-            false => Err(Error::lost(LossReason::SessionEnded)),
+            Err(Error::lost(LossReason::SessionEnded))
         }
     }
 

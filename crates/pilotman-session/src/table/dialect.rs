@@ -176,9 +176,10 @@ impl Dialect {
     pub(super) fn status(&self) -> String {
         let now = self.text(self.now);
         let state = self.state;
-        match self.is_postgres {
-            true => format!("SELECT {now},{state}"),
-            false => format!("SELECT {now},CONCAT_WS(' ',{state},DATABASE())"),
+        if self.is_postgres {
+            format!("SELECT {now},{state}")
+        } else {
+            format!("SELECT {now},CONCAT_WS(' ',{state},DATABASE())")
         }
     }
 

@@ -72,10 +72,10 @@ impl<C: Connections> Table<C> {
 
     pub(super) async fn findings(&self) -> Result<Vec<Finding>> {
         let Statements { dialect, table } = &self.statements;
-        let durability = match self.value(&self.statements.is_durable()).await? == "1" {
-            true => Finding::fine("durability", "commits are durable"),
-            false => Finding::warning("durability", "a crash of the server can forget holds")
-                .advice(dialect.durability_advice),
+        let durability = if self.value(&self.statements.is_durable()).await? == "1" {
+            Finding::fine("durability", "commits are durable")
+        } else {
+            Finding::warning("durability", "a crash of the server can forget holds").advice(dialect.durability_advice)
         };
         let scope = format!("locks are rows of {table}; they don't exclude session locks of the same name");
         let mut findings = vec![durability, Finding::note("scope", scope)];

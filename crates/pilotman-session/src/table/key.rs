@@ -25,9 +25,10 @@ pub(super) fn for_lock(name: &Name, family: Family) -> Result<String> {
     }
     let mut id = format!("{}:", family.as_str());
     for byte in name.as_str().bytes() {
-        match is_plain(byte) && !b"%#".contains(&byte) {
-            true => id.push(char::from(byte)),
-            false => id.push_str(&format!("%{byte:02X}")),
+        if is_plain(byte) && !b"%#".contains(&byte) {
+            id.push(char::from(byte))
+        } else {
+            id.push_str(&format!("%{byte:02X}"))
         }
     }
     if id.len() > MAX_LENGTH {
@@ -38,10 +39,11 @@ pub(super) fn for_lock(name: &Name, family: Family) -> Result<String> {
 
 /// Returns the id if it can stand between quotes in SQL.
 pub(super) fn check(id: &str) -> Result<&str> {
-    match id.len() <= MAX_LENGTH && id.bytes().all(is_plain) {
-        true => Ok(id),
-        false => Err(Error::invalid_name("the physical name is not an id of the lock table")
-            .with_advice("use the id that `pilotman name` prints")),
+    if id.len() <= MAX_LENGTH && id.bytes().all(is_plain) {
+        Ok(id)
+    } else {
+        Err(Error::invalid_name("the physical name is not an id of the lock table")
+            .with_advice("use the id that `pilotman name` prints"))
     }
 }
 

@@ -205,10 +205,11 @@ impl<C: Connect> Connections for ConnectionPool<C> {
     fn put_back(&self, environment: &Environment, connection: C::Connection, is_usable: bool) {
         let mut state = self.inner.state();
         state.in_use -= 1;
-        match is_usable {
-            true => state.idle.push((connection, environment.clock.now())),
+        if is_usable {
+            state.idle.push((connection, environment.clock.now()));
+        } else {
             // After a restart or a failover, the others would each fail one more request.
-            false => state.idle.clear(),
+            state.idle.clear();
         }
         self.inner.changed.notify_one();
     }

@@ -78,25 +78,25 @@ impl Statements {
 
     /// Makes a write return a row if it has changed one.
     fn write(&self, statement: &str) -> Request {
-        match self.dialect.is_postgres {
+        if self.dialect.is_postgres {
             // A server that has accepted the write isn't read-only.
-            true => Request::query(format!("{statement} RETURNING written::text,'off'::text")),
+            Request::query(format!("{statement} RETURNING written::text,'off'::text"))
+        } else {
             // `read_only` doesn't stop an administrator's write, so the state is needed here too.
-            false => {
-                Request::query(format!("{} FROM DUAL WHERE ROW_COUNT()>0", self.dialect.status())).after(statement)
-            }
+            Request::query(format!("{} FROM DUAL WHERE ROW_COUNT()>0", self.dialect.status())).after(statement)
         }
     }
 
     /// Returns an expression that is 1 if a commit survives a crash of the server's machine.
     pub(super) fn is_durable(&self) -> String {
-        match self.dialect.is_postgres {
-            true => format!(
+        if self.dialect.is_postgres {
+            format!(
                 "(pg_catalog.current_setting('fsync')='on' AND NOT EXISTS (SELECT FROM pg_catalog.pg_class \
                  WHERE oid=pg_catalog.to_regclass('{}') AND relpersistence<>'p'))::int4",
                 self.table.replace('\'', "''")
-            ),
-            false => "@@innodb_flush_log_at_trx_commit IN (1,3) AND (NOT @@log_bin OR @@sync_binlog=1)".to_owned(),
+            )
+        } else {
+            "@@innodb_flush_log_at_trx_commit IN (1,3) AND (NOT @@log_bin OR @@sync_binlog=1)".to_owned()
         }
     }
 

@@ -108,13 +108,14 @@ async fn check_members(hosts: &[Host], clock: &Arc<dyn Clock>, findings: &mut Ve
 async fn check_session_limits(zookeeper: &ZooKeeper, session: &Session, findings: &mut Vec<Finding>) {
     let requested = zookeeper.session_timeout;
     let granted = session.client.session_timeout();
-    findings.push(match granted > requested {
-        true => Finding::warning(
+    findings.push(if granted > requested {
+        Finding::warning(
             "session time-out",
             format!("the servers keep a dead holder's locks for {granted:?} at least, not for {requested:?}"),
         )
-        .advice("raise session-timeout, or lower minSessionTimeout on the servers"),
-        false => Finding::fine("session time-out", format!("the servers accept {requested:?}")),
+        .advice("raise session-timeout, or lower minSessionTimeout on the servers")
+    } else {
+        Finding::fine("session time-out", format!("the servers accept {requested:?}"))
     });
     if zookeeper.tls.is_some() {
         findings.push(Finding::note("bounds", "the session limits of the members are not checked over TLS"));
@@ -152,13 +153,14 @@ fn check_member_limits(requested: Duration, limits: Option<SessionLimits>) -> Ve
     }];
     if let Some(tick) = tick {
         let gap = SessionDeadline::confirmation_gap(requested);
-        findings.push(match tick / 2 > gap {
-            true => Finding::problem(
+        findings.push(if tick / 2 > gap {
+            Finding::problem(
                 "tick",
                 format!("with a tick of {tick:?} the leader might not learn within {gap:?} that a session is alive"),
             )
-            .advice("set session-timeout to at least two ticks"),
-            false => Finding::fine("tick", format!("a tick is {tick:?}")),
+            .advice("set session-timeout to at least two ticks")
+        } else {
+            Finding::fine("tick", format!("a tick is {tick:?}"))
         });
     }
     findings
@@ -224,9 +226,10 @@ fn check_access(zookeeper: &ZooKeeper) -> Finding {
         return Finding::note("access", "not checked, because the option acl doesn't apply to existing nodes")
             .advice("grant the permission d on the node of each lock only to its users");
     }
-    match zookeeper.acl.iter().any(AccessControl::lets_anyone_delete) {
-        true => Finding::note("access", "any client of the servers may delete the nodes of locks")
-            .advice("authenticate, and give locks an access control list (auth::cdrwa) that their users share"),
-        false => Finding::fine("access", "an access control list protects the nodes of locks that this client creates"),
+    if zookeeper.acl.iter().any(AccessControl::lets_anyone_delete) {
+        Finding::note("access", "any client of the servers may delete the nodes of locks")
+            .advice("authenticate, and give locks an access control list (auth::cdrwa) that their users share")
+    } else {
+        Finding::fine("access", "an access control list protects the nodes of locks that this client creates")
     }
 }

@@ -69,9 +69,10 @@ pub(crate) async fn renew(holds: &[Arc<Holding>]) -> Vec<Result<Renewal>> {
         }
         let Some(lease) = node.state.held_lease() else { return Ok(Renewal::Gone(LossReason::Gone)) };
         let from = node.session.valid_from(lease);
-        match node.state.extend(from) {
-            true => Ok(Renewal::Renewed { valid_from: Some(from) }),
-            false => Ok(Renewal::Gone(LossReason::Expired)),
+        if node.state.extend(from) {
+            Ok(Renewal::Renewed { valid_from: Some(from) })
+        } else {
+            Ok(Renewal::Gone(LossReason::Expired))
         }
     };
     nodes.into_iter().map(renew_node).collect()

@@ -98,10 +98,13 @@ impl SessionManager {
                 let opened = manager.within_connect_timeout(manager.open_session()).await;
                 opened.inspect_err(|error| tracing::debug!(%error, "can't open a session"))
             });
-            task.await.unwrap_or_else(|error| match error.is_panic() {
-                // The driver and the DNS resolver panic if they can't start a thread.
-                true => Err(tasks::start_error().with_source(error)),
-                false => Err(Error::new(ErrorKind::Internal, "the task that opens a session was cancelled")),
+            task.await.unwrap_or_else(|error| {
+                if error.is_panic() {
+                    // The driver and the DNS resolver panic if they can't start a thread.
+                    Err(tasks::start_error().with_source(error))
+                } else {
+                    Err(Error::new(ErrorKind::Internal, "the task that opens a session was cancelled"))
+                }
             })
         })
         .await
@@ -113,9 +116,10 @@ impl SessionManager {
     }
 
     fn ensure_not_closed(&self) -> Result<()> {
-        match self.closed.load(Ordering::Acquire) {
-            true => Err(Error::new(ErrorKind::Closed, "the locks are closed")),
-            false => Ok(()),
+        if self.closed.load(Ordering::Acquire) {
+            Err(Error::new(ErrorKind::Closed, "the locks are closed"))
+        } else {
+            Ok(())
         }
     }
 

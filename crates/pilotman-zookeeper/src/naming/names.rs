@@ -15,11 +15,14 @@ const HASH_PREFIX: &str = "h~";
 pub(crate) fn node_name(name: &str, directory: &str, rule: NameRule) -> Result<String> {
     match rule {
         NameRule::Strict => Ok(strict(name)),
-        NameRule::Exact => match sanitize(name, directory == "/") == name {
-            true => Ok(name.to_owned()),
-            false => Err(Error::invalid_name("the name is not valid for a ZooKeeper node")
-                .with_advice("use names=dotnet or names=strict")),
-        },
+        NameRule::Exact => {
+            if sanitize(name, directory == "/") == name {
+                Ok(name.to_owned())
+            } else {
+                Err(Error::invalid_name("the name is not valid for a ZooKeeper node")
+                    .with_advice("use names=dotnet or names=strict"))
+            }
+        }
         _ => Ok(dotnet(name, directory == "/")),
     }
 }

@@ -19,10 +19,7 @@ pub(crate) fn sorted(layout: Layout, kind: Kind, children: &[String]) -> Result<
         kind.shares_queue_with(other).then(|| Sibling { name: name.clone(), kind: other, number })
     };
     let mut siblings: Vec<Sibling> = children.iter().filter_map(sibling).collect();
-    match sequence::sort(&mut siblings, |sibling| sibling.number) {
-        true => Ok(siblings),
-        false => Err(siblings),
-    }
+    if sequence::sort(&mut siblings, |sibling| sibling.number) { Ok(siblings) } else { Err(siblings) }
 }
 
 /// The position of a node in its queue.

@@ -52,9 +52,10 @@ impl NodeOptions {
 
     /// Returns the data of an attempt's node.
     pub(crate) fn data(&self, id: AttemptId) -> String {
-        match self.layout.has_attempt_id_in_name() {
-            true => self.owner().to_owned(),
-            false => format!("{}{}", tag(id), self.owner()),
+        if self.layout.has_attempt_id_in_name() {
+            self.owner().to_owned()
+        } else {
+            format!("{}{}", tag(id), self.owner())
         }
     }
 
@@ -70,12 +71,11 @@ impl NodeOptions {
 
 impl ZkLock {
     pub(crate) fn new(path: String, kind: Kind, primitive: Primitive, node_options: Arc<NodeOptions>) -> Arc<Self> {
-        let (queue_path, gate) = match node_options.layout.has_gate(kind) {
-            true => {
-                let gate = Self::new(path::child(&path, GATE), Kind::Mutex, Primitive::Mutex, node_options.clone());
-                (path::child(&path, LEASES), Some(gate))
-            }
-            false => (path.clone(), None),
+        let (queue_path, gate) = if node_options.layout.has_gate(kind) {
+            let gate = Self::new(path::child(&path, GATE), Kind::Mutex, Primitive::Mutex, node_options.clone());
+            (path::child(&path, LEASES), Some(gate))
+        } else {
+            (path.clone(), None)
         };
         let name = node_options.layout.new_name(kind, AttemptId(0));
         // The length prefix, the slash and the sequence number take up to 16 bytes.

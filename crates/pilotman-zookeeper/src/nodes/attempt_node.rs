@@ -240,9 +240,12 @@ impl AttemptNode {
         let mut candidates = client.list_children(&lock.queue_path).await?;
         let own_prefix = layout::attempt_prefix(self.state.id);
         let has_attempt_id_in_name = lock.node_options.layout.has_attempt_id_in_name();
-        candidates.retain(|name| match has_attempt_id_in_name {
-            true => name.starts_with(&own_prefix),
-            false => lock.node_options.layout.parse(name).is_some_and(|(kind, _)| kind == lock.kind),
+        candidates.retain(|name| {
+            if has_attempt_id_in_name {
+                name.starts_with(&own_prefix)
+            } else {
+                lock.node_options.layout.parse(name).is_some_and(|(kind, _)| kind == lock.kind)
+            }
         });
         let tag = tag(self.state.id);
         let paths: Vec<String> = candidates.iter().map(|name| path::child(&lock.queue_path, name)).collect();

@@ -135,9 +135,10 @@ async fn connect(
     let attempts = (0..count).map(|index| {
         Box::pin(async move {
             Sleep::new(clock.clone(), HEAD_START * index).await;
-            match zookeeper.tls.is_some() {
-                true => connector.clone().secure_connect(connection_string).await,
-                false => connector.clone().connect(connection_string).await,
+            if zookeeper.tls.is_some() {
+                connector.clone().secure_connect(connection_string).await
+            } else {
+                connector.clone().connect(connection_string).await
             }
         })
     });

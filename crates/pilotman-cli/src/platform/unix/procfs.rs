@@ -78,9 +78,10 @@ fn lineage(pid: Pid) -> impl Iterator<Item = Pid> {
 /// Returns whether this process descends from `ancestor`. Without `/proc`, returns whether `ancestor` is alive.
 pub(crate) fn is_descendant_of(ancestor: u32) -> bool {
     let ancestor = Pid::from_raw(ancestor.cast_signed());
-    match has_own_proc() {
-        true => lineage(Pid::this()).skip(1).any(|pid| pid == ancestor),
-        false => kill(ancestor, None) != Err(Errno::ESRCH),
+    if has_own_proc() {
+        lineage(Pid::this()).skip(1).any(|pid| pid == ancestor)
+    } else {
+        kill(ancestor, None) != Err(Errno::ESRCH)
     }
 }
 

@@ -31,9 +31,10 @@ pub(crate) fn executable_names(path: PathBuf) -> Vec<PathBuf> {
 
 /// Says why an existing file can't be executed.
 pub(crate) fn check_executable(path: &Path) -> Result<(), String> {
-    match path.extension().is_some_and(|own| EXTENSIONS.iter().any(|known| own.eq_ignore_ascii_case(known))) {
-        true => Ok(()),
-        false => Err("Windows starts only .exe, .com, .bat and .cmd files; put its interpreter first".into()),
+    if path.extension().is_some_and(|own| EXTENSIONS.iter().any(|known| own.eq_ignore_ascii_case(known))) {
+        Ok(())
+    } else {
+        Err("Windows starts only .exe, .com, .bat and .cmd files; put its interpreter first".into())
     }
 }
 

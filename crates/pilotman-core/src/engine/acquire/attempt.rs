@@ -210,9 +210,10 @@ impl Drop for AttemptGuard {
             // The attempt and its resources belong to the parent process.
             return std::mem::forget(self.lock_queue.clone());
         }
-        match self.is_armed {
-            true => self.lock_queue.abandon(self.attempt.clone(), self.may_be_granted),
-            false => self.lock_queue.contention.record(|state| state.settled(self.id())),
+        if self.is_armed {
+            self.lock_queue.abandon(self.attempt.clone(), self.may_be_granted);
+        } else {
+            self.lock_queue.contention.record(|state| state.settled(self.id()));
         }
         self.unreserve();
     }

@@ -95,9 +95,10 @@ impl LockQueue {
         if !is_reserved {
             let arrived_at = caller.as_ref().map_or(Time::NEVER, |caller| caller.since);
             let is_first = self.queue().first_waiter().is_some_and(|waiter| waiter.since > arrived_at);
-            match is_first || self.engine.backend.is_left_free(&self.spec) {
-                true => self.queue().grant_ahead_of_waiters(),
-                false => waiter = self.queue().grant_ticketed(),
+            if is_first || self.engine.backend.is_left_free(&self.spec) {
+                self.queue().grant_ahead_of_waiters();
+            } else {
+                waiter = self.queue().grant_ticketed();
             }
             // The acquire task may no longer be needed.
             self.changed.notify_one();

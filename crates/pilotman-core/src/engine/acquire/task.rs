@@ -218,10 +218,11 @@ impl AcquireTask {
         // Assume that the failing request was sent one request timeout ago, but not before the round began.
         let failing_since = engine.clock.now().before(self.lock_queue.spec.operation_timeout()).max(round_began);
         let waiters = self.lock_queue.queue().drain_while(|waiter| waiter.since <= failing_since);
-        match error.has_no_effect() {
+        if error.has_no_effect() {
             // The attempt got no hold, but might still have a queue entry or a helper lock at the backend.
-            true => attempt.abandon_in_background(error),
-            false => attempt.abandon(error).await,
+            attempt.abandon_in_background(error);
+        } else {
+            attempt.abandon(error).await;
         }
         self.lock_queue.fail_waiters(waiters, error);
     }

@@ -128,10 +128,7 @@ impl<C> Request<C> {
     }
 
     fn expiry_answer<T>(&self) -> Answer<C, T> {
-        match self.is_polled_late.load(Ordering::Acquire) {
-            true => Answer::PolledLate,
-            false => Answer::TimedOut,
-        }
+        if self.is_polled_late.load(Ordering::Acquire) { Answer::PolledLate } else { Answer::TimedOut }
     }
 
     fn wake_task(&self) {

@@ -50,10 +50,11 @@ impl Job {
 
     /// Acquires the lock. Returns `None` if the job stops waiting for its holder.
     async fn acquire(&self, claim: &mut JobClaim) -> Result<Option<Guard>> {
-        let lock = match self.has_record() {
+        let lock = if self.has_record() {
             // Fail before acquiring the lock if the backend can't store records.
-            true => &Records::new(&self.mutex, RecordKind::Job).and_then(|_| self.mutex.fenced())?.0,
-            false => &*self.mutex,
+            &Records::new(&self.mutex, RecordKind::Job).and_then(|_| self.mutex.fenced())?.0
+        } else {
+            &*self.mutex
         };
         let queue = || async move { lock.acquire().await.map(Some) };
         if !self.skip_if_held && self.tick.is_none() {

@@ -105,10 +105,11 @@ impl<S: Session> Task<S> {
     /// sessions than it keeps.
     async fn receive(&mut self) -> Step {
         let has_holds = self.handle.state().has_holds();
-        let pause = match has_holds {
+        let pause = if has_holds {
             // Pinging after half a heartbeat, with a timeout of one heartbeat, detects a loss within two heartbeats.
-            true => (self.watchdog.guard.heartbeat / 2).min(self.session.longest_silence().unwrap_or(Duration::MAX)),
-            false => self.idle_timeout().max(MIN_IDLE_TIMEOUT),
+            (self.watchdog.guard.heartbeat / 2).min(self.session.longest_silence().unwrap_or(Duration::MAX))
+        } else {
+            self.idle_timeout().max(MIN_IDLE_TIMEOUT)
         };
         let timer = Sleep::until(self.watchdog.clock(), self.watchdog.last_reply_at.after(pause));
         let command = tokio::select! {
@@ -290,9 +291,12 @@ impl<S: Session> Task<S> {
         let mut server_answers = server_answers.into_iter();
         Ok(was_held
             .into_iter()
-            .map(|was_held| match was_held && server_answers.next().unwrap_or(false) {
-                true => Ok(Released::Free { others_wait: false }),
-                false => Ok(Released::Gone(LossReason::Gone)),
+            .map(|was_held| {
+                if was_held && server_answers.next().unwrap_or(false) {
+                    Ok(Released::Free { others_wait: false })
+                } else {
+                    Ok(Released::Gone(LossReason::Gone))
+                }
             })
             .collect())
     }

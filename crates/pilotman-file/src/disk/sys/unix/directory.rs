@@ -78,13 +78,12 @@ fn check_permissions(path: &Path, stat: &Stat, trust: Trust) -> Result<()> {
         return Ok(());
     }
     if mode & 0o022 != 0 {
-        let advice = match sticky {
+        let advice = if sticky {
             // A directory such as `/tmp` or `/run/lock` must stay writable.
-            true => "use another directory; to share the locks between users, set the option shared=true",
-            false => {
-                "remove the permission (chmod go-w) or use another directory; to share the locks between users, set \
+            "use another directory; to share the locks between users, set the option shared=true"
+        } else {
+            "remove the permission (chmod go-w) or use another directory; to share the locks between users, set \
                  the option shared=true"
-            }
         };
         return Err(unusable(path, &format!("is writable by other users (mode {mode:o})"), advice));
     }
