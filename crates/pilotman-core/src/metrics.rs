@@ -43,12 +43,12 @@ impl LockMetrics {
 }
 
 /// Tracks one acquire call. Dropping it increments the counter for the call's outcome.
-pub(crate) struct Call {
+pub(crate) struct MeasuredAcquire {
     metrics: LockMetrics,
     outcome: &'static str,
 }
 
-impl Call {
+impl MeasuredAcquire {
     pub(crate) fn ended_with<T>(&mut self, answer: &Result<Option<T>>) {
         self.outcome = match answer {
             Ok(Some(_)) => "acquired",
@@ -58,7 +58,7 @@ impl Call {
     }
 }
 
-impl Drop for Call {
+impl Drop for MeasuredAcquire {
     fn drop(&mut self) {
         self.metrics.attempt(self.outcome);
     }
@@ -66,8 +66,8 @@ impl Drop for Call {
 
 impl LockMetrics {
     /// Starts tracking a call, which counts as cancelled until an outcome is set.
-    pub(crate) fn call(self) -> Call {
-        Call { metrics: self, outcome: ErrorKind::Cancelled.as_str() }
+    pub(crate) fn call(self) -> MeasuredAcquire {
+        MeasuredAcquire { metrics: self, outcome: ErrorKind::Cancelled.as_str() }
     }
 }
 

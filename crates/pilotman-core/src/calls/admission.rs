@@ -2,41 +2,36 @@
 //! held back. The other callers wait in line, before they have spent any memory on a request or a task.
 //!
 //! An [`AttemptSlot`] covers one request. It ends with the answer, or when the attempt begins to wait for a rival
-//! or to pause. The number of slots follows the server's speed, which keeps the requests in flight well within their
+//! or to pause. The [`SlotCount`] follows the server's speed, which keeps the requests in flight well within their
 //! timeout.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Wake, Waker};
 use std::time::Duration;
 
 use super::budget::MAX_TIMEOUTS;
 use super::deadlines::Deadlines;
-use super::slots::Slots;
+use super::slots::{EndedRequest, SlotCount, Slots};
 use crate::Capabilities;
 use crate::clock::{Clock, Time};
 
-/// A quiet program never needs more.
-const INITIAL_SLOTS: usize = 64;
-const FEWEST_SLOTS: usize = 16;
 /// How long a caller whose future isn't polled can keep others waiting.
 const STALL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(crate) struct Admission {
     pub(crate) slots: Slots,
-    most_slots: usize,
     clock: Arc<dyn Clock>,
     /// The requests that run in callers' futures.
     requests: Arc<Deadlines>,
-    /// How long the last answer took, in nanoseconds.
-    pub(crate) answer_time: AtomicU64,
-    /// The shortest such time, which is due to the server's distance and not to its load.
-    shortest: AtomicU64,
     /// For how many operation timeouts a brief call lasts, if it has to wait in line.
-    pub(crate) brief_timeouts: u32,
-    /// Whether slots were taken from stalled callers, and no caller has received an answer since.
+    brief_timeouts: u32,
+    /// Whether slots were taken from stalled callers, and no caller has received an answer since. It guards no other
+    /// data: a stale value only moves the next passing over by one alarm.
     has_passed_over: AtomicBool,
+    /// Keeps the callers in line from setting an alarm each.
     is_alarm_set: AtomicBool,
+    /// The fork generation, which differs in a forked child.
     generation: u32,
 }
 
@@ -56,12 +51,9 @@ impl Admission {
     pub(crate) fn new(can: &Capabilities, clock: &Arc<dyn Clock>, requests: &Arc<Deadlines>) -> Option<Arc<Self>> {
         can.bounds_attempts.then(|| {
             Arc::new(Self {
-                slots: Slots::new(INITIAL_SLOTS),
-                most_slots: can.batch_limit().max(INITIAL_SLOTS),
+                slots: Slots::with_count(SlotCount::adaptive(can.batch_limit())),
                 clock: clock.clone(),
                 requests: requests.clone(),
-                answer_time: AtomicU64::new(0),
-                shortest: AtomicU64::new(u64::MAX),
                 brief_timeouts: if can.queues_single_attempts { MAX_TIMEOUTS } else { 1 },
                 has_passed_over: AtomicBool::new(false),
                 is_alarm_set: AtomicBool::new(false),
@@ -74,6 +66,14 @@ impl Admission {
         self.slots.turn_away_all();
     }
 
+    /// Returns when a brief call leaves the line: at its limit, or once the server has been silent for a timeout.
+    pub(crate) fn brief_deadline(&self, since: Time, timeout: Duration) -> Time {
+        let limit_end = since.after(timeout.saturating_mul(self.brief_timeouts));
+        let silence_end = self.slots.last_answer().max(since).after(timeout);
+        limit_end.min(silence_end)
+    }
+
+    /// Arranges a look for stalled callers.
     pub(crate) fn set_alarm(self: &Arc<Self>) {
         if !self.is_alarm_set.swap(true, Ordering::AcqRel) {
             self.clock.arm(self.clock.now().after(STALL_INTERVAL), Waker::from(self.clone()));
@@ -89,11 +89,15 @@ impl Wake for Admission {
         if !self.slots.has_moved() {
             // If the next callers stall too, their runtime is behind, and further grants would only expire unused.
             if !self.has_passed_over.load(Ordering::Relaxed) {
-                let freed = self.requests.stalled().iter().filter(|request| request.free_slot()).count();
-                self.has_passed_over.store(freed > 0, Ordering::Relaxed);
+                let mut has_freed = false;
+                for request in &self.requests.stalled() {
+                    has_freed |= request.free_slot();
+                }
+                self.has_passed_over.store(has_freed, Ordering::Relaxed);
             }
             self.slots.offer_again();
         }
+        // Clear the flag before looking at the line, so that a new caller either sets the alarm or is seen here.
         self.is_alarm_set.store(false, Ordering::SeqCst);
         if self.slots.has_line() {
             self.set_alarm();
@@ -110,6 +114,21 @@ impl AttemptSlot {
 
     fn timeout(&self) -> Duration {
         Duration::from_millis(self.timeout.into())
+    }
+
+    /// Returns whether the server had been silent for most of a timeout when this slot became free. Its last request
+    /// then got no answer, and waiting out another timeout would double a brief call's limit.
+    pub(crate) fn follows_silence(&self, timeout: Duration) -> bool {
+        let silent_since = self.admission.slots.last_answer().max(self.since);
+        self.admitted.since(silent_since) > timeout / 2
+    }
+
+    /// Returns whether the answer would come after the end of a wait of `limit`. Under a lasting overload, the first in
+    /// line is always about to time out. If such callers were served, every answer would come too late.
+    pub(crate) fn is_too_late(&self, since: Time, limit: Duration) -> bool {
+        // Answers vary, so allow for twice the last one. But no caller gives up more than a tenth of its wait.
+        let needed = (self.admission.slots.answer_time() * 2).min(limit / 10);
+        self.admitted.after(needed) > since.after(limit)
     }
 
     /// Returns when a brief call must end, because its limit includes its wait in line.
@@ -130,23 +149,12 @@ impl Drop for AttemptSlot {
             return;
         }
         let now = admission.clock.now();
-        let took = now.as_nanos().saturating_sub(self.admitted.as_nanos());
-        if self.is_answered && took < admission.shortest.load(Ordering::Relaxed) {
-            admission.shortest.fetch_min(took, Ordering::Relaxed);
-        }
+        // Read first, because a write on each answer would make the processors fight over the flag.
         if self.is_answered && admission.has_passed_over.load(Ordering::Relaxed) {
             admission.has_passed_over.store(false, Ordering::Relaxed);
         }
-        admission.slots.release(self.is_answered.then_some(now), |size| {
-            if self.is_answered {
-                admission.answer_time.store(took, Ordering::Relaxed);
-            }
-            let timeout = self.timeout();
-            let shortest = admission.shortest.load(Ordering::Relaxed);
-            let delay = Duration::from_nanos(took).saturating_sub(Duration::from_nanos(shortest).min(timeout / 8));
-            let is_fast = self.is_answered && delay < timeout / 8;
-            let is_slow = delay > timeout / 4;
-            (size + usize::from(is_fast) - usize::from(is_slow)).clamp(FEWEST_SLOTS, admission.most_slots)
-        });
+        let request =
+            EndedRequest { took: now.since(self.admitted), timeout: self.timeout(), is_answered: self.is_answered };
+        admission.slots.release(self.is_answered.then_some(now), Some(request));
     }
 }

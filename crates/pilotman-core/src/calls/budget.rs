@@ -1,4 +1,7 @@
 //! The time limit of a call to the backend. It applies to one request, and starts again with each answer.
+//!
+//! Several threads may work for one call. Each atomic here is a single time, count or flag that guards no other data, so
+//! all use relaxed ordering. A stale value only lets a timer look again, or end a call that was about to time out.
 
 mod queueing;
 
@@ -23,6 +26,10 @@ use crate::{Error, Result};
 pub(crate) const MAX_TIMEOUTS: u32 = 16;
 /// A cleanup counts as stuck only after this many round trips without an answer.
 const SILENT_ROUND_TRIPS: u32 = 4;
+/// After its own requests have timed out, a backend gets a sixteenth of the timeout to return the answers that it has.
+const GRACE_DIVISOR: u32 = 16;
+/// The estimate of the round trip rises by a quarter of the difference, so that one stall doesn't inflate it.
+const RISE_DIVISOR: u64 = 4;
 
 thread_local! {
     static CURRENT: Cell<Option<Arc<Call>>> = const { Cell::new(None) };
@@ -93,7 +100,9 @@ impl Budget {
     /// [round trip](crate::Locks::round_trip).
     pub fn answered(&self, sent: Time) {
         if let Some(call) = &self.0 {
-            call.shortest.fetch_min(call.restart().as_nanos().saturating_sub(sent.as_nanos()), Ordering::Relaxed);
+            let now = call.restart();
+            let round_trip = now.as_nanos().saturating_sub(sent.as_nanos());
+            call.shortest.fetch_min(round_trip, Ordering::Relaxed);
         }
     }
 
@@ -139,7 +148,7 @@ fn replace_current(call: Option<Arc<Call>>) -> Option<Arc<Call>> {
 /// What the calls of one engine have shown about the backend's speed.
 pub(crate) struct Pace {
     clock: Arc<dyn Clock>,
-    /// In nanoseconds. Zero until the first measurement.
+    /// The estimated round trip, in nanoseconds. Zero until the first measurement.
     round_trip: AtomicU64,
     /// The last answer to a cleanup.
     last_cleanup: Latest,
@@ -150,26 +159,32 @@ pub(crate) struct Pace {
 
 impl Pace {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
-        let (round_trip, last_cleanup, busy_until, progress) = Default::default();
-        Arc::new(Self { clock, round_trip, last_cleanup, busy_until, progress })
+        Arc::new(Self {
+            clock,
+            round_trip: AtomicU64::new(0),
+            last_cleanup: Latest::default(),
+            busy_until: Latest::default(),
+            progress: Progress::default(),
+        })
     }
 
     pub(crate) fn round_trip(&self) -> Duration {
         Duration::from_nanos(self.round_trip.load(Ordering::Relaxed))
     }
 
-    /// Runs `work` for as long as cleanups get answers. Returns `None` after a silence of `patience`, or of a few round
+    /// Runs `work` for as long as cleanups get answers. Returns `None` after a silence of `limit`, or of a few round
     /// trips if that is longer.
-    pub(crate) async fn while_cleaning_up<F: Future>(&self, patience: Duration, work: F) -> Option<F::Output> {
+    pub(crate) async fn while_cleaning_up<F: Future>(&self, limit: Duration, work: F) -> Option<F::Output> {
         let began = self.clock.now();
         let last_answer = || began.max(self.last_cleanup.get());
-        let silence_ends = || last_answer().after(patience.max(self.round_trip() * SILENT_ROUND_TRIPS));
+        let silence_ends = || last_answer().after(limit.max(self.round_trip() * SILENT_ROUND_TRIPS));
         until(&self.clock, || silence_ends().max(self.busy_until.get()), work).await
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CallKind {
+    /// It ends after one timeout without an answer.
     Limited,
     /// A limited call that `close` waits for.
     Cleanup,
@@ -196,6 +211,7 @@ pub(crate) struct Call {
     has_requests: AtomicBool,
     /// Whether the backend has called [`Budget::allow_pause`].
     is_busy: AtomicBool,
+    /// Whether [`Self::measure`] has run, so that a call gives only one sample.
     is_measured: AtomicBool,
 }
 
@@ -271,7 +287,7 @@ impl Call {
 
     /// Returns the time that a backend gets to return its answers, after its own requests have timed out.
     fn grace(&self) -> Duration {
-        if self.has_requests.load(Ordering::Relaxed) { self.timeout / 16 } else { Duration::ZERO }
+        if self.has_requests.load(Ordering::Relaxed) { self.timeout / GRACE_DIVISOR } else { Duration::ZERO }
     }
 
     /// Returns when to drop a call that doesn't use [`Self::run`].
@@ -288,7 +304,7 @@ impl Call {
         let sample = Time::ZERO.after(elapsed).as_nanos().min(self.shortest.load(Ordering::Relaxed));
         // A sample may include several requests or a stall, so the estimate falls at once but rises slowly.
         let known = self.pace.round_trip.load(Ordering::Relaxed);
-        let estimate = if known == 0 || sample <= known { sample } else { known + (sample - known) / 4 };
+        let estimate = if known == 0 || sample <= known { sample } else { known + (sample - known) / RISE_DIVISOR };
         self.pace.round_trip.store(estimate, Ordering::Relaxed);
     }
 

@@ -16,11 +16,15 @@ use crate::Result;
 use crate::clock::Time;
 use crate::sync::{lock, wake_all};
 
+mod count;
+
+pub(crate) use count::{EndedRequest, SlotCount};
+
 /// A semaphore for a backend's requests. Renewals, releases and the like go first.
 pub struct Slots(Mutex<State>);
 
 struct State {
-    size: usize,
+    count: SlotCount,
     used: usize,
     /// The number of waiters that have been woken, and not polled since. It may be too low, but never too high.
     offered: usize,
@@ -46,12 +50,14 @@ struct Rank {
 
 impl State {
     fn has_room(&self) -> bool {
-        self.used + self.offered < self.size
+        self.used + self.offered < self.count.get()
     }
 
     fn try_take(&mut self) -> bool {
         let is_taken = self.waiting.is_empty() && self.has_room();
-        self.used += usize::from(is_taken);
+        if is_taken {
+            self.used += 1;
+        }
         is_taken
     }
 }
@@ -72,8 +78,12 @@ fn offer(mut state: MutexGuard<'_, State>) {
 impl Slots {
     /// Creates `size` free slots.
     pub fn new(size: usize) -> Self {
+        Self::with_count(SlotCount::fixed(size))
+    }
+
+    pub(crate) fn with_count(count: SlotCount) -> Self {
         Self(Mutex::new(State {
-            size,
+            count,
             used: 0,
             offered: 0,
             has_moved: false,
@@ -121,13 +131,16 @@ impl Slots {
         Place { slots: self, rank, is_in_line: false, generation: crate::fork::generation() }
     }
 
-    /// Frees a slot. If there is a line, `resize` can change the number of slots.
-    pub(crate) fn release(&self, answered: Option<Time>, resize: impl FnOnce(usize) -> usize) {
+    /// Frees a slot. Its `request` can change the number of slots.
+    pub(crate) fn release(&self, answered: Option<Time>, request: Option<EndedRequest>) {
         let mut state = lock(&self.0);
         state.used -= 1;
         state.last_answer = state.last_answer.max(answered.unwrap_or_default());
-        if !state.waiting.is_empty() {
-            state.size = resize(state.size);
+        let has_line = !state.waiting.is_empty();
+        if let Some(request) = request {
+            state.count.note(request, has_line);
+        }
+        if has_line {
             offer(state);
         }
     }
@@ -174,6 +187,10 @@ impl Slots {
         !lock(&self.0).waiting.is_empty()
     }
 
+    pub(crate) fn answer_time(&self) -> Duration {
+        lock(&self.0).count.answer_time()
+    }
+
     pub(crate) fn last_answer(&self) -> Time {
         lock(&self.0).last_answer
     }
@@ -197,13 +214,15 @@ impl SlotPermit<'_> {
     /// Records when a request was answered, or that it wasn't.
     pub fn record(&mut self, answered: Option<Time>) {
         self.answered = answered;
-        answered.into_iter().for_each(|now| Budget::current().note_progress(now));
+        if let Some(now) = answered {
+            Budget::current().note_progress(now);
+        }
     }
 }
 
 impl Drop for SlotPermit<'_> {
     fn drop(&mut self) {
-        self.slots.release(self.answered, |size| size);
+        self.slots.release(self.answered, None);
     }
 }
 
@@ -289,7 +308,7 @@ mod tests {
         let slots = full();
         let mut places = [waiter(&slots, false, 2), waiter(&slots, false, 1), waiter(&slots, true, 3)];
         for next in [2, 1, 0] {
-            slots.release(None, |size| size);
+            slots.release(None, None);
             assert!(!slots.try_take(), "a newcomer must not overtake");
             let ready: Vec<_> = places[..=next].iter_mut().map(|place| poll(place).is_ready()).collect();
             assert_eq!(ready.iter().position(|is_ready| *is_ready), Some(next));
@@ -301,7 +320,7 @@ mod tests {
         let slots = full();
         let first = waiter(&slots, false, 1);
         let mut second = waiter(&slots, false, 2);
-        slots.release(None, |size| size);
+        slots.release(None, None);
         drop(first);
         assert_eq!(poll(&mut second), Poll::Ready(true));
     }
@@ -310,10 +329,10 @@ mod tests {
     fn waiter_that_is_polled_late_blocks_nobody_and_keeps_its_place() {
         let slots = full();
         let [mut late, mut second, mut third] = [1, 2, 3].map(|since| waiter(&slots, false, since));
-        slots.release(None, |size| size);
+        slots.release(None, None);
         slots.offer_again();
         assert_eq!((poll(&mut second), poll(&mut late)), (Poll::Ready(true), Poll::Pending));
-        slots.release(None, |size| size);
+        slots.release(None, None);
         assert_eq!((poll(&mut third), poll(&mut late)), (Poll::Pending, Poll::Ready(true)));
     }
 
@@ -323,7 +342,7 @@ mod tests {
         let mut old = waiter(&slots, false, 1);
         let mut young = waiter(&slots, true, 4);
         slots.overbook();
-        slots.release(Some(at(3)), |size| size);
+        slots.release(Some(at(3)), None);
         slots.turn_away(at(4), TIMEOUT);
         assert_eq!(poll(&mut old), Poll::Pending);
         slots.turn_away(at(5), TIMEOUT);

@@ -1,33 +1,31 @@
-//! The caller's side of an acquire. The future can be dropped at any point without leaking a hold.
+//! The caller's side of an acquire. [`acquire`] shows its steps.
+//!
+//! The future can be dropped at any point without leaking a hold. A caller in line then gives up its place, an
+//! [`AttemptGuard`] has its attempt abandoned, and a [`QueuedWait`] leaves the lock queue.
 
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tracing::Instrument;
+use tracing::{Instrument, Span};
 
-use super::contention::Refusal;
 use super::lock_queue::Waiter;
-use super::queue::Queue;
-use super::{LockQueue, Ownership, closed_during_wait};
-use crate::backend::{DirectBackend, LocalBackend, Outcome};
+use super::{LockQueue, Ownership};
 use crate::calls::admission::AttemptSlot;
-use crate::calls::budget::{Call, CallKind, no_answer};
 use crate::clock::Time;
 use crate::engine::route::adapter::{Route, catch_panic};
-use crate::engine::route::request::Answer;
-use crate::metrics::Stopwatch;
 use crate::select::within;
 use crate::{Error, ErrorKind, Result, Verdict};
 use attempt::AttemptGuard;
-use single_attempt::Step;
-use time_limit::{Evidence, GRACE, TimeLimit};
+use first_attempt::{FirstAttempt, UNDECIDED};
+use queued_wait::QueuedWait;
+use single_attempt::SingleAttempt;
+use time_limit::{Evidence, TimeLimit};
 
 pub(super) mod admit;
 pub(super) mod attempt;
+mod first_attempt;
+mod queued_wait;
 pub(super) mod single_attempt;
 pub(super) mod task;
 pub(super) mod time_limit;
@@ -55,330 +53,260 @@ impl From<Duration> for Wait {
 
 /// How a call gets past the other work of its process.
 #[derive(Clone, Copy)]
-pub(crate) struct Entry {
-    /// Whether this is a single attempt whose time limit includes its waits inside the process.
+pub(crate) struct Arrival {
+    /// Whether the call is *brief*: a single attempt whose time limit includes its waits inside the process.
     pub(crate) is_brief: bool,
     /// Whether the caller has already waited for its turn, with another lock.
     pub(crate) is_admitted: bool,
 }
 
-/// The result of the attempt that the caller makes before joining the queue.
-enum FirstAttempt {
-    Acquired(Ownership),
-    /// The caller has no hold. Carries its ticket, if any, which keeps its position in the lock queue. Unless the lock
-    /// is known to be taken, the I/O thread must ask the backend.
-    Missed(Option<u64>, Evidence),
-    /// The caller doesn't wait, and a request of this client may be why it was refused.
-    Doubtful(Option<AttemptGuard>),
-    /// The attempt failed. If the `AttemptGuard` is present, the backend may still have granted the lock.
-    Failed(Error, Option<AttemptGuard>),
-}
-
-const UNDECIDED: FirstAttempt = FirstAttempt::Missed(None, Evidence::Nothing);
-
-type Receiver = oneshot::Receiver<Result<Option<Ownership>>>;
-
 impl LockQueue {
     /// Acquires the lock. Returns `None` if it was still taken when the wait ended.
-    pub(crate) async fn acquire(self: &Arc<Self>, wait: Wait, entry: Entry) -> Result<Option<Ownership>> {
+    pub(crate) async fn acquire(self: &Arc<Self>, wait: Wait, arrival: Arrival) -> Result<Option<Ownership>> {
         let mut call = self.metrics.call();
-        let answer = self.acquire_without_metrics(wait, entry).await;
+        let answer = acquire(self, wait, arrival).await;
         if let Err(error) = &answer
             && wait == Wait::No
-            && !entry.is_brief
+            && !arrival.is_brief
         {
-            self.report_silence(error);
+            self.admission().report_silence(error);
         }
         call.ended_with(&answer);
         answer
     }
+}
 
-    async fn acquire_without_metrics(self: &Arc<Self>, wait: Wait, entry: Entry) -> Result<Option<Ownership>> {
-        self.engine.check_open()?;
+/// The steps that a free lock doesn't need are boxed. That keeps this future small, which is moved several times.
+async fn acquire(lock_queue: &Arc<LockQueue>, wait: Wait, arrival: Arrival) -> Result<Option<Ownership>> {
+    let mut caller = Caller::new(lock_queue, wait, arrival)?;
+
+    // Admitted: the caller takes a slot for its request, and stands in line if none is free.
+    if !caller.try_admit()? {
+        caller.slot = match Box::pin(lock_queue.admission().admit(caller.started, wait, arrival.is_brief)).await {
+            Err(_) if caller.is_timed_out_by_rival() => return Ok(None),
+            admitted => admitted?,
+        };
+    }
+
+    // Uncontended: the caller makes one attempt itself, unless another task of this process is ahead.
+    let first_attempt = match lock_queue.engine.route() {
+        Route::Local(local) => caller.attempt_locally(local)?,
+        Route::Direct(direct) => Box::pin(caller.attempt_directly(direct)).await?,
+        Route::IoThread => caller.check_timer_and_io().map(|()| UNDECIDED)?,
+    };
+    let undecided = match first_attempt {
+        // Granted.
+        FirstAttempt::Acquired(mut ownership) => {
+            ownership.mark_received();
+            return Ok(Some(ownership));
+        }
+        // Refused. Only a proven rival ends a call that doesn't wait.
+        FirstAttempt::Missed(_, Evidence::Contended) if wait == Wait::No => return Ok(None),
+        FirstAttempt::Missed(reserved_ticket, evidence) => Undecided::Missed(reserved_ticket, evidence),
+        FirstAttempt::Unproven(attempt) => Undecided::Unproven(Box::new(SingleAttempt::Refused(attempt))),
+        // Failed. A wait may outlast that.
+        FirstAttempt::Failed(error, attempt) if caller.may_outlast(&error) => caller.go_on_after(error, attempt),
+        FirstAttempt::Failed(error, attempt) => return Err(Box::pin(caller.give_up(error, attempt)).await),
+    };
+
+    // Contended, or not yet known: the I/O thread takes over, and the caller awaits its answer.
+    let span = caller.span();
+    let answer = Box::pin(caller.await_answer(undecided).instrument(span)).await;
+    caller.check_timeout(&answer)?;
+    answer
+}
+
+/// One call of [`acquire`].
+struct Caller<'a> {
+    lock_queue: &'a Arc<LockQueue>,
+    wait: Wait,
+    arrival: Arrival,
+    /// When the call began, if it [is timed](Self::is_timed).
+    started: Time,
+    /// The right to send the next request.
+    slot: Option<AttemptSlot>,
+    /// Whether the first attempt has used up a slot. The caller then gets another without standing in line again.
+    has_used_slot: bool,
+}
+
+/// What the first attempt leaves to the I/O thread. The variants are those of [`FirstAttempt`].
+enum Undecided {
+    Missed(Option<u64>, Evidence),
+    Unproven(Box<SingleAttempt>),
+}
+
+impl<'a> Caller<'a> {
+    #[inline]
+    fn new(lock_queue: &'a Arc<LockQueue>, wait: Wait, arrival: Arrival) -> Result<Self> {
+        let engine = &lock_queue.engine;
+        engine.check_open()?;
         // Attempt ids must be unguessable, because an id is enough to release its hold.
-        self.engine.random.check().map_err(|error| self.add_context(error))?;
-        // Reading the clock would be much of the cost of an acquire on a local backend.
-        let is_timed = matches!(wait, Wait::For(_)) || self.engine.adapter.has_outages;
-        let started = if is_timed { self.engine.clock.now() } else { Time::ZERO };
-        let mut slot =
-            if entry.is_admitted { self.readmit(started, started) } else { self.try_admit(started, started) };
-        // A caller that will only join the lock queue stands in line too, or it would overtake earlier ones.
-        if slot.is_none() && self.engine.admission.is_some() && (wait != Wait::No || self.queue().can_reserve()) {
-            self.engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
-            slot = match Box::pin(self.admit(started, wait, entry.is_brief)).await {
-                Err(_) if self.is_timed_out_by_rival(wait, started) => return Ok(None),
-                admitted => admitted?,
-            };
+        engine.random.check().map_err(|error| lock_queue.add_context(error))?;
+        let mut caller = Self { lock_queue, wait, arrival, started: Time::ZERO, slot: None, has_used_slot: false };
+        if caller.is_timed() {
+            caller.started = engine.clock.now();
         }
-        let had_slot = slot.is_some();
-        // Box the optional paths to keep this future small: it is moved several times.
-        let first = match self.engine.route() {
-            Route::Local(local) => self.attempt_locally(local, wait)?,
-            Route::Direct(direct) => Box::pin(self.attempt_directly(direct, wait, entry, started, &mut slot)).await?,
-            Route::IoThread => {
-                self.engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
-                UNDECIDED
-            }
-        };
-        let mut step = None;
-        let (reserved_ticket, evidence) = match first {
-            FirstAttempt::Acquired(mut ownership) => {
-                ownership.mark_received();
-                return Ok(Some(ownership));
-            }
-            FirstAttempt::Missed(_, Evidence::Contended) if wait == Wait::No => return Ok(None),
-            FirstAttempt::Missed(reserved_ticket, evidence) => (reserved_ticket, evidence),
-            FirstAttempt::Doubtful(attempt_guard) => {
-                step = Some(Box::new(Step::Refused(attempt_guard)));
-                (None, Evidence::Asked)
-            }
-            // Join the queue and let the acquire task decide how long to tolerate the outage. With a local backend,
-            // that task would just repeat the failed system call, so queue only if the options ask for retries.
-            FirstAttempt::Failed(error, attempt_guard)
-                if wait != Wait::No
-                    && (self.should_retry(&error) || error.is_outage() && self.engine.adapter.has_outages) =>
-            {
-                let reserved_ticket = attempt_guard.and_then(|attempt_guard| {
-                    if error.has_no_effect() {
-                        attempt_guard.disarm()
-                    } else {
-                        // Dropping the guard abandons the attempt in the background.
-                        attempt_guard.reserved_ticket()
-                    }
-                });
-                self.note_failure(error);
-                (reserved_ticket, Evidence::Asked)
-            }
-            FirstAttempt::Failed(error, attempt_guard) => {
-                if let Some(attempt_guard) = attempt_guard {
-                    let time_left = match wait {
-                        Wait::For(limit) => started.after(limit).since(self.engine.clock.now()),
-                        Wait::No | Wait::Forever => Duration::MAX,
-                    };
-                    // If this times out, the cleanup continues in the background.
-                    Box::pin(within(&self.engine.clock, time_left, attempt_guard.abandon_from_caller(&error))).await;
-                }
-                return Err(error);
-            }
-        };
-        let span = tracing::debug_span!(
-            "acquire",
-            lock.name = self.spec.target.name.as_str(),
-            lock.backend = self.engine.kind,
-            lock.primitive = self.spec.target.primitive.as_str(),
-        );
-        let waited = async {
-            let started = if is_timed { started } else { self.engine.clock.now() };
-            let slot = if had_slot && slot.is_none() && step.is_none() {
-                let now = self.engine.clock.now();
-                self.readmit(if entry.is_brief { now } else { started }, now)
-            } else {
-                slot
-            };
-            let mut acquired = match wait {
-                Wait::No => self.attempt_on_io_thread(step, started, slot, entry.is_brief).await?,
-                Wait::For(_) | Wait::Forever => {
-                    // After an attempt that has timed out, the first probe is due at once.
-                    let admitted = slot.as_ref().filter(|_| evidence == Evidence::Nothing);
-                    let admitted = admitted.map_or(started, |slot| slot.admitted);
-                    let limit = TimeLimit::new(self, wait, started, admitted, evidence);
-                    QueuedWait::new(self, limit, started, reserved_ticket, evidence, slot)?.await?
-                }
-            };
-            acquired.iter_mut().for_each(Ownership::mark_received);
-            Ok(acquired)
-        };
-        let answer: Result<Option<Ownership>> = Box::pin(waited.instrument(span)).await;
-        let is_failed_timed_wait = matches!(wait, Wait::For(_)) && !matches!(answer, Ok(Some(_)));
-        // If too few nodes could vote, report the missing quorum instead of contention.
-        if is_failed_timed_wait && answer.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Unavailable) {
-            self.check_quorum()?;
-            if let Route::Local(local) = self.engine.route() {
-                catch_panic(|| local.confirm_contention()).map_err(|error| self.add_context(error))?;
-            }
+        Ok(caller)
+    }
+
+    /// Returns whether the start of the call matters. Reading the clock would be much of a local acquire's cost.
+    fn is_timed(&self) -> bool {
+        matches!(self.wait, Wait::For(_)) || self.lock_queue.engine.adapter.has_outages
+    }
+
+    fn check_timer_and_io(&self) -> Result<()> {
+        self.lock_queue.engine.check_timer_and_io().map_err(|error| self.lock_queue.add_context(error))
+    }
+
+    /// Takes a slot if that needs no wait. Returns `false` if the caller must stand in line.
+    #[inline]
+    fn try_admit(&mut self) -> Result<bool> {
+        let Self { lock_queue, started, .. } = *self;
+        if lock_queue.engine.admission.is_none() {
+            return Ok(true);
         }
-        answer
+        let admission = lock_queue.admission();
+        self.slot = if self.arrival.is_admitted {
+            admission.readmit(started, started)
+        } else {
+            admission.try_admit(started, started)
+        };
+        // A single attempt behind another task may need no request. A caller that waits stands in line even if it will
+        // only join the lock queue, or it would overtake earlier ones.
+        if self.slot.is_some() || self.wait == Wait::No && !lock_queue.queue().can_reserve() {
+            return Ok(true);
+        }
+        self.check_timer_and_io()?;
+        Ok(false)
     }
 
     /// Returns whether a wait has reached its timeout, and the lock was taken in that time.
-    fn is_timed_out_by_rival(&self, wait: Wait, started: Time) -> bool {
-        matches!(wait, Wait::For(limit) if self.engine.clock.now() >= started.after(limit))
-            && (self.is_at_hold_limit() || self.was_contended_since(started))
+    fn is_timed_out_by_rival(&self) -> bool {
+        let contention = self.lock_queue.contention();
+        matches!(self.wait, Wait::For(limit) if self.lock_queue.engine.clock.now() >= self.started.after(limit))
+            && (contention.is_at_hold_limit() || contention.was_contended_since(self.started))
     }
 
-    /// Makes one attempt with a system call. A caller that is willing to wait never overtakes other waiters.
-    fn attempt_locally(self: &Arc<Self>, local: &dyn LocalBackend, wait: Wait) -> Result<FirstAttempt> {
-        let engine = &*self.engine;
-        if self.spec.lease.is_some() || self.spec.options.hold_at_most.is_some() {
-            engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
-        }
-        // A system call overlaps no other request, so only an older stray can explain its refusal.
-        let has_stray = wait == Wait::No && !self.contention.state().is_empty() && self.has_stray(engine.clock.now());
-        let refusal = |reserved_ticket| {
-            if has_stray && !self.is_held_here() {
-                return Ok(FirstAttempt::Doubtful(None));
-            }
-            self.note_rival();
-            Ok(FirstAttempt::Missed(reserved_ticket, Evidence::Contended))
+    /// Returns whether to join the lock queue after an error, so that the acquire task decides how long to tolerate it.
+    /// On a local backend, that task would just repeat the failed system call, so the options must ask for that.
+    fn may_outlast(&self, error: &Error) -> bool {
+        let is_server_away = error.is_outage() && self.lock_queue.engine.adapter.has_outages;
+        self.wait != Wait::No && (is_server_away || self.lock_queue.should_retry(error))
+    }
+
+    /// Ends a failed attempt, and keeps the caller's position in the lock queue.
+    fn go_on_after(&self, error: Error, attempt: Option<AttemptGuard>) -> Undecided {
+        let reserved_ticket = match attempt {
+            Some(attempt) if error.has_no_effect() => attempt.disarm(),
+            // Dropping the guard abandons the attempt in the background.
+            Some(attempt) => attempt.reserved_ticket(),
+            None => None,
         };
-        let is_yielding = wait != Wait::No && self.yields_until(&*engine.clock).is_some();
-        let mut reserved_ticket = if is_yielding { None } else { self.queue().reserve() };
-        if reserved_ticket.is_none() && wait == Wait::No && engine.backend.is_left_free(&self.spec) {
-            reserved_ticket = self.queue().reserve_ahead_of_waiters();
+        self.lock_queue.contention().note_failure(error);
+        Undecided::Missed(reserved_ticket, Evidence::Asked)
+    }
+
+    /// Abandons a failed attempt, which the backend may still have granted. Returns its error.
+    async fn give_up(&self, error: Error, attempt: Option<AttemptGuard>) -> Error {
+        let Some(attempt) = attempt else { return error };
+        let clock = &self.lock_queue.engine.clock;
+        let time_left = match self.wait {
+            Wait::For(limit) => self.started.after(limit).since(clock.now()),
+            Wait::No | Wait::Forever => Duration::MAX,
+        };
+        // If this times out, the cleanup continues in the background.
+        within(clock, time_left, attempt.abandon_from_caller(&error)).await;
+        error
+    }
+
+    fn span(&self) -> Span {
+        let LockQueue { spec, engine, .. } = &**self.lock_queue;
+        tracing::debug_span!(
+            "acquire",
+            lock.name = spec.target.name.as_str(),
+            lock.backend = engine.kind,
+            lock.primitive = spec.target.primitive.as_str(),
+        )
+    }
+
+    async fn await_answer(&mut self, undecided: Undecided) -> Result<Option<Ownership>> {
+        if !self.is_timed() {
+            self.started = self.lock_queue.engine.clock.now();
         }
-        if reserved_ticket.is_none() {
-            // Other tasks are ahead, which normally means that the lock is taken. But if the backend is failing, the
-            // lock might be free, and those tasks might just be waiting for the backend to recover.
-            return if self.is_failing() { Ok(UNDECIDED) } else { refusal(None) };
+        if matches!(undecided, Undecided::Missed(..)) {
+            self.replace_used_slot();
         }
-        let sent_at = if self.spec.lease.is_some() { engine.clock.now() } else { Time::ZERO };
-        let attempt = engine.new_attempt(self, false);
-        let outcome = catch_panic(|| match wait {
-            Wait::No if !self.spec.options.will_wait => local.try_acquire(&attempt),
-            _ => local.begin_wait(&attempt),
-        });
-        match outcome {
-            Ok(Outcome::Granted(grant)) => self.grant(attempt, grant, sent_at).map(FirstAttempt::Acquired),
-            Ok(Outcome::Contended { .. }) => {
-                self.update(Queue::unreserve);
-                refusal(reserved_ticket)
-            }
-            Err(error) => {
-                let attempt_guard = AttemptGuard::from_attempt(self, attempt, reserved_ticket);
-                Ok(FirstAttempt::Failed(self.add_context(error), Some(attempt_guard)))
-            }
+        let mut acquired = match undecided {
+            Undecided::Unproven(refused) => self.attempt_on_io_thread(Some(refused)).await?,
+            Undecided::Missed(..) if self.wait == Wait::No => self.attempt_on_io_thread(None).await?,
+            Undecided::Missed(reserved_ticket, evidence) => self.join_queue(reserved_ticket, evidence)?.await?,
+        };
+        if let Some(ownership) = &mut acquired {
+            ownership.mark_received();
+        }
+        Ok(acquired)
+    }
+
+    fn replace_used_slot(&mut self) {
+        if self.has_used_slot && self.slot.is_none() {
+            let now = self.lock_queue.engine.clock.now();
+            let since = if self.arrival.is_brief { now } else { self.started };
+            self.slot = self.lock_queue.admission().readmit(since, now);
         }
     }
 
-    /// Makes one attempt in the caller's own future.
-    async fn attempt_directly(
-        self: &Arc<Self>,
-        direct: &dyn DirectBackend,
-        wait: Wait,
-        entry: Entry,
-        started: Time,
-        slot: &mut Option<AttemptSlot>,
-    ) -> Result<FirstAttempt> {
-        let engine = &*self.engine;
-        engine.check_timer_and_io().map_err(|error| self.add_context(error))?;
-        loop {
-            if wait != Wait::No && self.yields_until(&*engine.clock).is_some() {
-                return Ok(UNDECIDED);
-            }
-            let Some(attempt_guard) = AttemptGuard::reserve(self) else { return Ok(UNDECIDED) };
-            attempt_guard.begin_request(wait != Wait::No);
-            let attempt = attempt_guard.get().clone();
-            let sent_at = attempt_guard.sent();
-            let reserved_ticket = attempt_guard.reserved_ticket();
-            let ends = match wait {
-                // If this loop repeats, the new attempt gets only the rest of the wait.
-                Wait::For(wait) => started.after(wait).max(sent_at).after(GRACE),
-                Wait::No | Wait::Forever => {
-                    slot.as_ref().filter(|_| entry.is_brief).map_or(Time::NEVER, AttemptSlot::ends_briefly)
-                }
-            };
-            let call = Call::ending_by(&engine.pace, CallKind::Limited, self.spec.operation_timeout(), ends);
-            let reply = match wait {
-                Wait::No => direct.try_acquire(&attempt),
-                Wait::For(_) | Wait::Forever => direct.begin_wait(&attempt),
-            };
-            let _slot = call.occupy(slot.take());
-            let answer = engine.request(attempt.id, &call, attempt_guard, reply).await;
-            call.free_slot(matches!(answer, Answer::Received(_, Ok(Some(_)))));
-            return match answer {
-                Answer::Received(attempt_guard, Ok(Some(Outcome::Granted(grant)))) => {
-                    call.measure();
-                    match self.grant(attempt_guard.granted(), grant, sent_at) {
-                        // The lease has already run out. The backend replied in time, so this process must have
-                        // stalled. Try again instead of reporting an outage.
-                        Err(error) if error.is_retryable() => {
-                            Ok(FirstAttempt::Missed(reserved_ticket, Evidence::Nothing))
-                        }
-                        granted => granted.map(FirstAttempt::Acquired),
-                    }
-                }
-                Answer::Received(mut attempt_guard, Ok(outcome)) => {
-                    attempt_guard.refused();
-                    Ok(match outcome.map(|_| self.judge_refusal(Some(attempt.id), started)) {
-                        Some(Refusal::Rival) => FirstAttempt::Missed(reserved_ticket, Evidence::Contended),
-                        Some(_) if wait == Wait::No => FirstAttempt::Doubtful(Some(attempt_guard)),
-                        _ => FirstAttempt::Missed(reserved_ticket, Evidence::Nothing),
-                    })
-                }
-                Answer::Received(attempt_guard, Err(error)) => {
-                    Ok(FirstAttempt::Failed(self.add_context(error), Some(attempt_guard)))
-                }
-                Answer::TimedOut | Answer::PolledLate if engine.is_closed() => {
-                    Err(self.add_context(closed_during_wait()))
-                }
-                Answer::TimedOut if wait == Wait::No => {
-                    Ok(FirstAttempt::Failed(self.add_context(no_answer(call.timeout)), None))
-                }
-                // Join the queue: the acquire task may find a working connection.
-                Answer::TimedOut => Ok(FirstAttempt::Missed(reserved_ticket, Evidence::Asked)),
-                // The future was polled too late, and its attempt has already been abandoned.
-                Answer::PolledLate if matches!(engine.route(), Route::Direct(_)) => {
-                    let now = engine.clock.now();
-                    *slot = self.readmit(now, now);
-                    continue;
-                }
-                Answer::PolledLate => Ok(UNDECIDED),
-            };
-        }
+    fn join_queue(&mut self, reserved_ticket: Option<u64>, evidence: Evidence) -> Result<QueuedWait> {
+        let probes_count_from = match &self.slot {
+            Some(slot) if evidence == Evidence::Nothing => slot.admitted,
+            // After an attempt that has timed out, the first probe is thus due at once.
+            _ => self.started,
+        };
+        let limit = TimeLimit::new(self.lock_queue, self.wait, self.started, probes_count_from, evidence);
+        QueuedWait::new(self.lock_queue, limit, self.started, reserved_ticket, evidence, self.slot.take())
     }
 
-    /// Starts or continues, on the I/O thread, a call that doesn't wait.
-    async fn attempt_on_io_thread(
-        self: &Arc<Self>,
-        step: Option<Box<Step>>,
-        started: Time,
-        slot: Option<AttemptSlot>,
-        is_brief: bool,
-    ) -> Result<Option<Ownership>> {
-        let step = match step.map(|step| *step).or_else(|| AttemptGuard::reserve(self).map(Step::Ask)) {
-            Some(step) => step,
-            None if self.is_held_here() => return Ok(None),
+    /// Starts a call that doesn't wait on the I/O thread, or continues it there after it was `refused`.
+    async fn attempt_on_io_thread(&mut self, refused: Option<Box<SingleAttempt>>) -> Result<Option<Ownership>> {
+        let slot = self.slot.take();
+        let step = if let Some(refused) = refused {
+            *refused
+        } else if let Some(attempt) = AttemptGuard::reserve(self.lock_queue) {
+            SingleAttempt::Ask(attempt)
+        } else if self.lock_queue.contention().is_held_here() {
+            return Ok(None);
+        } else {
             // Another task is acquiring right now. That doesn't prove contention: the backend may be down.
-            None => Step::Ask(AttemptGuard::new(self, false)),
+            SingleAttempt::Ask(AttemptGuard::new(self.lock_queue, false))
         };
         let (answer, receiver) = oneshot::channel();
-        let lock_queue = self.clone();
-        let mut waiter = Waiter { is_brief, ..Waiter::new(answer, started) };
-        self.engine.spawn(async move {
+        let lock_queue = self.lock_queue.clone();
+        let mut waiter = Waiter { is_brief: self.arrival.is_brief, ..Waiter::new(answer, self.started) };
+        self.lock_queue.engine.spawn(async move {
             let answer = lock_queue.conclude(step, Some(&mut waiter), slot).await;
             waiter.send(answer);
         })?;
-        receiver.await.unwrap_or_else(|_| Err(self.add_context(runtime_ended())))
+        receiver.await.unwrap_or_else(|_| Err(self.lock_queue.add_context(runtime_ended())))
     }
 
-    /// Fails if too few nodes voted to form a quorum.
-    fn check_quorum(&self) -> Result<()> {
-        let votes = self.engine.backend.refusal(&self.spec);
-        match votes.filter(|votes| votes.verdict() == Verdict::NoQuorum) {
-            None => Ok(()),
-            Some(votes) => Err(self.add_context(
-                Error::new(ErrorKind::NoQuorum, "too few nodes voted before the timeout")
-                    .with_advice("check the nodes that failed, or wait longer for quarantined nodes")
-                    .with_votes(votes),
-            )),
-        }
-    }
-
-    /// Removes a waiter. If it was the last one, tells the acquire task that there is nobody left to acquire for.
-    fn cancel(&self, ticket: u64) {
-        let (cancelled, is_empty) = {
-            let mut queue = self.queue();
-            (queue.cancel(ticket), queue.len() == 0)
+    /// Fails if a wait has timed out, and the backend knows a better reason than `answer`, such as a missing quorum.
+    fn check_timeout(&self, answer: &Result<Option<Ownership>>) -> Result<()> {
+        let may_be_timeout = match answer {
+            Ok(acquired) => acquired.is_none(),
+            Err(error) => error.kind() == ErrorKind::Unavailable,
         };
-        if cancelled.is_none() {
-            self.disown_hand_off(ticket);
-        } else if is_empty {
-            self.changed.notify_one();
+        if !may_be_timeout || !matches!(self.wait, Wait::For(_)) {
+            return Ok(());
         }
-        // A waiter that got its answer is no longer queued, but a poll or probe for it may still be in flight.
-        if is_empty {
-            self.emptied.notify_waiters();
+        let LockQueue { spec, engine, .. } = &**self.lock_queue;
+        if let Some(votes) = engine.backend.refusal(spec).filter(|votes| votes.verdict() == Verdict::NoQuorum) {
+            let error = Error::new(ErrorKind::NoQuorum, "too few nodes voted before the timeout")
+                .with_advice("check the nodes that failed, or wait longer for quarantined nodes");
+            return Err(self.lock_queue.add_context(error.with_votes(votes)));
         }
+        if let Route::Local(local) = engine.route() {
+            catch_panic(|| local.confirm_contention()).map_err(|error| self.lock_queue.add_context(error))?;
+        }
+        Ok(())
     }
 }
 
@@ -386,87 +314,4 @@ impl LockQueue {
 /// shuts down.
 fn runtime_ended() -> Error {
     Error::new(ErrorKind::Closed, "the runtime shut down during the acquire")
-}
-
-/// A future that waits in the queue. Resolves to `None` if the lock is still taken at the timeout.
-struct QueuedWait {
-    lock_queue: Arc<LockQueue>,
-    /// `None` once the wait is over.
-    ticket: Option<u64>,
-    receiver: Receiver,
-    limit: TimeLimit,
-    since: Stopwatch,
-}
-
-impl QueuedWait {
-    fn new(
-        lock_queue: &Arc<LockQueue>,
-        limit: TimeLimit,
-        started: Time,
-        reserved_ticket: Option<u64>,
-        evidence: Evidence,
-        slot: Option<AttemptSlot>,
-    ) -> Result<Self> {
-        let engine = &lock_queue.engine;
-        engine.check_timer_and_io().map_err(|error| lock_queue.add_context(error))?;
-        let since = Stopwatch::start(&*engine.clock);
-        let (answer, receiver) = oneshot::channel();
-        let waiter = Waiter { ends: limit.ends, ..Waiter::new(answer, started) };
-        let (ticket, length, task, has_reason) = {
-            let mut queue = lock_queue.queue();
-            // Log the wait now only if there is a known reason for it. Otherwise it is logged when the backend reports
-            // that the lock is taken.
-            let has_reason = queue.len() > 0 || lock_queue.is_at_hold_limit() || evidence == Evidence::Contended;
-            waiter.is_logged.set(has_reason);
-            let (ticket, task) = match reserved_ticket {
-                Some(reserved_ticket) => (reserved_ticket, queue.put_back((reserved_ticket, waiter))),
-                None => queue.push(waiter),
-            };
-            (ticket, queue.len(), task, has_reason)
-        };
-        lock_queue.metrics.queue_length(length);
-        if has_reason {
-            lock_queue.log_waiting();
-        }
-        // Check again: if `close` ran after the acquire began but before the waiter was queued, nothing else would wake
-        // this waiter.
-        if let Err(closed) = engine.check_open() {
-            lock_queue.fail_all_waiters(&closed);
-        }
-        lock_queue.apply_with_slot(task, slot);
-        Ok(Self { lock_queue: lock_queue.clone(), ticket: Some(ticket), receiver, limit, since })
-    }
-
-    /// Leaves the queue, if the wait isn't over yet.
-    fn leave(&mut self) {
-        if let Some(ticket) = self.ticket.take() {
-            // Close first, so that a failed hand-off can't requeue this waiter.
-            self.receiver.close();
-            self.lock_queue.metrics.waited(self.since, &*self.lock_queue.engine.clock);
-            self.lock_queue.cancel(ticket);
-        }
-    }
-}
-
-impl Future for QueuedWait {
-    type Output = Result<Option<Ownership>>;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = &mut *self;
-        if let Poll::Ready(answer) = Pin::new(&mut this.receiver).poll(cx) {
-            this.leave();
-            return Poll::Ready(answer.unwrap_or_else(|_| Err(this.lock_queue.add_context(runtime_ended()))));
-        }
-        let timeout_result = std::task::ready!(this.limit.poll(&this.lock_queue, cx));
-        this.leave();
-        // Accept a grant that raced with the timeout.
-        Poll::Ready(this.receiver.try_recv().unwrap_or_else(|_| timeout_result.map(|()| None)))
-    }
-}
-
-impl Drop for QueuedWait {
-    fn drop(&mut self) {
-        // An `Ownership` left in the channel releases its hold on drop.
-        self.leave();
-    }
 }

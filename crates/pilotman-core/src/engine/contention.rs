@@ -5,130 +5,176 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::Duration;
 
 use tokio::sync::Notify;
 
 use super::{Engine, Hold, LockQueue};
 use crate::Error;
-use crate::backend::{AttemptId, Report};
-use crate::calls::budget::Call;
+use crate::backend::AttemptId;
 use crate::clock::Time;
 use crate::sync::lock;
 
+mod lock_state;
+mod reports;
 mod state;
 
-pub(super) use state::{LockState, NameState, Proof, Refusal, Stray, Wait, WaitState};
+use lock_state::{LockState, QueuedAttempt, WaitState};
+pub(super) use state::{NameState, Proof, Refusal, Stray};
 
 /// The state of one name, which all its lock queues share.
 #[derive(Default)]
-pub(super) struct Contention {
+pub(super) struct SharedNameState {
     state: Mutex<NameState>,
     /// Wakes the calls whose refusal is [not yet known](Refusal::NotYetKnown), or which wait for a stray to end.
     pub(super) changed: Notify,
 }
 
-impl Contention {
-    pub(super) fn state(&self) -> MutexGuard<'_, NameState> {
+impl SharedNameState {
+    pub(super) fn lock(&self) -> MutexGuard<'_, NameState> {
         lock(&self.state)
     }
 
     /// Records an event of a request or a stray.
     pub(super) fn record(&self, event: impl FnOnce(&mut NameState)) {
-        event(&mut self.state());
+        event(&mut self.lock());
         self.changed.notify_waiters();
     }
 }
 
-impl LockQueue {
+/// One lock's access to the state of its name. Each method takes the mutex, and gives it back before it returns.
+#[derive(Clone, Copy)]
+pub(crate) struct Contention<'a> {
+    lock_queue: &'a LockQueue,
+}
+
+impl<'a> Contention<'a> {
+    pub(super) fn of(lock_queue: &'a LockQueue) -> Self {
+        Self { lock_queue }
+    }
+
+    fn state(self) -> MutexGuard<'a, NameState> {
+        self.lock_queue.name_state.lock()
+    }
+
+    fn now(self) -> Time {
+        self.lock_queue.engine.clock.now()
+    }
+
     /// Gives access to this lock's part of the state.
-    pub(super) fn with_state<T>(&self, access: impl FnOnce(&mut LockState) -> T) -> T {
-        access(&mut self.contention.state().locks[self.place])
+    fn with_state<T>(self, access: impl FnOnce(&mut LockState) -> T) -> T {
+        access(self.state().lock(self.lock_queue.place))
     }
 
     /// Decides what the refusal of an attempt means to a call that began at `since`, and to the waiters.
-    pub(super) fn judge_refusal(&self, id: Option<AttemptId>, since: Time) -> Refusal {
+    pub(super) fn judge_refusal(self, id: Option<AttemptId>, since: Time) -> Refusal {
         // Once the waiters have left, their attempt is about to become a stray.
-        let id = id.filter(|_| !self.queue().has_task_without_waiters());
-        let mut state = self.contention.state();
-        let wait = state.locks[self.place].wait_state();
-        let refusal = state.judge(self.place, id, since, self.engine.clock.now());
-        if state.locks[self.place].wait_state() != wait {
-            // The wait has become suspected.
+        let id = id.filter(|_| !self.lock_queue.queue().has_task_without_waiters());
+        let mut state = self.state();
+        let wait = state.lock(self.lock_queue.place).wait_state();
+        let refusal = state.judge(self.lock_queue.place, id, since, self.now());
+        if state.lock(self.lock_queue.place).wait_state() != wait {
+            // The acquire task must abandon its wait.
             drop(state);
-            self.changed.notify_one();
+            self.lock_queue.changed.notify_one();
         }
         refusal
     }
 
-    pub(super) fn is_wait_suspected(&self) -> bool {
-        self.with_state(|lock| lock.wait_state() == Some(WaitState::Suspected))
+    /// Returns whether the wait at the backend may hold the lock without knowing it.
+    pub(super) fn must_abandon_wait(self) -> bool {
+        self.with_state(|lock| lock.wait_state() == Some(WaitState::MustAbandon))
     }
 
     /// Records that the lock has a holder now.
-    pub(super) fn note_rival(&self) {
-        self.with_state(|lock| lock.see(Proof::Certain, self.engine.clock.now()));
+    pub(super) fn note_rival(self) {
+        self.with_state(|lock| lock.see(Proof::Certain, self.now()));
     }
 
     /// Returns whether this client's own strays could keep out a call that began at `since`.
-    pub(super) fn has_stray(&self, since: Time) -> bool {
-        let is_leaving = self.is_wait_suspected() || self.queue().has_task_without_waiters();
-        is_leaving || !self.contention.state().proof_at(self.engine.clock.now(), false).covers(since)
+    pub(super) fn has_stray(self, since: Time) -> bool {
+        let is_leaving = self.must_abandon_wait() || self.lock_queue.queue().has_task_without_waiters();
+        is_leaving || !self.state().proof_at(self.now(), false).covers(since)
     }
 
     /// Returns whether a stray that counted at `since` or later is still not undone, even if it has lapsed.
-    pub(crate) fn has_unsettled(&self, since: Time) -> bool {
-        self.contention.state().proof_at(since, true) != Proof::Certain
+    pub(crate) fn has_unsettled(self, since: Time) -> bool {
+        self.state().proof_at(since, true) != Proof::Certain
     }
 
     /// Returns whether the lock may still be held, because a release or an undo is not confirmed.
-    pub(crate) fn is_unconfirmed(&self) -> bool {
-        self.contention.state().is_unconfirmed(self.engine.clock.now())
+    pub(crate) fn is_unconfirmed(self) -> bool {
+        self.state().is_unconfirmed(self.now())
+    }
+
+    /// Frees the lock's place in the state.
+    pub(super) fn close(self) {
+        self.with_state(std::mem::take);
+    }
+
+    /// Returns `false` if a probe is already in flight.
+    pub(super) fn begin_probe(self) -> bool {
+        self.with_state(LockState::begin_probe)
+    }
+
+    pub(super) fn end_probe(self) {
+        self.with_state(LockState::end_probe);
+    }
+
+    /// Records that `hold` is on its way to the waiter with this ticket.
+    pub(super) fn begin_hand_off(self, ticket: u64, hold: &Arc<Hold>) {
+        self.with_state(|lock| lock.begin_hand_off(ticket, hold));
+    }
+
+    pub(super) fn end_hand_off(self, ticket: u64) {
+        self.with_state(|lock| lock.end_hand_off(ticket));
+    }
+
+    pub(super) fn hold_began(self) {
+        self.with_state(LockState::add_hold);
     }
 
     /// Stops counting a hold, and returns whether a caller had it until now. One that nobody took has kept nobody out.
-    pub(super) fn hold_ended(&self, hold: &Hold, had_holder: bool) -> bool {
+    pub(super) fn hold_ended(self, hold: &Hold, had_holder: bool) -> bool {
         self.with_state(|lock| self.end_hold(lock, hold, had_holder))
     }
 
-    fn end_hold(&self, lock: &mut LockState, hold: &Hold, had_holder: bool) -> bool {
+    fn end_hold(self, lock: &mut LockState, hold: &Hold, had_holder: bool) -> bool {
         if !hold.is_rival.swap(false, Ordering::AcqRel) {
             return false;
         }
-        if had_holder && self.engine.adapter.has_outages && lock.is_at_hold_limit() {
+        if had_holder && self.lock_queue.engine.adapter.has_outages && lock.is_at_hold_limit() {
             // Until now, this process's own holds kept its waiters out, so those waits count as contended.
-            lock.see(Proof::Certain, self.engine.clock.now());
+            lock.see(Proof::Certain, self.now());
         }
-        lock.holds -= 1;
+        lock.remove_hold();
         had_holder
     }
 
     /// Makes a stray of the hold that is on its way to a waiter who has left. It is released when its token arrives.
-    pub(super) fn disown_hand_off(&self, ticket: u64) {
+    pub(super) fn disown_hand_off(self, ticket: u64) {
         // Keep the mutex, so that the release comes after this.
-        let mut state = self.contention.state();
-        let hand_off = state.locks[self.place].hand_offs.iter().find(|(waiter, _)| *waiter == ticket);
-        let Some(hold) = hand_off.and_then(|(_, hold)| hold.upgrade()) else { return };
+        let mut state = self.state();
+        let Some(hold) = state.lock(self.lock_queue.place).hand_off_to(ticket) else { return };
         hold.disable_hand_off();
-        if self.end_hold(&mut state.locks[self.place], &hold, true) {
-            state.given_up(hold.id(), self.release_stray(&hold, true), self.engine.clock.now());
+        if self.end_hold(state.lock(self.lock_queue.place), &hold, true) {
+            state.given_up(hold.id(), self.lock_queue.release_stray(&hold, true), self.now());
         }
         drop(state);
-        self.contention.changed.notify_waiters();
+        self.lock_queue.name_state.changed.notify_waiters();
     }
 
     /// Returns whether this lock queue already has as many live holds as the primitive allows.
-    pub(super) fn is_at_hold_limit(&self) -> bool {
+    pub(super) fn is_at_hold_limit(self) -> bool {
         self.with_state(|lock| lock.is_at_hold_limit())
     }
 
     /// Returns whether the lock has been seen taken at or after `since`.
-    pub(crate) fn was_contended_since(&self, since: Time) -> bool {
-        self.with_state(|lock| lock.seen.covers(since))
+    pub(crate) fn was_contended_since(self, since: Time) -> bool {
+        self.with_state(|lock| lock.has_seen_rival_since(since))
     }
 
     /// Returns whether the lock has been seen taken at or after `since`, or is held by this process now.
-    pub(super) fn is_contended_since(&self, since: Time) -> bool {
+    pub(super) fn is_contended_since(self, since: Time) -> bool {
         if !self.was_contended_since(since) && self.is_held_here() {
             self.note_rival();
         }
@@ -136,125 +182,55 @@ impl LockQueue {
     }
 
     /// Returns whether this process's own holds keep a new caller from acquiring the lock.
-    pub(super) fn is_held_here(&self) -> bool {
-        self.contention.state().is_held_here(self.place)
+    pub(super) fn is_held_here(self) -> bool {
+        self.state().is_held_here(self.lock_queue.place)
     }
 
     /// Returns the attempt that waits in the backend's queue.
-    pub(super) fn wait(&self) -> Option<Wait> {
-        self.with_state(|lock| lock.wait.as_deref().cloned())
+    pub(super) fn wait(self) -> Option<QueuedAttempt> {
+        self.with_state(|lock| lock.wait())
     }
 
     /// Returns whether the enqueued attempt has had an answer after `since`, and is asking again, as after a lost race.
     /// A probe would only be one more rival. Nor would it overtake an attempt that waits inside this process.
-    pub(super) fn is_racing_since(&self, since: Time) -> bool {
-        self.wait().is_some_and(|Wait { id, call, state }| {
-            let is_asking_again = call.is_answered_since(since) && self.contention.state().is_asking(id);
+    pub(super) fn is_racing_since(self, since: Time) -> bool {
+        self.wait().is_some_and(|QueuedAttempt { id, call, state }| {
+            let is_asking_again = call.is_answered_since(since) && self.state().is_asking(id);
             call.is_in_line() || state == WaitState::Unreported && is_asking_again
         })
     }
 
     /// Records that the wait at the backend has failed. The rival may leave unnoticed, so older refusals stop counting.
     /// Returns whether there was one at or after `since`.
-    pub(super) fn note_outage(&self, error: Error, since: Time) -> bool {
-        self.note_failure(self.add_context(error));
-        self.with_state(|lock| {
-            lock.forget_rivals();
-            std::mem::take(&mut lock.seen_before_failure).covers(since)
-        })
+    pub(super) fn note_outage(self, error: Error, since: Time) -> bool {
+        self.note_failure(self.lock_queue.add_context(error));
+        self.with_state(LockState::take_rivals).covers(since)
     }
 
-    pub(super) fn note_failure(&self, error: Error) {
-        self.with_state(|lock| lock.failure.replace((self.engine.clock.now(), error)));
+    pub(super) fn note_failure(self, error: Error) {
+        self.with_state(|lock| lock.note_failure(self.now(), error));
     }
 
     /// Returns the error of the last attempt, if that has failed at or after `since`.
-    pub(super) fn failure_since(&self, since: Time) -> Option<Error> {
-        self.with_state(|lock| lock.failure.clone()).filter(|(time, _)| *time >= since).map(|(_, error)| error)
+    pub(super) fn failure_since(self, since: Time) -> Option<Error> {
+        self.with_state(|lock| lock.failure().cloned()).filter(|(time, _)| *time >= since).map(|(_, error)| error)
     }
 
     /// Returns whether an attempt has failed, and the lock has not been seen taken since.
-    pub(super) fn is_failing(&self) -> bool {
-        let failed_at = self.with_state(|lock| lock.failure.as_ref().map(|(time, _)| *time));
+    pub(super) fn is_failing(self) -> bool {
+        let failed_at = self.with_state(|lock| lock.failure().map(|(time, _)| *time));
         failed_at.is_some_and(|failed_at| !self.is_contended_since(failed_at))
-    }
-
-    /// Returns the error for a wait that timed out with no evidence of contention.
-    pub(super) fn no_answer(&self, since: Time, limit: Duration) -> Error {
-        let bottleneck = || self.wait().and_then(|wait| wait.call.queue_error()).or_else(|| self.bottleneck(since));
-        let error = self.failure_since(since).or_else(|| bottleneck().map(Error::silent));
-        self.add_context(error.unwrap_or_else(|| {
-            Error::unavailable(format!("the backend gave no answer within {limit:?}"))
-                .with_advice("check that it is running and reachable, or use a longer timeout")
-                .silent()
-        }))
-    }
-
-    /// Makes `id` the attempt that waits in the backend's queue, and forwards the backend's reports about it.
-    pub(super) fn begin_wait(self: &Arc<Self>, id: AttemptId, call: &Arc<Call>) -> WaitGuard<'_> {
-        lock(&self.engine.enqueued).insert(id, Arc::downgrade(self));
-        let now = self.engine.clock.now();
-        self.contention.record(|state| {
-            let wait = Wait { id, call: call.clone(), state: WaitState::Unreported };
-            state.locks[self.place].wait = Some(Box::new(wait));
-            // A backend need not report its requests. Then any stray since the wait began may have overlapped them.
-            state.sent(id, true, now);
-            state.refused(id);
-        });
-        WaitGuard(self, id)
-    }
-
-    /// Handles a backend's report about a request of the attempt that waits.
-    pub(super) fn wait_reported(self: &Arc<Self>, id: AttemptId, report: Report) {
-        let Some(Wait { call, .. }) = self.wait().filter(|wait| wait.id == id) else { return };
-        let now = self.engine.clock.now();
-        if !matches!(report, Report::Asking) {
-            // What follows is a wait for a rival, or a pause.
-            call.free_slot(!matches!(report, Report::Failed));
-        }
-        match report {
-            Report::Asking => self.contention.record(|state| state.sent(id, true, now)),
-            Report::RivalShown => self.note_rival(),
-            Report::Crowded => self.note_failure(self.add_context(Error::crowded())),
-            Report::Failed => {
-                self.contention.record(|state| state.failed(id));
-                self.with_state(|lock| lock.set_wait(WaitState::Doubtful));
-                if self.with_state(LockState::forget_rivals) {
-                    self.probe_in_background();
-                }
-            }
-            Report::Refused => {
-                call.measure();
-                self.contention.record(|state| state.refused(id));
-                self.with_state(|lock| lock.set_wait(WaitState::Refused));
-                let since = self.queue().first_waiter().map_or(Time::ZERO, |waiter| waiter.since);
-                if self.judge_refusal(Some(id), since) == Refusal::AskAgain && !self.was_contended_since(since) {
-                    self.with_state(|lock| lock.set_wait(WaitState::Doubtful));
-                }
-                self.log_first_waiter();
-            }
-        }
-    }
-}
-
-/// Ends what [`LockQueue::begin_wait`] has begun.
-pub(super) struct WaitGuard<'a>(&'a LockQueue, AttemptId);
-
-impl Drop for WaitGuard<'_> {
-    fn drop(&mut self) {
-        lock(&self.0.engine.enqueued).remove(&self.1);
-        self.0.with_state(|lock| lock.wait.take());
     }
 }
 
 impl Engine {
     /// Records that an attempt or a hold has no caller any more.
-    pub(super) fn add_stray(&self, contention: &Contention, id: AttemptId, stray: Stray) {
+    pub(super) fn add_stray(&self, name_state: &SharedNameState, id: AttemptId, stray: Stray) {
         let now = self.clock.now();
         if stray.may_block(true, now) && stray.proof == Proof::Nothing {
             self.unanswered.fetch_add(1, Ordering::Relaxed);
         }
-        contention.record(|state| state.given_up(id, stray, now));
+        name_state.record(|state| state.given_up(id, stray, now));
     }
 
     /// Returns how many strays so far may have been grants that no caller got.

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 
-use super::contention::Contention;
+use super::acquire::admit::LockAdmission;
+use super::contention::{Contention, SharedNameState};
 use super::queue::Queue;
 use super::{Engine, Ownership};
 use crate::backend::Spec;
@@ -56,7 +57,7 @@ pub(crate) struct LockQueue {
     pub(crate) metrics: LockMetrics,
     queue: Mutex<Queue<Waiter>>,
     /// What this client knows about the name, and this lock's place in that.
-    pub(super) contention: Arc<Contention>,
+    pub(super) name_state: Arc<SharedNameState>,
     pub(super) place: usize,
     /// The [`Time`] until which this process yields to waiters in other processes, or zero if it isn't yielding.
     yield_until: AtomicU64,
@@ -68,13 +69,13 @@ pub(crate) struct LockQueue {
 }
 
 impl LockQueue {
-    pub(super) fn new(spec: Arc<Spec>, contention: Arc<Contention>, engine: &Arc<Engine>) -> Self {
-        let place = contention.state().open(spec.target.primitive);
+    pub(super) fn new(spec: Arc<Spec>, name_state: Arc<SharedNameState>, engine: &Arc<Engine>) -> Self {
+        let place = name_state.lock().open(spec.target.primitive);
         Self {
             metrics: LockMetrics::new(engine.kind, &spec),
             queue: Mutex::new(Queue::new(spec.target.primitive.limit(), engine.capabilities.waiting == Waiting::Queue)),
             spec,
-            contention,
+            name_state,
             place,
             yield_until: AtomicU64::new(0),
             changed: Notify::new(),
@@ -87,6 +88,14 @@ impl LockQueue {
         lock(&self.queue)
     }
 
+    pub(super) fn admission(&self) -> LockAdmission<'_> {
+        LockAdmission::of(self)
+    }
+
+    pub(crate) fn contention(&self) -> Contention<'_> {
+        Contention::of(self)
+    }
+
     /// Returns whether the options ask waiters to retry after this error until their timeout.
     pub(crate) fn should_retry(&self, error: &Error) -> bool {
         self.spec.options.retry_unreachable && error.is_outage()
@@ -94,8 +103,11 @@ impl LockQueue {
 
     /// Logs the first waiter's wait, unless it has been logged. The others were logged when they joined the queue.
     pub(super) fn log_first_waiter(&self) {
-        let is_new = self.queue().first_waiter().is_some_and(|waiter| !waiter.is_logged.replace(true));
-        if is_new {
+        let was_logged = match self.queue().first_waiter() {
+            Some(waiter) => waiter.is_logged.replace(true),
+            None => return,
+        };
+        if !was_logged {
             self.log_waiting();
         }
     }
@@ -186,7 +198,7 @@ impl LockQueue {
 impl Drop for LockQueue {
     fn drop(&mut self) {
         let engine = &self.engine;
-        self.with_state(std::mem::take);
+        self.contention().close();
         let keep_spec = !engine.is_closed() && !engine.is_forked();
         engine.registry.remove(self, keep_spec);
     }

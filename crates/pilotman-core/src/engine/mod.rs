@@ -18,7 +18,7 @@
 //! 4. [`LockQueue::grant`] creates the hold, and registers it with the [deadlines] and the [renewer].
 //!
 //! If the caller drops its future, [`acquire::attempt::AttemptGuard`] passes the attempt to the [releaser], which
-//! abandons it. Until then it is a *stray* in the name's [contention] state, and [`LockQueue::judge_refusal`] takes no
+//! abandons it. Until then it is a *stray* in the name's [contention] state, and [`contention::Contention::judge_refusal`] takes no
 //! refusal for a rival.
 //!
 //! # A wait
@@ -83,7 +83,7 @@ mod route;
 mod spec_key;
 
 pub(crate) use acquire::time_limit::GRACE;
-pub(crate) use acquire::{Entry, Wait};
+pub(crate) use acquire::{Arrival, Wait};
 pub(crate) use hold::Hold;
 pub(crate) use hold::ownership::Ownership;
 use hold::renewer;
@@ -341,7 +341,7 @@ impl crate::backend::Sink for Engine {
     fn rival_shown(&self, name: &Name, id: AttemptId) {
         match self.waiting_queue(id) {
             Some(lock_queue) => lock_queue.wait_reported(id, Report::RivalShown),
-            None => self.registry.contention(name).state().rival_shown(id),
+            None => self.registry.name_state(name).state().rival_shown(id),
         }
     }
 
@@ -352,12 +352,12 @@ impl crate::backend::Sink for Engine {
     fn unsettled(&self, name: &Name, at_most: Duration) -> AttemptId {
         let id = self.new_id();
         let stray = contention::Stray::lapsing(self.clock.now().after(at_most));
-        self.add_stray(&self.registry.contention(name), id, stray);
+        self.add_stray(&self.registry.name_state(name), id, stray);
         id
     }
 
     fn settled(&self, name: &Name, id: AttemptId) {
-        self.registry.contention(name).record(|state| state.settled(id));
+        self.registry.name_state(name).record(|state| state.settled(id));
     }
 
     fn exit_delay(self: Arc<Self>) -> Option<Box<dyn Send + Sync>> {

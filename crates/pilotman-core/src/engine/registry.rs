@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 
-use super::contention::Contention;
+use super::contention::SharedNameState;
 use super::spec_key::{LockKey, SpecKey};
 use super::{Engine, LockQueue};
 use crate::Name;
@@ -32,22 +32,22 @@ pub(crate) struct Registry {
 
 #[derive(Default)]
 struct State {
-    entries: HashMap<SpecKey, Entry>,
+    entries: HashMap<SpecKey, Registration>,
     /// A stray outlives the handles of its lock, so these stay until they are pruned.
-    names: HashMap<Name, Arc<Contention>>,
+    names: HashMap<Name, Arc<SharedNameState>>,
     idle_count: usize,
     is_sweep_scheduled: bool,
 }
 
-enum Entry {
+enum Registration {
     InUse(Weak<LockQueue>),
-    Idle(Arc<Spec>, Arc<Contention>),
+    Idle(Arc<Spec>, Arc<SharedNameState>),
 }
 
 impl State {
-    fn contention(&mut self, name: &Name, clock: &dyn Clock) -> Arc<Contention> {
-        if let Some(contention) = self.names.get(name) {
-            return contention.clone();
+    fn name_state(&mut self, name: &Name, clock: &dyn Clock) -> Arc<SharedNameState> {
+        if let Some(name_state) = self.names.get(name) {
+            return name_state.clone();
         }
         // Pruning only before the map grows keeps the cost constant.
         if self.names.len() == self.names.capacity() {
@@ -59,16 +59,16 @@ impl State {
 
     /// Forgets the names that have neither a lock queue nor a stray.
     fn prune_names(&mut self, now: Time) {
-        self.names.retain(|_, contention| Arc::strong_count(contention) > 1 || contention.state().prune(now));
+        self.names.retain(|_, name_state| Arc::strong_count(name_state) > 1 || name_state.lock().prune(now));
     }
 
     fn get(&mut self, engine: &Arc<Engine>, key: &dyn LockKey) -> Option<Arc<LockQueue>> {
         let entry = self.entries.get_mut(key)?;
         match entry {
-            Entry::InUse(queue) => queue.upgrade(),
-            Entry::Idle(spec, contention) => {
-                let queue = Arc::new(LockQueue::new(spec.clone(), contention.clone(), engine));
-                *entry = Entry::InUse(Arc::downgrade(&queue));
+            Registration::InUse(queue) => queue.upgrade(),
+            Registration::Idle(spec, name_state) => {
+                let queue = Arc::new(LockQueue::new(spec.clone(), name_state.clone(), engine));
+                *entry = Registration::InUse(Arc::downgrade(&queue));
                 self.idle_count -= 1;
                 Some(queue)
             }
@@ -94,10 +94,10 @@ impl Registry {
         if let Some(queue) = state.get(engine, &**spec) {
             return queue;
         }
-        let queue = Arc::new(LockQueue::new(spec.clone(), state.contention(&spec.target.name, &*self.clock), engine));
+        let queue = Arc::new(LockQueue::new(spec.clone(), state.name_state(&spec.target.name, &*self.clock), engine));
         // Replace the key too: an entry left by a queue that is being dropped still holds the old spec.
         let replaced = state.entries.remove_entry(&key);
-        state.entries.insert(key, Entry::InUse(Arc::downgrade(&queue)));
+        state.entries.insert(key, Registration::InUse(Arc::downgrade(&queue)));
         drop((state, replaced));
         queue
     }
@@ -110,18 +110,18 @@ impl Registry {
         let mut state = lock(&self.state);
         let has_room = state.idle_count < MAX_IDLE;
         let Some(entry) = state.entries.get_mut(key) else { return };
-        if !matches!(entry, Entry::InUse(current) if std::ptr::eq(current.as_ptr(), queue)) {
+        if !matches!(entry, Registration::InUse(current) if std::ptr::eq(current.as_ptr(), queue)) {
             return;
         }
         if !(keep_spec && has_room) {
             state.entries.remove(key);
             // A burst would otherwise keep all its names until the next prune.
-            if Arc::strong_count(&queue.contention) == 2 && queue.contention.state().is_empty() {
+            if Arc::strong_count(&queue.name_state) == 2 && queue.name_state.lock().is_empty() {
                 state.names.remove(&queue.spec.target.name);
             }
             return;
         }
-        *entry = Entry::Idle(queue.spec.clone(), queue.contention.clone());
+        *entry = Registration::Idle(queue.spec.clone(), queue.name_state.clone());
         state.idle_count += 1;
         if !std::mem::replace(&mut state.is_sweep_scheduled, true) {
             drop(state);
@@ -130,20 +130,20 @@ impl Registry {
     }
 
     /// Returns the state that the locks of this name share.
-    pub(super) fn contention(&self, name: &Name) -> Arc<Contention> {
-        lock(&self.state).contention(name, &*self.clock)
+    pub(super) fn name_state(&self, name: &Name) -> Arc<SharedNameState> {
+        lock(&self.state).name_state(name, &*self.clock)
     }
 
     /// Returns the sorted names of the locks that may still be held, because a release or an undo is not confirmed.
     pub(crate) fn unconfirmed(&self) -> Vec<String> {
         let now = self.clock.now();
         let state = lock(&self.state);
-        let names = state.names.iter().filter(|(_, contention)| contention.state().is_unconfirmed(now));
+        let names = state.names.iter().filter(|(_, name_state)| name_state.lock().is_unconfirmed(now));
         BTreeSet::from_iter(names.map(|(name, _)| name.as_str().to_owned())).into_iter().collect()
     }
 
     pub(super) fn in_use(&self) -> Vec<Arc<LockQueue>> {
-        let queue = |entry: &Entry| if let Entry::InUse(queue) = entry { queue.upgrade() } else { None };
+        let queue = |entry: &Registration| if let Registration::InUse(queue) = entry { queue.upgrade() } else { None };
         lock(&self.state).entries.values().filter_map(queue).collect()
     }
 
@@ -167,7 +167,7 @@ impl Wake for Sweep {
     fn wake(self: Arc<Self>) {
         let Some(registry) = self.0.upgrade() else { return };
         let mut state = lock(&registry.state);
-        let idle: Vec<_> = state.entries.extract_if(|_, entry| matches!(entry, Entry::Idle(..))).collect();
+        let idle: Vec<_> = state.entries.extract_if(|_, entry| matches!(entry, Registration::Idle(..))).collect();
         state.idle_count = 0;
         state.is_sweep_scheduled = false;
         drop((state, idle));

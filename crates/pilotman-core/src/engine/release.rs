@@ -39,7 +39,7 @@ impl LockQueue {
     }
 
     fn note_release(&self, hold: &Hold, had_holder: bool) {
-        self.engine.add_stray(&self.contention, hold.id(), self.release_stray(hold, had_holder));
+        self.engine.add_stray(&self.name_state, hold.id(), self.release_stray(hold, had_holder));
     }
 
     /// Returns the stray of a hold whose release begins now.
@@ -59,12 +59,12 @@ impl LockQueue {
         let attempt = &hold.holding().attempt;
         match reply {
             Ok(_) if engine.adapter.releases_inline => {}
-            Ok(_) => self.contention.record(|state| state.settled(attempt.id)),
+            Ok(_) => self.name_state.record(|state| state.settled(attempt.id)),
             Err(_) => {
                 if engine.adapter.releases_inline {
                     self.note_release(hold, true);
                 }
-                self.contention.state().undo_failed(attempt.id, engine.lapse(attempt));
+                self.name_state.lock().undo_failed(attempt.id, engine.lapse(attempt));
             }
         }
         if !engine.adapter.releases_inline {
@@ -106,7 +106,7 @@ impl LockQueue {
         }
         // Make `close` and the exit wait. Otherwise the woken holder could exit before the release has started.
         let _pending = self.engine.delay(self.engine.delay_exit());
-        let had_holder = self.hold_ended(hold, true);
+        let had_holder = self.contention().hold_ended(hold, true);
         wake_holder();
         if *reason == LossReason::HoldLimit {
             return drop(self.release(hold, false, had_holder));

@@ -57,7 +57,7 @@ pub(super) struct Context<'a> {
 }
 
 /// A lock's state, borrowed for one operation.
-pub(super) struct Entry<'a> {
+pub(super) struct LockEntry<'a> {
     pub(super) state: &'a mut State,
     pub(super) context: Context<'a>,
 }
@@ -95,7 +95,7 @@ impl State {
     }
 }
 
-impl Entry<'_> {
+impl LockEntry<'_> {
     fn grant(&mut self, attempt: &Attempt, events: Events) -> Grant {
         let token = self.next_token();
         let expires = attempt.spec.lease.map_or(Time::NEVER, |lease| self.context.lease_start.after(lease));

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
-use super::entry::{Context, Entry, State};
+use super::entry::{Context, LockEntry, State};
 use super::records::Records;
 use crate::backend::Inspection;
 use crate::clock::Time;
@@ -59,11 +59,11 @@ impl Space {
 
     /// Runs `work` on a lock's entry. Creates the entry if necessary, and removes it afterwards if it has no holders or
     /// waiters. Expires leases and grants the lock to waiters both before and after `work`.
-    pub(super) fn with<T>(&self, key: &Key, now: Time, work: impl FnOnce(&mut Entry<'_>) -> T) -> T {
+    pub(super) fn with<T>(&self, key: &Key, now: Time, work: impl FnOnce(&mut LockEntry<'_>) -> T) -> T {
         let mut entries = lock(&self.entries);
         let context = self.context(now);
         if let Some(state) = entries.get_mut(key) {
-            let mut entry = Entry { state, context };
+            let mut entry = LockEntry { state, context };
             entry.expire_and_grant();
             let result = work(&mut entry);
             entry.expire_and_grant();
@@ -73,7 +73,7 @@ impl Space {
             return result;
         }
         let mut state = State::default();
-        let result = work(&mut Entry { state: &mut state, context });
+        let result = work(&mut LockEntry { state: &mut state, context });
         if !state.is_idle() {
             entries.insert(key.clone(), state);
         }
@@ -84,10 +84,10 @@ impl Space {
         let mut entries = lock(&self.entries);
         let context = self.context(now);
         entries.retain(|_, state| {
-            Entry { state, context }.expire_and_grant();
+            LockEntry { state, context }.expire_and_grant();
             !state.is_idle()
         });
-        let inspect = |(key, state): (&Key, &mut State)| Entry { state, context }.inspect(&key.name, now);
+        let inspect = |(key, state): (&Key, &mut State)| LockEntry { state, context }.inspect(&key.name, now);
         entries.iter_mut().map(inspect).collect()
     }
 }

@@ -17,7 +17,7 @@ use super::all::MultiGuard;
 use super::guard::Guard;
 use super::lock::Lock;
 use crate::clock::{Sleep, Time};
-use crate::engine::{Engine, Entry, Ownership, Wait};
+use crate::engine::{Arrival, Engine, Ownership, Wait};
 use crate::select::within;
 use crate::{Error, ErrorKind, Locks, Primitive, Release, Result};
 
@@ -240,8 +240,8 @@ impl AcquireAll {
         self.forget_early_contention();
         let mut answers: Vec<_> = group.iter().map(|_| None).collect();
         {
-            let entry = Entry { is_brief: self.wait == Wait::No, is_admitted: true };
-            let attempt = async |lock: &Lock| lock.lock_queue()?.acquire(Wait::No, entry).await;
+            let arrival = Arrival { is_brief: self.wait == Wait::No, is_admitted: true };
+            let attempt = async |lock: &Lock| lock.lock_queue()?.acquire(Wait::No, arrival).await;
             let mut attempts: Vec<_> = group.iter().map(|index| Box::pin(attempt(&self.locks[*index]))).collect();
             let all = poll_fn(|cx| {
                 for (attempt, answer) in attempts.iter_mut().zip(&mut answers).filter(|(_, answer)| answer.is_none()) {
@@ -352,7 +352,8 @@ impl AcquireAll {
         let clock = &self.engine.clock;
         let began = clock.now();
         loop {
-            let is_unconfirmed = |lock: &&Lock| lock.lock_queue().is_ok_and(|lock_queue| lock_queue.is_unconfirmed());
+            let is_unconfirmed =
+                |lock: &&Lock| lock.lock_queue().is_ok_and(|lock_queue| lock_queue.contention().is_unconfirmed());
             let Some(lock) = self.locks[start..].iter().find(is_unconfirmed) else { return Ok(()) };
             let error = Error::unavailable("the backend did not confirm the release that must precede a wait")
                 .with_advice("check that it is running and reachable")

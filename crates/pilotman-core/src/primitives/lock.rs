@@ -12,7 +12,7 @@ use super::guard::{Guard, Held};
 use super::job::Job;
 use super::run;
 use crate::clock::Time;
-use crate::engine::{Engine, Entry, LockQueue, Ownership, Wait};
+use crate::engine::{Arrival, Engine, LockQueue, Ownership, Wait};
 use crate::{Error, ErrorKind, Fencing, LockOptions, Name, Primitive, Result, Target};
 
 /// A named lock of any primitive. Clones are cheap and refer to the same lock.
@@ -173,7 +173,7 @@ impl Lock {
 
     /// Returns whether the lock was found to be taken at any time from `since` on.
     pub(crate) fn was_contended_since(&self, since: Time) -> bool {
-        self.lock_queue().is_ok_and(|lock_queue| lock_queue.was_contended_since(since))
+        self.lock_queue().is_ok_and(|lock_queue| lock_queue.contention().was_contended_since(since))
     }
 
     /// Returns whether the options ask a waiting caller to retry after this error.
@@ -183,12 +183,12 @@ impl Lock {
 
     /// Implements all acquire methods. Returns `None` if the lock is taken.
     pub(crate) async fn acquire_ownership(&self, wait: Wait) -> Result<Option<Ownership>> {
-        self.lock_queue()?.acquire(wait, Entry { is_brief: wait == Wait::No, is_admitted: false }).await
+        self.lock_queue()?.acquire(wait, Arrival { is_brief: wait == Wait::No, is_admitted: false }).await
     }
 
     /// Makes one attempt. Unlike [`Self::try_acquire`], it waits its turn behind the other work of this process.
     pub(super) async fn attempt_in_turn(&self) -> Result<Option<Guard>> {
-        Ok(self.lock_queue()?.acquire(Wait::No, Entry { is_brief: false, is_admitted: false }).await?.map(Guard))
+        Ok(self.lock_queue()?.acquire(Wait::No, Arrival { is_brief: false, is_admitted: false }).await?.map(Guard))
     }
 
     pub(crate) fn timed_out(&self, limit: Option<Duration>) -> Error {

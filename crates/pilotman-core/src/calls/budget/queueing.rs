@@ -17,6 +17,9 @@ use crate::select::until;
 use crate::sync::lock;
 use crate::{Error, Result};
 
+/// Even an idle pool takes a moment. So an error blames the pool only after a twentieth of the timeout.
+const POOL_MOMENT_DIVISOR: u32 = 20;
+
 /// How a call waits behind the other work of its process.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Queueing {
@@ -56,6 +59,7 @@ impl Latest {
 pub(super) struct Progress {
     /// When a request was last answered, or the pool last handed out a connection.
     pub(super) last_answer: Latest,
+    /// The number of waits for the program's pool that are in progress.
     pool_waits: AtomicUsize,
     /// When a wait for the pool last ended without a connection.
     last_pool_wait: Latest,
@@ -67,6 +71,7 @@ pub(super) struct Waits {
     queueing: Queueing,
     /// A longer patience that the backend has asked for, as a distance from [`Time::ZERO`].
     least_patience: Latest,
+    /// The number of waits that are in progress.
     count: AtomicUsize,
     /// When `count` last rose from zero.
     entered: Latest,
@@ -101,8 +106,7 @@ impl Pace {
         let now = self.clock.now();
         let has_line_moved = last_answer > since;
         let silence = now.since(last_answer);
-        // Even an idle pool takes a moment.
-        let moment = if has_line_moved { timeout / 20 } else { Duration::ZERO };
+        let moment = if has_line_moved { timeout / POOL_MOMENT_DIVISOR } else { Duration::ZERO };
         let error = if self.last_pool_wait() > self.progress.last_answer.get().after(moment) {
             Error::unavailable("the pool has no connection").with_advice(
                 "give the locks a small pool of their own, or take each lock before its connection; \
@@ -137,7 +141,11 @@ impl Call {
             return start.after(self.timeout);
         }
         let start = start.max(self.pace.progress.last_answer.get());
-        self.pace.last_pool_wait().after(self.timeout).min(start.after(self.patience())).max(start.after(self.timeout))
+        let usual_end = start.after(self.timeout);
+        // The timeout stands still while this process waits for its pool, but only within the call's patience.
+        let end_after_pool = self.pace.last_pool_wait().after(self.timeout);
+        let patience_end = start.after(self.patience());
+        usual_end.max(end_after_pool.min(patience_end))
     }
 
     /// Returns how much later the call may end for its waits.
@@ -188,9 +196,13 @@ impl Call {
         lock(&self.slot).is_some()
     }
 
+    /// Gives the call's slot back, if it still has one.
     pub(crate) fn free_slot(&self, is_answered: bool) {
         let slot = lock(&self.slot).take();
-        slot.into_iter().for_each(|mut slot| slot.is_answered = is_answered);
+        if let Some(mut slot) = slot {
+            slot.is_answered = is_answered;
+            drop(slot);
+        }
     }
 }
 
@@ -215,7 +227,9 @@ impl<'a> InLine<'a> {
         if call.waits.count.fetch_add(1, Ordering::Relaxed) == 0 {
             call.waits.entered.advance(call.pace.clock.now());
         }
-        call.pace.progress.pool_waits.fetch_add(is_for_pool.into(), Ordering::Relaxed);
+        if is_for_pool {
+            call.pace.progress.pool_waits.fetch_add(1, Ordering::Relaxed);
+        }
         Self { call, is_for_pool, is_served: false }
     }
 }
@@ -223,7 +237,7 @@ impl<'a> InLine<'a> {
 impl Drop for InLine<'_> {
     fn drop(&mut self) {
         let Call { waits, pace, .. } = self.call;
-        let progress = &self.call.pace.progress;
+        let progress = &pace.progress;
         let now = pace.clock.now();
         if self.is_for_pool {
             let latest = if self.is_served { &progress.last_answer } else { &progress.last_pool_wait };
@@ -275,7 +289,9 @@ impl Budget {
     /// Lets even a single attempt wait this long for the program's pool.
     #[doc(hidden)]
     pub fn allow_patience(&self, patience: Duration) {
-        self.0.iter().for_each(|call| call.waits.least_patience.advance(Time::ZERO.after(patience)));
+        if let Some(call) = &self.0 {
+            call.waits.least_patience.advance(Time::ZERO.after(patience));
+        }
     }
 
     /// Returns when the caller arrived, if this is its first request.
@@ -286,7 +302,9 @@ impl Budget {
 
     /// Reports an answer to a request that others may be waiting behind.
     pub(crate) fn note_progress(&self, now: Time) {
-        self.0.iter().for_each(|call| call.pace.progress.last_answer.advance(now));
+        if let Some(call) = &self.0 {
+            call.pace.progress.last_answer.advance(now);
+        }
     }
 
     pub(crate) fn is_urgent(&self) -> bool {

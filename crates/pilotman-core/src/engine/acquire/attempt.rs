@@ -85,13 +85,13 @@ impl AttemptGuard {
     /// Records a refusal. Only an attempt that waits may have left something at the backend.
     pub(crate) fn refused(&mut self) {
         self.is_armed = self.attempt.waits;
-        self.lock_queue.contention.record(|state| state.refused(self.id()));
+        self.lock_queue.name_state.record(|state| state.refused(self.id()));
     }
 
     /// Disarms the guard of a failed attempt that is known to have left nothing. Returns its queue ticket, if any.
     pub(crate) fn disarm(mut self) -> Option<u64> {
         self.is_armed = false;
-        self.lock_queue.contention.record(|state| state.failed(self.id()));
+        self.lock_queue.name_state.record(|state| state.failed(self.id()));
         self.reserved_ticket()
     }
 
@@ -104,7 +104,7 @@ impl AttemptGuard {
 
     /// Records that a request is being sent, which may take the lock even if no reply arrives.
     pub(crate) fn begin_request(&self, is_for_wait: bool) {
-        self.lock_queue.contention.record(|state| state.sent(self.id(), is_for_wait, self.sent));
+        self.lock_queue.name_state.record(|state| state.sent(self.id(), is_for_wait, self.sent));
     }
 
     /// Restarts the operation timeout after a reply from the backend.
@@ -126,17 +126,17 @@ impl AttemptGuard {
         let engine = &lock_queue.engine;
         let is_brief = caller.as_ref().is_some_and(|caller| caller.is_brief);
         let now = engine.clock.now();
-        let mut slot = slot.or_else(|| lock_queue.try_admit(now, now));
+        let mut slot = slot.or_else(|| lock_queue.admission().try_admit(now, now));
         if slot.is_none() && engine.admission.is_some() {
             let since = caller.as_ref().map_or(now, |caller| caller.since);
-            let admitted = Box::pin(lock_queue.admit(since, Wait::No, is_brief));
+            let admitted = Box::pin(lock_queue.admission().admit(since, Wait::No, is_brief));
             if let Either::First(admitted) = either(pin!(admitted), pin!(lock_queue.left(caller.as_deref_mut()))).await
             {
                 slot = admitted.map_err(|error| error.no_effect(true))?;
             }
         }
         if let Some(ready) = engine.backend.ready() {
-            let ready = ready.await.inspect_err(|error| lock_queue.report_silence(error));
+            let ready = ready.await.inspect_err(|error| lock_queue.admission().report_silence(error));
             ready.map_err(|error| lock_queue.add_context(error).no_effect(true))?;
         }
         if caller.as_ref().map_or_else(|| lock_queue.queue().len() == 0, |caller| caller.answer.is_closed()) {
@@ -199,7 +199,7 @@ impl AttemptGuard {
     pub(crate) fn abandon_in_background(mut self, error: &Error) {
         self.may_be_granted = !error.has_no_effect();
         if !self.may_be_granted {
-            self.lock_queue.contention.record(|state| state.failed(self.id()));
+            self.lock_queue.name_state.record(|state| state.failed(self.id()));
         }
     }
 }
@@ -213,7 +213,7 @@ impl Drop for AttemptGuard {
         if self.is_armed {
             self.lock_queue.abandon(self.attempt.clone(), self.may_be_granted);
         } else {
-            self.lock_queue.contention.record(|state| state.settled(self.id()));
+            self.lock_queue.name_state.record(|state| state.settled(self.id()));
         }
         self.unreserve();
     }

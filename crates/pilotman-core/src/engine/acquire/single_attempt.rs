@@ -18,7 +18,7 @@ use crate::{Error, Result};
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(250);
 
 /// The state of a call that doesn't wait.
-pub(crate) enum Step {
+pub(crate) enum SingleAttempt {
     Ask(AttemptGuard),
     /// The backend has refused, which may not prove a rival. A caller's own system call has no guard.
     Refused(Option<AttemptGuard>),
@@ -29,7 +29,7 @@ impl LockQueue {
     /// Asks until the lock is granted or a refusal proves a rival. A `caller` gets one operation timeout for that.
     pub(crate) async fn conclude(
         self: &Arc<Self>,
-        mut step: Step,
+        mut step: SingleAttempt,
         mut caller: Option<&mut Waiter>,
         mut slot: Option<AttemptSlot>,
     ) -> Result<Option<Ownership>> {
@@ -38,21 +38,23 @@ impl LockQueue {
         let since = caller.as_ref().map_or_else(|| engine.clock.now(), |caller| caller.since);
         loop {
             let mut refused = match step {
-                Step::Done(answer) => return Ok(answer),
-                Step::Refused(refused) => refused,
-                Step::Ask(attempt) => {
+                SingleAttempt::Done(answer) => return Ok(answer),
+                SingleAttempt::Refused(refused) => refused,
+                SingleAttempt::Ask(attempt) => {
                     step = self.ask(attempt, caller.as_deref_mut(), slot.take()).await?;
                     continue;
                 }
             };
-            refused.iter_mut().for_each(AttemptGuard::unreserve);
+            if let Some(attempt) = &mut refused {
+                attempt.unreserve();
+            }
             let deadline = *deadline.get_or_insert(engine.clock.now().after(self.spec.operation_timeout()));
             let has_rival = async {
                 loop {
-                    let changed = self.contention.changed.notified();
-                    match self.judge_refusal(refused.as_ref().map(AttemptGuard::id), since) {
+                    let changed = self.name_state.changed.notified();
+                    match self.contention().judge_refusal(refused.as_ref().map(AttemptGuard::id), since) {
                         Refusal::Rival => return true,
-                        Refusal::AskAgain if !self.has_stray(since) => return false,
+                        Refusal::AskAgain if !self.contention().has_stray(since) => return false,
                         Refusal::AskAgain | Refusal::NotYetKnown => changed.await,
                     }
                 }
@@ -65,10 +67,10 @@ impl LockQueue {
             let error = self.add_context(Error::unsettled());
             match caller {
                 Some(_) if engine.clock.now() >= deadline => return Err(error),
-                None if self.failure_since(since).is_none() => self.note_failure(error),
+                None if self.contention().failure_since(since).is_none() => self.contention().note_failure(error),
                 _ => {}
             }
-            step = Step::Ask(AttemptGuard::new(self, false));
+            step = SingleAttempt::Ask(AttemptGuard::new(self, false));
         }
     }
 
@@ -79,11 +81,11 @@ impl LockQueue {
         mut attempt: AttemptGuard,
         mut caller: Option<&mut Waiter>,
         slot: Option<AttemptSlot>,
-    ) -> Result<Step> {
+    ) -> Result<SingleAttempt> {
         let (grant, sent) = match attempt.try_once(caller.as_deref_mut(), slot).await {
-            Ok(None) => return Ok(Step::Done(None)),
+            Ok(None) => return Ok(SingleAttempt::Done(None)),
             Ok(Some(Outcome::Granted(grant))) => (grant, attempt.sent()),
-            Ok(Some(Outcome::Contended { .. })) => return Ok(Step::Refused(Some(attempt))),
+            Ok(Some(Outcome::Contended { .. })) => return Ok(SingleAttempt::Refused(Some(attempt))),
             Err(error) => {
                 attempt.abandon(&error).await;
                 return Err(error);
@@ -104,41 +106,45 @@ impl LockQueue {
             self.changed.notify_one();
         }
         let ownership = self.grant(attempt, grant, sent);
-        let Some(waiter) = waiter else { return ownership.map(Some).map(Step::Done) };
+        let Some(waiter) = waiter else { return ownership.map(Some).map(SingleAttempt::Done) };
         let failure = ownership.as_ref().err().filter(|_| caller.is_some()).cloned();
         send_grant(self, waiter, ownership, sent);
-        failure.map_or(Ok(()), Err)?;
+        if let Some(error) = failure {
+            return Err(error);
+        }
         // An earlier waiter got the grant, but a shared lock may have room for the caller too.
-        Ok(if caller.is_none() || self.is_held_here() {
-            Step::Done(None)
+        Ok(if caller.is_none() || self.contention().is_held_here() {
+            SingleAttempt::Done(None)
         } else {
-            Step::Ask(AttemptGuard::new(self, false))
+            SingleAttempt::Ask(AttemptGuard::new(self, false))
         })
     }
 
     /// Finds out whether the waiters have a rival. Does nothing if a probe is in flight.
     pub(crate) fn probe_in_background(self: &Arc<Self>) {
-        if self.with_state(|lock| std::mem::replace(&mut lock.is_probing, true)) {
+        if !self.contention().begin_probe() {
             return;
         }
         let probe = ProbeGuard(self.clone());
         let spawned = self.engine.spawn(async move {
             // A grant that no waiter took is dropped, which releases it.
-            if let Err(error) = probe.0.conclude(Step::Ask(AttemptGuard::new(&probe.0, false)), None, None).await {
-                probe.0.note_failure(error);
+            if let Err(error) =
+                probe.0.conclude(SingleAttempt::Ask(AttemptGuard::new(&probe.0, false)), None, None).await
+            {
+                probe.0.contention().note_failure(error);
             }
         });
         if let Err(error) = spawned {
-            self.note_failure(self.add_context(error));
+            self.contention().note_failure(self.add_context(error));
         }
     }
 }
 
-/// Clears `is_probing` on drop.
+/// Ends the probe on drop.
 struct ProbeGuard(Arc<LockQueue>);
 
 impl Drop for ProbeGuard {
     fn drop(&mut self) {
-        self.0.with_state(|lock| lock.is_probing = false);
+        self.0.contention().end_probe();
     }
 }

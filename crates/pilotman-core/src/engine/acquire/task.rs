@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::attempt::AttemptGuard;
-use super::single_attempt::Step;
+use super::single_attempt::SingleAttempt;
 use crate::backend::{Attempt, Grant, Outcome, SHORT_OUTAGE, Watch, next_pause};
 use crate::calls::admission::AttemptSlot;
 use crate::calls::budget::{Call, CallKind, Queueing};
@@ -77,7 +77,7 @@ enum Round {
     /// Nobody needs the acquire task any longer.
     Unwanted,
     /// The wait may hold the lock without knowing it.
-    Suspected,
+    MustAbandon,
 }
 
 /// What the acquire task knows about the latest outage.
@@ -98,7 +98,7 @@ impl AcquireTask {
         loop {
             if !self.lock_queue.queue().needs_task() {
                 self.ended = true;
-                return self.lock_queue.contention.changed.notify_waiters();
+                return self.lock_queue.name_state.changed.notify_waiters();
             }
             if let Some(until) = self.lock_queue.yields_until(&*clock) {
                 slot = None;
@@ -108,7 +108,7 @@ impl AcquireTask {
             }
             let round_began = clock.now();
             let since = self.lock_queue.queue().first_waiter().map_or(round_began, |waiter| waiter.since);
-            slot = slot.or_else(|| self.lock_queue.try_admit(since, round_began));
+            slot = slot.or_else(|| self.lock_queue.admission().try_admit(since, round_began));
             if slot.is_none() && self.lock_queue.engine.admission.is_some() {
                 slot = Box::pin(self.wait_for_slot(since, &mut outage)).await;
                 continue;
@@ -128,7 +128,7 @@ impl AcquireTask {
             match round {
                 Ok(Round::Granted(grant, sent)) => self.deliver(attempt.granted(), grant, sent),
                 Ok(Round::Unwanted) => {}
-                Ok(Round::Suspected) => {
+                Ok(Round::MustAbandon) => {
                     attempt.begin_request(true);
                     drop(attempt);
                     Box::pin(self.poll(Duration::ZERO, &mut outage)).await;
@@ -146,7 +146,7 @@ impl AcquireTask {
 
     /// Waits in the first waiter's place. Returns `None` if the waiters have left or failed, or the server is silent.
     async fn wait_for_slot(&self, since: Time, outage: &mut Outage) -> Option<AttemptSlot> {
-        let error = match self.while_needed(self.lock_queue.admit(since, Wait::Forever, false)).await? {
+        let error = match self.while_needed(self.lock_queue.admission().admit(since, Wait::Forever, false)).await? {
             Ok(slot) => return slot,
             Err(error) => error,
         };
@@ -163,7 +163,7 @@ impl AcquireTask {
         let lock_queue = &self.lock_queue;
         let now = lock_queue.engine.clock.now();
         let waits_since = lock_queue.queue().first_waiter().map_or(now, |waiter| waiter.since);
-        let has_seen_rival = lock_queue.note_outage(error.clone(), waits_since);
+        let has_seen_rival = lock_queue.contention().note_outage(error.clone(), waits_since);
         if has_seen_rival {
             outage.retry_until = now.after(SHORT_OUTAGE);
         }
@@ -192,13 +192,14 @@ impl AcquireTask {
                 return;
             }
             match lock_queue.ask(AttemptGuard::new(lock_queue, false), None, None).await {
-                Ok(Step::Refused(attempt)) => {
-                    if lock_queue.judge_refusal(attempt.as_ref().map(AttemptGuard::id), began) != Refusal::Rival
+                Ok(SingleAttempt::Refused(attempt)) => {
+                    if lock_queue.contention().judge_refusal(attempt.as_ref().map(AttemptGuard::id), began)
+                        != Refusal::Rival
                         && std::mem::take(&mut may_probe)
                     {
                         lock_queue.probe_in_background();
                     }
-                    if clock.now() >= began.after(period) && lock_queue.was_contended_since(began) {
+                    if clock.now() >= began.after(period) && lock_queue.contention().was_contended_since(began) {
                         return;
                     }
                 }
@@ -214,7 +215,7 @@ impl AcquireTask {
     /// failing stay queued and get a new attempt.
     async fn fail(&self, attempt: AttemptGuard, error: &Error, round_began: Time) {
         let engine = &self.lock_queue.engine;
-        self.lock_queue.report_silence(error);
+        self.lock_queue.admission().report_silence(error);
         // Assume that the failing request was sent one request timeout ago, but not before the round began.
         let failing_since = engine.clock.now().before(self.lock_queue.spec.operation_timeout()).max(round_began);
         let waiters = self.lock_queue.queue().drain_while(|waiter| waiter.since <= failing_since);
@@ -272,21 +273,21 @@ impl AcquireTask {
         };
         call.free_slot(matches!(granted, Some(Ok(_))));
         let Some(grant) = granted.transpose()? else {
-            return Ok(if lock_queue.is_wait_suspected() { Round::Suspected } else { Round::Unwanted });
+            return Ok(if lock_queue.contention().must_abandon_wait() { Round::MustAbandon } else { Round::Unwanted });
         };
-        if !lock_queue.was_contended_since(sent) {
+        if !lock_queue.contention().was_contended_since(sent) {
             call.measure();
         }
         Ok(Round::Granted(grant, sent))
     }
 
-    /// Runs `work` until no grant is needed any more, or the wait is suspected.
+    /// Runs `work` until no grant is needed any more, or the wait must be abandoned.
     async fn while_needed<F: Future>(&self, work: F) -> Option<F::Output> {
         let mut work = pin!(work);
         loop {
             match either(work.as_mut(), pin!(self.lock_queue.changed.notified())).await {
                 Either::First(done) => return Some(done),
-                Either::Second(()) if self.needs_grant() && !self.lock_queue.is_wait_suspected() => {}
+                Either::Second(()) if self.needs_grant() && !self.lock_queue.contention().must_abandon_wait() => {}
                 Either::Second(()) => return None,
             }
         }
@@ -307,7 +308,7 @@ impl AcquireTask {
                 Some(Outcome::Granted(grant)) => return Ok(Round::Granted(grant, attempt.sent())),
                 Some(Outcome::Contended { retry_after }) => retry_after,
             };
-            lock_queue.judge_refusal(Some(attempt.id()), Time::ZERO);
+            lock_queue.contention().judge_refusal(Some(attempt.id()), Time::ZERO);
             lock_queue.log_first_waiter();
             // A new watch misses earlier changes, so try again right after creating it.
             if can_watch && watch.is_none() {

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::Result;
 use crate::clock::{Sleep, Time};
 use crate::engine::{LockQueue, Wait};
+use crate::{Error, Result};
 
 /// The first probe is sent after a quarter of the timeout or after this delay, whichever is shorter. A probe is a real
 /// attempt and can briefly take a permit, so it shouldn't be sent needlessly. The delay gives a slow server time to
@@ -58,6 +58,21 @@ impl TimeLimit {
         Self { limit, since, ends, grace_ends: ends.after(GRACE), timer, probe_interval, evidence }
     }
 
+    /// Returns the error for a wait that timed out with no evidence of contention.
+    fn no_answer(&self, lock_queue: &LockQueue) -> Error {
+        let contention = lock_queue.contention();
+        let bottleneck = || {
+            let of_wait = contention.wait().and_then(|wait| wait.call.queue_error());
+            of_wait.or_else(|| lock_queue.admission().bottleneck(self.since))
+        };
+        let error = contention.failure_since(self.since).or_else(|| bottleneck().map(Error::silent));
+        lock_queue.add_context(error.unwrap_or_else(|| {
+            Error::unavailable(format!("the backend gave no answer within {:?}", self.limit))
+                .with_advice("check that it is running and reachable, or use a longer timeout")
+                .silent()
+        }))
+    }
+
     /// Resolves at the timeout: to `Ok` if the lock was found to be held, and to an error otherwise.
     pub(crate) fn poll(&mut self, lock_queue: &Arc<LockQueue>, cx: &mut Context<'_>) -> Poll<Result<()>> {
         let clock = &lock_queue.engine.clock;
@@ -65,8 +80,8 @@ impl TimeLimit {
             std::task::ready!(Pin::new(&mut self.timer).poll(cx));
             let now = clock.now();
             // The last refusal says nothing if the waiters' attempt has been unable to ask for long.
-            let is_stuck = || lock_queue.wait().is_some_and(|wait| wait.call.is_stuck_in_line());
-            if lock_queue.is_contended_since(self.since) && !is_stuck() {
+            let is_stuck = || lock_queue.contention().wait().is_some_and(|wait| wait.call.is_stuck_in_line());
+            if lock_queue.contention().is_contended_since(self.since) && !is_stuck() {
                 self.evidence = Evidence::Contended;
             } else if self.evidence == Evidence::Contended {
                 // The wait at the backend has failed since, and the holder may be long gone.
@@ -83,7 +98,7 @@ impl TimeLimit {
                     self.grace_ends
                 }
                 Evidence::Asked if now >= self.grace_ends => {
-                    return Poll::Ready(Err(lock_queue.no_answer(self.since, self.limit)));
+                    return Poll::Ready(Err(self.no_answer(lock_queue)));
                 }
                 Evidence::Asked if now >= self.ends => self.grace_ends,
                 Evidence::Nothing | Evidence::Asked => {
@@ -92,7 +107,7 @@ impl TimeLimit {
                     // acquire task, unless the timeout would come before that task has an answer.
                     let timeout = lock_queue.engine.operation_timeout();
                     if lock_queue.yields_until(&**clock).is_none_or(|until| until.after(timeout) >= self.ends)
-                        && !lock_queue.is_racing_since(now.before(self.probe_interval))
+                        && !lock_queue.contention().is_racing_since(now.before(self.probe_interval))
                     {
                         lock_queue.probe_in_background();
                     }

@@ -12,20 +12,18 @@
 //! 2. A request's [`Proof`] is the weakest of all strays that have overlapped it. So it never grows.
 //! 3. A refusal shows a rival only as far as that proof goes, and only once no earlier request awaits its reply. The
 //!    exceptions are a rival that the server has named, and a caller in this process that holds the lock.
-//! 4. What a lock has [seen](LockState::seen) grows with each such refusal, and ends when its wait fails, because the
+//! 4. What a lock has [seen](LockState::see) grows with each such refusal, and ends when its wait fails, because the
 //!    rival may then leave unnoticed.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use foldhash::HashMap;
 
+use super::lock_state::{LockState, WaitState};
+use crate::Primitive;
 use crate::backend::AttemptId;
-use crate::calls::budget::Call;
 use crate::clock::Time;
-use crate::engine::Hold;
-use crate::{Error, Primitive};
 
 /// How long a stray is remembered after it has lapsed. It outlasts the retries of a job.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
@@ -60,7 +58,7 @@ impl Proof {
 }
 
 /// The latest request of an attempt.
-struct Request {
+struct LatestRequest {
     id: AttemptId,
     is_for_wait: bool,
     is_answered: bool,
@@ -100,91 +98,33 @@ impl Stray {
     }
 }
 
-/// The attempt that waits in the backend's queue.
-#[derive(Clone)]
-pub(crate) struct Wait {
-    pub(crate) id: AttemptId,
-    pub(crate) call: Arc<Call>,
-    pub(crate) state: WaitState,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WaitState {
-    Unreported,
-    Refused,
-    /// No rival explains the wait, so the server may have granted it in a reply that was lost.
-    Doubtful,
-    /// A doubtful wait may be why another attempt was refused. The acquire task must abandon it to find out.
-    Suspected,
-}
-
-/// The part of the state that belongs to one primitive with one set of options.
-#[derive(Default)]
-pub(crate) struct LockState {
-    /// `None` once the lock is closed, and its place is free.
-    primitive: Option<Primitive>,
-    /// The number of holds that a caller has, or is about to get.
-    pub(crate) holds: u32,
-    /// The latest rival that has been seen.
-    pub(crate) seen: Proof,
-    /// What had been seen before a failure that the backend retries by itself.
-    pub(crate) seen_before_failure: Proof,
-    /// The time and error of the last failed attempt.
-    pub(crate) failure: Option<(Time, Error)>,
-    /// Boxed, because most locks never wait.
-    pub(crate) wait: Option<Box<Wait>>,
-    /// Whether a *probe* is in flight: an extra attempt that shows whether the lock is taken.
-    pub(crate) is_probing: bool,
-    /// The holds whose next token is on its way, by the ticket of the waiter that gets them.
-    pub(crate) hand_offs: Vec<(u64, Weak<Hold>)>,
-}
-
-impl LockState {
-    pub(crate) fn see(&mut self, proof: Proof, now: Time) {
-        self.seen = self.seen.max(proof.min(Proof::Until(now.after(Duration::from_nanos(1)))));
-    }
-
-    /// Stops counting the rivals seen so far. Returns whether there was one.
-    pub(crate) fn forget_rivals(&mut self) -> bool {
-        self.seen_before_failure = self.seen_before_failure.max(self.seen);
-        std::mem::take(&mut self.seen) != Proof::Nothing
-    }
-
-    pub(crate) fn is_at_hold_limit(&self) -> bool {
-        self.primitive.and_then(Primitive::limit).is_some_and(|limit| self.holds >= limit)
-    }
-
-    pub(crate) fn wait_state(&self) -> Option<WaitState> {
-        self.wait.as_ref().map(|wait| wait.state)
-    }
-
-    pub(crate) fn set_wait(&mut self, state: WaitState) {
-        self.wait.iter_mut().for_each(|wait| wait.state = state);
-    }
-}
-
 /// See the [module](self).
 #[derive(Default)]
 pub(crate) struct NameState {
     /// Nearly every name has at most one, for which a map would take four times the memory.
-    requests: Vec<Request>,
+    requests: Vec<LatestRequest>,
     strays: HashMap<AttemptId, Stray>,
     /// The strays, weakest first. A name can have thousands while its readers release.
     by_proof: BTreeSet<(Proof, AttemptId)>,
     /// Orders requests and replies.
     sequence: u64,
-    pub(crate) locks: Vec<LockState>,
+    /// The locks of this name. Each knows its *place* here.
+    locks: Vec<LockState>,
 }
 
 impl NameState {
     /// Adds a lock, and returns its place in `locks`. Replacing its [`LockState`] with the default closes it.
     pub(crate) fn open(&mut self, primitive: Primitive) -> usize {
-        let place = self.locks.iter().position(|lock| lock.primitive.is_none()).unwrap_or(self.locks.len());
+        let place = self.locks.iter().position(|lock| lock.primitive().is_none()).unwrap_or(self.locks.len());
         // Nearly every name has one lock, so don't reserve room for more at first.
         self.locks.reserve_exact(usize::from(self.locks.is_empty()));
         self.locks.resize_with(self.locks.len().max(place + 1), LockState::default);
-        self.locks[place].primitive = Some(primitive);
+        self.locks[place] = LockState::new(primitive);
         place
+    }
+
+    pub(super) fn lock(&mut self, place: usize) -> &mut LockState {
+        &mut self.locks[place]
     }
 
     /// Records a request that may be granted.
@@ -194,7 +134,14 @@ impl NameState {
         let proof = self.proof_at(now, is_for_wait);
         self.requests.retain(|request| request.id != id);
         self.requests.reserve_exact(usize::from(self.requests.is_empty()));
-        self.requests.push(Request { id, is_for_wait, is_answered: false, sequence, proof, is_rival_shown: false });
+        self.requests.push(LatestRequest {
+            id,
+            is_for_wait,
+            is_answered: false,
+            sequence,
+            proof,
+            is_rival_shown: false,
+        });
     }
 
     /// Records a reply that holds nothing.
@@ -208,13 +155,17 @@ impl NameState {
 
     /// Records that the server's reply names another holder.
     pub(crate) fn rival_shown(&mut self, id: AttemptId) {
-        self.requests.iter_mut().filter(|request| request.id == id).for_each(|request| request.is_rival_shown = true);
+        if let Some(request) = self.requests.iter_mut().find(|request| request.id == id) {
+            request.is_rival_shown = true;
+        }
     }
 
     /// Records a failed request that holds nothing now, but may have held the lock for a moment.
     pub(crate) fn failed(&mut self, id: AttemptId) {
         if self.is_asking(id) {
-            self.requests.iter_mut().for_each(|request| request.proof = Proof::Nothing);
+            for request in &mut self.requests {
+                request.proof = Proof::Nothing;
+            }
         }
         self.refused(id);
     }
@@ -244,20 +195,27 @@ impl NameState {
     /// Records that a request has become a hold or has left nothing, or that a stray is undone.
     pub(crate) fn settled(&mut self, id: AttemptId) {
         self.requests.retain(|request| request.id != id);
-        self.strays.remove(&id).map(|stray| self.by_proof.remove(&(stray.proof, id)));
+        if let Some(stray) = self.strays.remove(&id) {
+            self.by_proof.remove(&(stray.proof, id));
+        }
     }
 
     /// Decides what the refusal of the request `id` means to a call that began at `since`, and lets `lock` see the
     /// rival. Without an `id`, only this client's holds count.
     pub(crate) fn judge(&mut self, lock: usize, id: Option<AttemptId>, since: Time, now: Time) -> Refusal {
         let wait = self.locks[lock].wait_state();
-        let id = id.filter(|_| wait != Some(WaitState::Suspected));
+        // Until that wait is abandoned, it may explain any refusal.
+        let id = id.filter(|_| wait != Some(WaitState::MustAbandon));
         let Some(proof) = id.map_or(Some(Proof::Nothing), |id| self.proof_of(id)) else { return Refusal::NotYetKnown };
-        let is_held_here = (proof != Proof::Certain || wait == Some(WaitState::Doubtful)) && self.is_held_here(lock);
+        // A holder in this process is a rival too. Look for one only if the refusal leaves a doubt.
+        let is_held_here = (proof != Proof::Certain || wait == Some(WaitState::Unexplained)) && self.is_held_here(lock);
         let lock = &mut self.locks[lock];
         let proof = if is_held_here { Proof::Certain } else { proof };
-        if !is_held_here && wait == Some(WaitState::Doubtful) {
-            lock.set_wait(if proof.covers(since) { WaitState::Suspected } else { WaitState::Doubtful });
+        if !is_held_here && wait == Some(WaitState::Unexplained) {
+            // No stray explains this refusal, so the lock belongs to a rival or to our own wait.
+            if proof.covers(since) {
+                lock.set_wait(WaitState::MustAbandon);
+            }
             return Refusal::AskAgain;
         }
         lock.see(proof, now);
@@ -282,9 +240,9 @@ impl NameState {
 
     /// Returns whether this client's own holds keep a new caller from acquiring `lock`, whatever their options.
     pub(crate) fn is_held_here(&self, lock: usize) -> bool {
-        let Some(wanted) = self.locks[lock].primitive else { return false };
-        let blocking = self.locks.iter().filter(|lock| lock.primitive.is_some_and(|held| excludes(held, wanted)));
-        blocking.map(|lock| lock.holds).sum::<u32>() >= wanted.limit().unwrap_or(1)
+        let Some(wanted) = self.locks[lock].primitive() else { return false };
+        let blocking = self.locks.iter().filter(|lock| lock.primitive().is_some_and(|held| excludes(held, wanted)));
+        blocking.map(LockState::holds).sum::<u32>() >= wanted.limit().unwrap_or(1)
     }
 
     pub(crate) fn is_asking(&self, id: AttemptId) -> bool {
@@ -323,7 +281,7 @@ fn excludes(held: Primitive, wanted: Primitive) -> bool {
 mod tests {
     use super::Refusal::{AskAgain, NotYetKnown, Rival};
     use super::*;
-    use crate::calls::budget::{CallKind, Pace};
+    use crate::calls::budget::{Call, CallKind, Pace};
     use crate::clock::ManualClock;
 
     const OWN: AttemptId = AttemptId(1);
@@ -350,8 +308,8 @@ mod tests {
     fn refusal_without_a_stray_shows_a_rival_until_the_wait_fails() {
         let (mut state, lock) = mutex();
         assert_eq!(refusal(&mut state, lock, false, 10), Rival);
-        assert_eq!([10, 11].map(|since| state.locks[lock].seen.covers(at(since))), [true, false]);
-        assert!(state.locks[lock].forget_rivals() && !state.locks[lock].seen.covers(at(0)));
+        assert_eq!([10, 11].map(|since| state.locks[lock].has_seen_rival_since(at(since))), [true, false]);
+        assert!(state.locks[lock].forget_rivals() && !state.locks[lock].has_seen_rival_since(at(0)));
     }
 
     #[test]
@@ -404,18 +362,22 @@ mod tests {
     fn own_hold_is_a_rival_to_each_lock_that_it_excludes() {
         let mut state = NameState::default();
         let [read, write, mutex] = [Primitive::Read, Primitive::Write, Primitive::Mutex].map(|it| state.open(it));
-        state.locks[read].holds += 1;
+        state.locks[read].add_hold();
         state.given_up(OTHER, Stray::undoing(at(30)), at(5));
         assert_eq!([read, write, mutex].map(|lock| refusal(&mut state, lock, false, 10)), [AskAgain, Rival, AskAgain]);
     }
 
     #[test]
-    fn refusal_beside_a_doubtful_wait_makes_it_suspected() {
+    fn refusal_beside_an_unexplained_wait_has_that_wait_abandoned() {
         let (mut state, lock) = mutex();
         let call = Call::new(&Pace::new(ManualClock::new()), CallKind::Unlimited, Duration::MAX);
-        state.locks[lock].wait = Some(Box::new(Wait { id: OTHER, call, state: WaitState::Doubtful }));
+        state.locks[lock].begin_wait(OTHER, call);
+        state.locks[lock].set_wait(WaitState::Unexplained);
         assert_eq!(refusal(&mut state, lock, false, 10), AskAgain);
-        assert!(state.locks[lock].wait_state() == Some(WaitState::Suspected) && !state.locks[lock].seen.covers(at(0)));
+        assert!(
+            state.locks[lock].wait_state() == Some(WaitState::MustAbandon)
+                && !state.locks[lock].has_seen_rival_since(at(0))
+        );
     }
 
     #[test]

@@ -36,7 +36,7 @@ impl LockQueue {
             return Err(self.add_context(error.with_advice("use a longer lease")));
         }
         let hold = Arc::new(Hold::new(self.clone(), holding, deadline, needs_token));
-        self.with_state(|lock| lock.holds += 1);
+        self.contention().hold_began();
         if engine.adapter.always_sends_events {
             engine.subscribe(&hold);
         }

@@ -108,7 +108,7 @@ impl Ownership {
         }
         lock_queue.metrics.held(self.since, &*hold.engine().clock);
         hold.remove_from_gauge();
-        lock_queue.hold_ended(&hold, true);
+        lock_queue.contention().hold_ended(&hold, true);
         lock_queue.unregister(&hold);
         lock_queue.update(Queue::returned);
         hold.engine().close_backend_if_unused();
@@ -188,7 +188,7 @@ impl Ownership {
         status.released = !matches!(step, ReleaseStep::Next(_));
         drop(status);
         let had_holder = !matches!(step, ReleaseStep::Next(_))
-            && lock_queue.hold_ended(&hold, self.is_received || self.is_handed_off);
+            && lock_queue.contention().hold_ended(&hold, self.is_received || self.is_handed_off);
         // Wakers and tracing subscribers run arbitrary code, so no mutex may be held here.
         drop(wakers);
         if let Some(alarm) = limit_alarm {
@@ -248,7 +248,7 @@ fn hand_off(ownership: Ownership, next: Ticketed<Waiter>) {
     // Make `close` and the exit wait: if the waiter leaves in the meantime, the hold still has to be released.
     let exit_delay = if hold.engine().adapter.releases_inline { None } else { hold.engine().delay_exit() };
     let pending = hold.engine().delay(exit_delay);
-    hold.lock_queue().with_state(|lock| lock.hand_offs.push((next.0, Arc::downgrade(&hold))));
+    hold.lock_queue().contention().begin_hand_off(next.0, &hold);
     let finish = |token| {
         finish_hand_off(ownership, next, token);
         drop(pending);
@@ -283,7 +283,7 @@ pub(crate) fn send_grant(
 /// Sends the hold and its new token to the waiter. If creating the token failed, requeues the waiter and releases the
 /// hold.
 fn finish_hand_off(mut ownership: Ownership, next: Ticketed<Waiter>, token: Result<u64>) {
-    ownership.hold().lock_queue().with_state(|lock| lock.hand_offs.retain(|(ticket, _)| *ticket != next.0));
+    ownership.hold().lock_queue().contention().end_hand_off(next.0);
     // The lease may have run out while the token was on its way.
     let loss = ownership.hold().lease.status().loss.clone();
     let error = match loss.map_or(token, |reason| Err(Error::lost(reason))) {

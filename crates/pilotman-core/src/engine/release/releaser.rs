@@ -1,4 +1,4 @@
-//! Releases dropped guards and abandons cancelled attempts in the background. Jobs that pile up while the I/O thread is
+//! Releases dropped guards and abandons cancelled attempts in the background. Cleanups that pile up while the I/O thread is
 //! busy are sent as a batch.
 
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 /// The queue of background releases. Also counts the work that `close` waits for.
 #[derive(Default)]
 pub(crate) struct Releaser {
-    queued: Mutex<Jobs>,
+    queued: Mutex<Cleanups>,
     in_flight: Arc<WaitGroup>,
     /// The number of releases that have no final reply yet. During a retry, the lock queue no longer counts the hold.
     pub(crate) running: AtomicUsize,
@@ -42,8 +42,8 @@ pub(crate) struct Releaser {
 }
 
 #[derive(Default)]
-struct Jobs {
-    jobs: Vec<Job>,
+struct Cleanups {
+    cleanups: Vec<Cleanup>,
     is_flush_scheduled: bool,
 }
 
@@ -53,7 +53,7 @@ pub(crate) struct Delay {
     _exit: Option<ExitDelay>,
 }
 
-/// What a job undoes.
+/// What a cleanup undoes.
 pub(crate) enum Work {
     /// `is_retried` is set at the first failure, when the lock queue stops counting the hold.
     Release { hold: Arc<Hold>, reply: Option<oneshot::Sender<Result<Release>>>, is_retried: bool },
@@ -63,14 +63,14 @@ pub(crate) enum Work {
     Abandon(Attempt),
 }
 
-struct Job {
+struct Cleanup {
     lock_queue: Arc<LockQueue>,
     work: Work,
     is_complete: bool,
     delay: Option<Delay>,
 }
 
-impl Job {
+impl Cleanup {
     fn operation(&self) -> Operation {
         match self.work {
             Work::Release { .. } => Operation::Release,
@@ -102,24 +102,24 @@ impl Job {
             }
             // A lost hold expires anyway, so `close` and the exit wait only for the first try.
             Work::CleanUp(_) => self.delay = None,
-            Work::Abandon(attempt) => lock_queue.contention.state().undo_failed(attempt.id, Time::NEVER),
+            Work::Abandon(attempt) => lock_queue.name_state.lock().undo_failed(attempt.id, Time::NEVER),
         }
     }
 
     /// Called once, with the last reply.
     fn complete(&mut self, answer: Result<Released>) {
         self.is_complete = true;
-        let LockQueue { engine, contention, metrics, .. } = &*self.lock_queue;
+        let LockQueue { engine, name_state, metrics, .. } = &*self.lock_queue;
         match (&mut self.work, answer) {
             (Work::Release { hold, reply, is_retried }, answer) => {
                 let answer = self.lock_queue.after_release(hold, answer, *is_retried);
                 let _ = reply.take().map(|reply| reply.send(answer));
             }
-            (Work::CleanUp(holding), Ok(_)) => contention.record(|state| state.settled(holding.attempt.id)),
+            (Work::CleanUp(holding), Ok(_)) => name_state.record(|state| state.settled(holding.attempt.id)),
             (Work::CleanUp(_), Err(error)) => tracing::debug!(%error, "a lost hold could not be cleaned up"),
-            (Work::Abandon(attempt), Ok(_)) => contention.record(|state| state.settled(attempt.id)),
+            (Work::Abandon(attempt), Ok(_)) => name_state.record(|state| state.settled(attempt.id)),
             (Work::Abandon(attempt), Err(error)) => {
-                contention.state().undo_failed(attempt.id, engine.lapse(attempt));
+                name_state.lock().undo_failed(attempt.id, engine.lapse(attempt));
                 metrics.background_error("abandon");
                 tracing::warn!(
                     %error,
@@ -133,7 +133,7 @@ impl Job {
 }
 
 /// A release updates its lock queue even if the releaser's task never runs.
-impl Drop for Job {
+impl Drop for Cleanup {
     fn drop(&mut self) {
         if !self.is_complete && self.operation() == Operation::Release {
             self.complete(Err(runtime_ended().may_have_taken_effect()));
@@ -166,22 +166,22 @@ impl LockQueue {
     /// Removes what is left of a hold that is lost, or whose grant came too late.
     pub(crate) fn clean_up(self: &Arc<Self>, holding: Arc<Holding>) {
         let engine = &self.engine;
-        engine.add_stray(&self.contention, holding.attempt.id, Stray::lapsing(engine.lapse(&holding.attempt)));
+        engine.add_stray(&self.name_state, holding.attempt.id, Stray::lapsing(engine.lapse(&holding.attempt)));
         self.in_background(Work::CleanUp(holding), Some(engine.delay(engine.delay_exit())));
     }
 
     pub(crate) fn abandon(self: &Arc<Self>, attempt: Attempt, delays_exit: bool) {
         let engine = &self.engine;
-        let spares_waits = !self.contention.state().is_asking(attempt.id);
+        let spares_waits = !self.name_state.lock().is_asking(attempt.id);
         let stray = Stray { spares_waits, ..Stray::undoing(engine.lapse(&attempt)) };
-        engine.add_stray(&self.contention, attempt.id, stray);
+        engine.add_stray(&self.name_state, attempt.id, stray);
         let exit = if delays_exit { engine.delay_exit_for_cleanup() } else { None };
         self.in_background(Work::Abandon(attempt), Some(engine.delay(exit)));
     }
 
     pub(crate) fn in_background(self: &Arc<Self>, work: Work, delay: Option<Delay>) {
         let releaser = &self.engine.releaser;
-        lock(&releaser.queued).jobs.push(Job { lock_queue: self.clone(), work, is_complete: false, delay });
+        lock(&releaser.queued).cleanups.push(Cleanup { lock_queue: self.clone(), work, is_complete: false, delay });
         if !releaser.is_gathering() {
             self.engine.schedule_flush();
         }
@@ -209,7 +209,7 @@ impl Engine {
     fn schedule_flush(self: &Arc<Self>) {
         {
             let mut queued = lock(&self.releaser.queued);
-            if queued.jobs.is_empty() || std::mem::replace(&mut queued.is_flush_scheduled, true) {
+            if queued.cleanups.is_empty() || std::mem::replace(&mut queued.is_flush_scheduled, true) {
                 return;
             }
         }
@@ -229,14 +229,14 @@ pub(crate) struct Gathering(Arc<Engine>);
 impl Drop for Gathering {
     fn drop(&mut self) {
         self.0.releaser.gatherings.fetch_sub(1, Ordering::SeqCst);
-        // In a forked child, the queued jobs belong to the parent.
+        // In a forked child, the queued cleanups belong to the parent.
         if !self.0.is_forked() {
             self.0.schedule_flush();
         }
     }
 }
 
-/// The task that sends the queued jobs. If it is dropped without running, it drops the jobs, so that their destructors
+/// The task that sends the queued cleanups. If it is dropped without running, it drops the cleanups, so that their destructors
 /// still update the lock queues and the count of pending operations.
 struct Flush {
     engine: Arc<Engine>,
@@ -247,18 +247,18 @@ impl Flush {
     async fn run(mut self) {
         self.ran = true;
         let engine = self.engine.clone();
-        let Jobs { jobs, .. } = std::mem::take(&mut *lock(&engine.releaser.queued));
+        let Cleanups { cleanups, .. } = std::mem::take(&mut *lock(&engine.releaser.queued));
         drop(self);
         // Fast path: a single release needs no task of its own.
-        if let [job] = &jobs[..]
-            && job.operation() == Operation::Release
+        if let [cleanup] = &cleanups[..]
+            && cleanup.operation() == Operation::Release
         {
-            return Group::of(job).send(engine, jobs).await;
+            return Group::of(cleanup).send(engine, cleanups).await;
         }
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        jobs.into_iter().for_each(|job| groups.entry(Group::of(&job)).or_default().push(job));
-        for (group, jobs) in groups {
-            engine.spawn_or_warn(group.send(engine.clone(), jobs));
+        cleanups.into_iter().for_each(|cleanup| groups.entry(Group::of(&cleanup)).or_default().push(cleanup));
+        for (group, cleanups) in groups {
+            engine.spawn_or_warn(group.send(engine.clone(), cleanups));
         }
     }
 }
@@ -279,7 +279,7 @@ enum Operation {
     Abandon,
 }
 
-/// Jobs of one kind with the same time limits. Each group runs independently, and with its own timeout.
+/// Cleanups of one kind with the same time limits. Each group runs independently, and with its own timeout.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Group {
     operation: Operation,
@@ -289,28 +289,31 @@ struct Group {
 }
 
 impl Group {
-    fn of(job: &Job) -> Self {
-        let spec = &job.lock_queue.spec;
+    fn of(cleanup: &Cleanup) -> Self {
+        let spec = &cleanup.lock_queue.spec;
         let retry_period = spec.lease.unwrap_or(DEFAULT_RETRY_PERIOD).min(MAX_RETRY_PERIOD);
-        Self { operation: job.operation(), retry_period, timeout: spec.operation_timeout() }
+        Self { operation: cleanup.operation(), retry_period, timeout: spec.operation_timeout() }
     }
 
-    fn send(self, engine: Arc<Engine>, jobs: Vec<Job>) -> impl Future<Output = ()> + Send {
+    fn send(self, engine: Arc<Engine>, cleanups: Vec<Cleanup>) -> impl Future<Output = ()> + Send {
         let operation = ["release", "clean_up", "abandon"][self.operation as usize];
-        let span = tracing::debug_span!("give_back", lock.backend = engine.kind, lock.count = jobs.len(), operation);
-        self.send_with_retries(engine, jobs).instrument(span)
+        let span =
+            tracing::debug_span!("give_back", lock.backend = engine.kind, lock.count = cleanups.len(), operation);
+        self.send_with_retries(engine, cleanups).instrument(span)
     }
 
-    async fn send_with_retries(self, engine: Arc<Engine>, mut jobs: Vec<Job>) {
+    async fn send_with_retries(self, engine: Arc<Engine>, mut cleanups: Vec<Cleanup>) {
         let clock = &engine.clock;
         let is_clean_up = self.operation == Operation::CleanUp;
         if is_clean_up {
-            jobs.retain_mut(|job| engine.release_if_local(&job.begin_request()).map(|it| job.complete(it)).is_none());
+            cleanups.retain_mut(|cleanup| {
+                engine.release_if_local(&cleanup.begin_request()).map(|it| cleanup.complete(it)).is_none()
+            });
         }
         let mut until = clock.now().after(self.retry_period);
         let mut pause = INITIAL_PAUSE;
         loop {
-            let unsent = std::mem::take(&mut jobs);
+            let unsent = std::mem::take(&mut cleanups);
             let mut batches = Batches::new(&engine, CallKind::Cleanup, self.timeout, self.retry_period, unsent);
             while let Some(batch) = batches.next_batch() {
                 let answers = self.send_batch(&engine, &mut batches, &batch).await;
@@ -318,17 +321,17 @@ impl Group {
                     until = clock.now().after(self.retry_period);
                     pause = INITIAL_PAUSE;
                 }
-                for (mut job, answer) in batch.into_iter().zip(answers) {
+                for (mut cleanup, answer) in batch.into_iter().zip(answers) {
                     match answer {
                         Err(error) if error.is_retryable() && clock.now() < until => {
-                            job.will_retry(error);
-                            jobs.push(job);
+                            cleanup.will_retry(error);
+                            cleanups.push(cleanup);
                         }
-                        answer => job.complete(answer),
+                        answer => cleanup.complete(answer),
                     }
                 }
             }
-            if jobs.is_empty() || is_clean_up && engine.is_closed() {
+            if cleanups.is_empty() || is_clean_up && engine.is_closed() {
                 return;
             }
             Sleep::new(clock.clone(), pause).await;
@@ -336,8 +339,13 @@ impl Group {
         }
     }
 
-    async fn send_batch(self, engine: &Engine, batches: &mut Batches<'_, Job>, batch: &[Job]) -> Vec<Result<Released>> {
-        let holdings: Vec<_> = batch.iter().map(Job::begin_request).collect();
+    async fn send_batch(
+        self,
+        engine: &Engine,
+        batches: &mut Batches<'_, Cleanup>,
+        batch: &[Cleanup],
+    ) -> Vec<Result<Released>> {
+        let holdings: Vec<_> = batch.iter().map(Cleanup::begin_request).collect();
         if self.operation != Operation::Abandon {
             let is_freed = |released: &Released| matches!(released, Released::Free { .. });
             return batches.send(batch.len(), is_freed, || engine.backend.release(&holdings)).await;

@@ -7,29 +7,29 @@ use crate::calls::budget::{Call, CallKind, Queueing, no_answer};
 use crate::engine::Engine;
 use crate::{Error, Result};
 
-/// Jobs that go to the backend one batch after the other. Each batch has its own timeout.
-pub(crate) struct Batches<'a, J> {
+/// Items that go to the backend one batch after the other. Each batch has its own timeout.
+pub(crate) struct Batches<'a, Item> {
     engine: &'a Engine,
     kind: CallKind,
     timeout: Duration,
     /// How long a batch waits for the program's pool.
     patience: Duration,
-    jobs: std::vec::IntoIter<J>,
+    items: std::vec::IntoIter<Item>,
     /// The error of a batch that found the backend down. Later batches fail with it, so that timeouts don't add up.
     outage: Option<Error>,
 }
 
-impl<'a, J> Batches<'a, J> {
-    pub(crate) fn new(engine: &'a Engine, kind: CallKind, timeout: Duration, patience: Duration, jobs: Vec<J>) -> Self {
-        Self { engine, kind, timeout, patience, jobs: jobs.into_iter(), outage: None }
+impl<'a, Item> Batches<'a, Item> {
+    pub(crate) fn new(engine: &'a Engine, kind: CallKind, timeout: Duration, patience: Duration, items: Vec<Item>) -> Self {
+        Self { engine, kind, timeout, patience, items: items.into_iter(), outage: None }
     }
 
-    pub(crate) fn next_batch(&mut self) -> Option<Vec<J>> {
+    pub(crate) fn next_batch(&mut self) -> Option<Vec<Item>> {
         let size = self.engine.capabilities.batch_limit();
-        Some(self.jobs.by_ref().take(size).collect::<Vec<_>>()).filter(|batch| !batch.is_empty())
+        Some(self.items.by_ref().take(size).collect::<Vec<_>>()).filter(|batch| !batch.is_empty())
     }
 
-    /// Sends a batch of `count` jobs, and returns a result for each. `is_from_server` says whether an answer took a
+    /// Sends a batch of `count` items, and returns a result for each. `is_from_server` says whether an answer took a
     /// round trip.
     pub(crate) async fn send<'b, T>(
         &mut self,

@@ -29,7 +29,7 @@ pub(crate) enum Answer<C, T> {
 }
 
 /// The state shared by an in-flight request, its waker and its timer.
-struct Request<C> {
+struct DirectRequest<C> {
     call: Arc<Call>,
     cleanup: Mutex<CleanupSlot<C>>,
     /// The waker of the caller's task.
@@ -61,7 +61,7 @@ impl Engine {
         cleanup: C,
         work: BoxFuture<'a, Result<T>>,
     ) -> impl Future<Output = Answer<C, Result<T>>> + use<'a, C, T> {
-        let request = Arc::new(Request {
+        let request = Arc::new(DirectRequest {
             call: call.clone(),
             cleanup: Mutex::new(CleanupSlot { guard: Some(cleanup), is_given_up: false }),
             task: Mutex::default(),
@@ -69,7 +69,7 @@ impl Engine {
             has_reply: AtomicBool::new(false),
             is_polled_late: AtomicBool::new(false),
         });
-        let timed: Weak<Request<C>> = Arc::downgrade(&request);
+        let timed: Weak<DirectRequest<C>> = Arc::downgrade(&request);
         self.request_deadlines.watch(id, timed, call.expiry());
         let waker = Waker::from(request.clone());
         let mut running = CancelOnDrop { engine: self, id, request, work };
@@ -94,7 +94,7 @@ impl Engine {
     }
 }
 
-impl<C> Request<C> {
+impl<C> DirectRequest<C> {
     fn begin_poll(&self, waker: &Waker) {
         let is_known = lock(&self.task).as_ref().is_some_and(|task| task.will_wake(waker));
         if !is_known {
@@ -137,7 +137,7 @@ impl<C> Request<C> {
     }
 }
 
-impl<C: Send + 'static> Wake for Request<C> {
+impl<C: Send + 'static> Wake for DirectRequest<C> {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
@@ -149,7 +149,7 @@ impl<C: Send + 'static> Wake for Request<C> {
     }
 }
 
-impl<C: Send> Timed for Request<C> {
+impl<C: Send> Timed for DirectRequest<C> {
     fn deadline(&self) -> Time {
         self.call.expiry()
     }
@@ -178,7 +178,7 @@ impl<C: Send> Timed for Request<C> {
 struct CancelOnDrop<'a, C, T: 'static> {
     engine: &'a Engine,
     id: AttemptId,
-    request: Arc<Request<C>>,
+    request: Arc<DirectRequest<C>>,
     work: BoxFuture<'a, T>,
 }
 

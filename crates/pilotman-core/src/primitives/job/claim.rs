@@ -292,7 +292,7 @@ impl JobClaim {
     }
 
     fn has_unsettled(&self) -> bool {
-        self.job.mutex.lock_queue().is_ok_and(|queue| queue.has_unsettled(self.arrival))
+        self.job.mutex.lock_queue().is_ok_and(|queue| queue.contention().has_unsettled(self.arrival))
     }
 
     /// Returns the pause before the next attempt, or the error if it is final.
