@@ -99,7 +99,9 @@ mod tests {
 
     fn headers(given: &[(&'static str, &'static str)]) -> Headers {
         let mut headers = Headers::new();
-        given.iter().for_each(|(name, value)| headers.insert(*name, *value));
+        for (name, value) in &given {
+            headers.insert(*name, *value);
+        }
         headers
     }
 

@@ -79,7 +79,9 @@ impl Backend for AzureBackend {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.locking.capabilities();
         // The default lease of a store is a constant.
-        capabilities.lease.iter_mut().for_each(|bounds| bounds.default = self.default_lease);
+        if let Some(bounds) = &mut capabilities.lease {
+            bounds.default = self.default_lease;
+        }
         capabilities
     }
 

@@ -145,10 +145,12 @@ impl pilotman_store::Store for EtagStore {
     fn key(&self, name: &Name, family: Family) -> Result<String> {
         let text = name.as_str();
         let root = &self.root;
-        match name.is_physical() {
-            false => Ok(format!("{root}{}/{}.json", family.as_str(), names::strict(text))),
-            true if self.is_key(text) => Ok(text.to_owned()),
-            true => Err(Error::invalid_name(format!("this is not the blob of a lock under {root}"))),
+        if !name.is_physical() {
+            Ok(format!("{root}{}/{}.json", family.as_str(), names::strict(text)))
+        } else if self.is_key(text) {
+            Ok(text.to_owned())
+        } else {
+            Err(Error::invalid_name(format!("this is not the blob of a lock under {root}")))
         }
     }
 

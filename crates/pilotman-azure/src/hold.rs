@@ -120,11 +120,11 @@ pub(crate) async fn acquire(
 /// Creates the blob. Returns `None` if it already exists.
 async fn create(store: &Store, blob: &Blob, wants_token: bool) -> Result<Option<Properties>> {
     let mut metadata = Metadata::from([(OWNER_KEY.to_owned(), store.owner())]);
-    match wants_token {
+    if wants_token {
         // Omit `MARKER_KEY`, or a later holder would delete the blob and its token counter.
-        true => drop(metadata.insert(TOKEN_KEY.to_owned(), "0".to_owned())),
-        false if store.keeps_blobs() => {}
-        false => drop(metadata.insert(MARKER_KEY.to_owned(), to_rfc3339(&OffsetDateTime::now_utc()))),
+        metadata.insert(TOKEN_KEY.to_owned(), "0".to_owned());
+    } else if !store.keeps_blobs() {
+        metadata.insert(MARKER_KEY.to_owned(), to_rfc3339(&OffsetDateTime::now_utc()));
     }
     let RetryResult { answer, is_uncertain, .. } = retry(store, || blob.create(metadata.clone())).await;
     match answer {

@@ -25,7 +25,8 @@ pub(crate) fn client(
     ca: Option<Source<Vec<u8>>>,
     connect_timeout: Duration,
 ) -> Result<Arc<dyn HttpClient>> {
-    let (endpoint, tls) = (endpoint.clone(), tls_config(endpoint, ca)?);
+    let tls = tls_config(endpoint, ca)?;
+    let endpoint = endpoint.clone();
     let pool = Pool { client: reqwest_client(&endpoint, &tls, connect_timeout)?, silent_since: None };
     Ok(Arc::new(Client { endpoint, tls, connect_timeout, pool: Mutex::new(pool) }))
 }

@@ -48,7 +48,9 @@ fn prune_pages(locks: &Locks, older_than: Duration, is_dry_run: bool) -> pilotma
     let mut cursor = None;
     loop {
         let page = pollster::block_on(locks.as_async().prune_page(older_than, is_dry_run, cursor))?;
-        page.items.iter().for_each(|leftover| leftovers.push(leftover));
+        for leftover in &page.items {
+            leftovers.push(leftover);
+        }
         cursor = page.next;
         if cursor.is_none() {
             return Ok(leftovers);

@@ -42,7 +42,9 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
         let shown = actual_holders(primitive, &reported);
         if shown.is_empty() {
             print(&not_held_message(&locks, &args.name, args.kind))?;
-            physical::hint(&locks, &args.name, args.kind).iter().for_each(|hint| say(hint));
+            if let Some(hint) = &physical::hint(&locks, &args.name, args.kind) {
+                say(hint);
+            }
             return Ok(Ending::Success);
         }
         if !args.yes {

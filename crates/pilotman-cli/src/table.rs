@@ -104,10 +104,12 @@ fn paragraph(rows: &[Row], notes: &[String], columns: usize) -> String {
         let holder = holder.as_deref().unwrap_or_default();
         let details = Vec::from_iter(details.into_iter().flatten());
         let one_line = details.iter().fold(format!("  held by {holder}"), |line, detail| line + ", " + detail);
-        page += &match one_line.width() <= columns {
-            true => one_line + "\n",
-            false if details.is_empty() => wrap("  held by ", holder, 4, columns),
-            false => wrap("  held by ", holder, 4, columns) + &wrap("    ", &details.join(", "), 4, columns),
+        page += &if one_line.width() <= columns {
+            one_line + "\n"
+        } else if details.is_empty() {
+            wrap("  held by ", holder, 4, columns)
+        } else {
+            wrap("  held by ", holder, 4, columns) + &wrap("    ", &details.join(", "), 4, columns)
         };
     }
     page.extend(notes.iter().map(|note| wrap("  ", note, 4, columns)));

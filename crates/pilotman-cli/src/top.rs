@@ -74,7 +74,9 @@ pub(crate) fn top(args: &Top, backend: Option<String>) -> Result<Ending, Failure
         }
         let free = shown.iter().filter(|lock| query.has_names() && !lock.is_held());
         let hint = |name| physical::hint(&locks, name, args.kind);
-        free.filter_map(|lock| hint(lock.inspection.name.as_deref()?)).for_each(|hint| say(&hint));
+        for hint in free.filter_map(|lock| hint(lock.inspection.name.as_deref()?)) {
+            say(&hint);
+        }
         Ok(Ending::Success)
     }
 }
@@ -120,16 +122,16 @@ impl Query {
 
     fn fetch(&self, locks: &Locks) -> Result<Snapshot, Error> {
         let found = self.inspect(locks)?;
-        let mutexes: Vec<(&str, &Inspection)> = match self.has_names() {
-            true if self.kind.primitive() != Primitive::Mutex => Vec::new(),
-            true => self.names.iter().map(String::as_str).zip(&found).collect(),
-            false => {
-                let is_mutex = |holder: &Holder| holder.primitive.is_none_or(|primitive| primitive == "mutex");
-                let held = found.iter().filter(|lock| lock.holders.iter().any(is_mutex));
-                let free = found.iter().filter(|lock| self.shows_free && lock.holders.is_empty());
-                let named = held.chain(free).filter_map(|lock| Some((lock.name.as_deref()?, lock)));
-                named.take(MAX_LISTED_RECORDS).collect()
-            }
+        let mutexes: Vec<(&str, &Inspection)> = if !self.has_names() {
+            let is_mutex = |holder: &Holder| holder.primitive.is_none_or(|primitive| primitive == "mutex");
+            let held = found.iter().filter(|lock| lock.holders.iter().any(is_mutex));
+            let free = found.iter().filter(|lock| self.shows_free && lock.holders.is_empty());
+            let named = held.chain(free).filter_map(|lock| Some((lock.name.as_deref()?, lock)));
+            named.take(MAX_LISTED_RECORDS).collect()
+        } else if self.kind.primitive() != Primitive::Mutex {
+            Vec::new()
+        } else {
+            self.names.iter().map(String::as_str).zip(&found).collect()
         };
         let mut records = BTreeMap::new();
         for (name, lock) in mutexes {

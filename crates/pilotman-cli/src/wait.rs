@@ -30,7 +30,9 @@ async fn until_free(
     reporter: &Reporter,
 ) -> Result<Ending, Failure> {
     let backend = Backend::choose(backend)?;
-    backend.warning().iter().chain(&backend.slips([args.name.as_str()])).for_each(|warning| reporter.warn(warning));
+    for warning in backend.warning().iter().chain(&backend.slips([args.name.as_str()])) {
+        reporter.warn(warning);
+    }
     let wait = WaitPlan::new(args.wait_options, false, now());
     let client = match Client::open(main_loop, reporter, backend, args.kind, wait).await {
         Ok(client) => client,

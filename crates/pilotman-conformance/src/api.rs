@@ -159,18 +159,20 @@ macro_rules! form {
                     }
                     Kind::Reader => {
                         let lock = $cancellable!(plan, options!(plan, locks.rw_lock(&plan.name)));
-                        match plan.fenced {
-                            true => take!(plan, wait, lock.reader()),
-                            false => call_acquire!(wait, lock, [$($await)*], try_read, try_read_for, read, read_timeout)
-                                .map(Hold::Plain),
+                        if plan.fenced {
+                            take!(plan, wait, lock.reader())
+                        } else {
+                            call_acquire!(wait, lock, [$($await)*], try_read, try_read_for, read, read_timeout)
+                                .map(Hold::Plain)
                         }
                     }
                     Kind::Writer => {
                         let lock = $cancellable!(plan, options!(plan, locks.rw_lock(&plan.name)));
-                        match plan.fenced {
-                            true => take!(plan, wait, lock.writer()),
-                            false => call_acquire!(wait, lock, [$($await)*], try_write, try_write_for, write, write_timeout)
-                                .map(Hold::Plain),
+                        if plan.fenced {
+                            take!(plan, wait, lock.writer())
+                        } else {
+                            call_acquire!(wait, lock, [$($await)*], try_write, try_write_for, write, write_timeout)
+                                .map(Hold::Plain)
                         }
                     }
                     Kind::Upgradeable => {

@@ -100,7 +100,9 @@ impl Exclusive {
         ctx.track(self.kind(name), name);
         if self == Self::Semaphore5 {
             let other = ctx.long_lease_client().semaphore(name, 5);
-            (0..4).for_each(|_| ctx.keep(other.take()));
+            for _ in 0..4 {
+                ctx.keep(other.take());
+            }
         }
     }
 

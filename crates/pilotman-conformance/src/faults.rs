@@ -150,7 +150,9 @@ impl Faults {
 
     /// Makes all operations hang.
     pub fn hang_all(&self) {
-        Operation::ALL.into_iter().for_each(|operation| self.hang(operation));
+        for operation in Operation::ALL {
+            self.hang(operation);
+        }
     }
 
     /// Makes calls fail with this error, without forwarding them.

@@ -263,14 +263,18 @@ fn claim_trials(
             if claims_nothing {
                 return Err("the backend claims nothing, so nothing would be tested".into());
             }
-            match untested.is_empty() {
-                true => Ok(()),
-                false => Err(format!("claimed, but no case tests it: {}", untested.join(", ")).into()),
+            if untested.is_empty() {
+                Ok(())
+            } else {
+                Err(format!("claimed, but no case tests it: {}", untested.join(", ")).into())
             }
         }),
-        Trial::test(format!("{prefix}claims::each_claim_is_known"), move || match unknown.is_empty() {
-            true => Ok(()),
-            false => Err(format!("this version of the suite doesn't know these claims: {}", unknown.join(", ")).into()),
+        Trial::test(format!("{prefix}claims::each_claim_is_known"), move || {
+            if unknown.is_empty() {
+                Ok(())
+            } else {
+                Err(format!("this version of the suite doesn't know these claims: {}", unknown.join(", ")).into())
+            }
         }),
     ]
 }

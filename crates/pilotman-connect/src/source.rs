@@ -13,7 +13,8 @@ use pilotman_core::Result;
 /// use pilotman_connect::Source;
 ///
 /// # fn main() -> pilotman_core::Result<()> {
-/// let (fixed, changing) = (Source::given("s3cret"), Source::asked(|| Ok("today's password")));
+/// let fixed = Source::given("s3cret");
+/// let changing = Source::asked(|| Ok("today's password"));
 /// assert_eq!((fixed.read()?, changing.read()?), ("s3cret", "today's password"));
 /// assert_eq!(format!("{fixed:?}"), "…");
 /// # Ok(())

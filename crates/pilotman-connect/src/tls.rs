@@ -131,18 +131,18 @@ impl Certificates {
         let pins = self.configured_authorities()?;
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(self.usable_authorities(pins.clone())?);
-        let authorities =
-            match roots.is_empty() {
-                // Without a usable authority, a server can be accepted only by its pinned certificate.
-                true if pins.is_empty() => return Err(no_authority()),
-                true => None,
-                false => {
-                    let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone()).build();
-                    Some(verifier.map_err(|error| {
-                        config_error("the certificate authorities can't be used").with_source(error)
-                    })?)
-                }
-            };
+        let authorities = if !roots.is_empty() {
+            let verifier = WebPkiServerVerifier::builder_with_provider(roots.into(), provider.clone()).build();
+            Some(
+                verifier
+                    .map_err(|error| config_error("the certificate authorities can't be used").with_source(error))?,
+            )
+        } else if pins.is_empty() {
+            // Without a usable authority, a server can be accepted only by its pinned certificate.
+            return Err(no_authority());
+        } else {
+            None
+        };
         Ok(Trust { authorities, pins })
     }
 }

@@ -512,7 +512,8 @@ impl Fenced {
 /// # fn main() -> pilotman::Result<()> {
 /// # let locks = pilotman::blocking::Locks::memory();
 /// let catalogue = locks.rw_lock("catalogue");
-/// let (first, second) = (catalogue.read()?, catalogue.read()?);
+/// let first = catalogue.read()?;
+/// let second = catalogue.read()?;
 /// assert!(catalogue.try_write()?.is_none());
 /// # Ok(())
 /// # }

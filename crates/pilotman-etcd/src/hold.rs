@@ -36,7 +36,9 @@ impl Hold {
     }
 
     pub(crate) fn stop_observing(&self) {
-        self.observer.get().inspect(|observer| observer.abort());
+        if let Some(observer) = self.observer.get() {
+            observer.abort();
+        }
     }
 }
 

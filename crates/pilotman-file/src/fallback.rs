@@ -169,7 +169,9 @@ impl Backend for FallbackBackend {
     fn observe(&self, hold: &Arc<Holding>) {
         if let Some(holds) = hold.state::<Holds>() {
             self.main.observe_hold(&holds.main);
-            holds.fallback.iter().for_each(|hold| self.fallback.observe_hold(hold));
+            if let Some(hold) = &holds.fallback {
+                self.fallback.observe_hold(hold);
+            }
         }
     }
 

@@ -77,7 +77,9 @@ impl Store for Leases {
     }
 
     fn start(&self, _: &Environment) {
-        self.warnings().iter().for_each(|warning| tracing::warn!(lock.backend = Self::KIND, "{}", warning.what));
+        for warning in &self.warnings() {
+            tracing::warn!(lock.backend = Self::KIND, "{}", warning.what);
+        }
     }
 
     fn warnings(&self) -> Vec<Finding> {

@@ -39,13 +39,11 @@ pub(crate) async fn diagnose(
                 failure::printable(&identity.database)
             ),
         ),
-        match is_allowed(0) && is_allowed(1) {
-            true => Finding::fine("locks", format!("{login} may acquire and release application locks")),
-            false => Finding::problem(
-                "locks",
-                format!("{login} lacks permission to execute sp_getapplock or sp_releaseapplock"),
-            )
-            .advice("grant EXECUTE on both; the role public has it unless it was revoked"),
+        if is_allowed(0) && is_allowed(1) {
+            Finding::fine("locks", format!("{login} may acquire and release application locks"))
+        } else {
+            Finding::problem("locks", format!("{login} lacks permission to execute sp_getapplock or sp_releaseapplock"))
+                .advice("grant EXECUTE on both; the role public has it unless it was revoked")
         },
         match text(5) {
             "READ_WRITE" => Finding::fine("primary", "the database accepts writes"),
@@ -102,20 +100,19 @@ pub(crate) async fn diagnose(
 }
 
 fn failover_finding(has_replicas: bool, database: &str) -> Finding {
-    match has_replicas {
-        true if SYSTEM_DATABASES.contains(&database) => Finding::warning(
+    if !has_replicas {
+        Finding::note("failover", "locks exist only in this server's memory, and end when it stops")
+    } else if SYSTEM_DATABASES.contains(&database) {
+        Finding::warning(
             "failover",
             format!(
                 "each replica has its own {database}, except in a contained availability group: after a failover, \
                  the old and the new primary can both grant a lock"
             ),
         )
-        .advice("name a database that belongs to the availability group or failover group"),
-        true => Finding::note(
-            "failover",
-            "locks are not replicated: a failover ends all of them, and each is reported as lost",
-        ),
-        false => Finding::note("failover", "locks exist only in this server's memory, and end when it stops"),
+        .advice("name a database that belongs to the availability group or failover group")
+    } else {
+        Finding::note("failover", "locks are not replicated: a failover ends all of them, and each is reported as lost")
     }
 }
 

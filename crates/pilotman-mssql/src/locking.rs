@@ -101,7 +101,9 @@ impl Session for MsSqlSession {
             None => self.request_lock(name, Mode::Exclusive.name(), Millis::ZERO).await?,
             Some(stop) => self.upgrade_in_rounds(name, &stop).await?,
         };
-        self.upgrades += usize::from(is_upgraded);
+        if is_upgraded {
+            self.upgrades += 1;
+        }
         Ok(is_upgraded)
     }
 

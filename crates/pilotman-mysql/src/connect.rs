@@ -170,10 +170,12 @@ impl Connector {
 
     /// Returns the statements that configure a session on this version.
     fn settings(&self, version: [u32; 3], is_mariadb: bool) -> [String; 2] {
-        let disable_statement_timeout = match is_mariadb {
-            true if version >= [10, 1, 1] => ", SESSION max_statement_time=0",
-            false if version >= [5, 7, 8] => ", SESSION max_execution_time=0",
-            _ => "",
+        let disable_statement_timeout = if is_mariadb && version >= [10, 1, 1] {
+            ", SESSION max_statement_time=0"
+        } else if !is_mariadb && version >= [5, 7, 8] {
+            ", SESSION max_execution_time=0"
+        } else {
+            ""
         };
         // If somebody has locked the token table, the token request must fail before a missed heartbeat ends the
         // session and its holds.

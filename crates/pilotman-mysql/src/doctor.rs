@@ -47,15 +47,14 @@ pub(crate) async fn diagnose(session: &mut MySqlSession, max_sessions: usize) ->
     } else {
         Finding::fine("proxy", "no proxy was found between this client and the server")
     });
-    findings.push(match is_on(row, 4) {
-        true => Finding::problem("primary", "the server has become read-only: its locks may exclude nobody")
-            .advice("connect to the primary"),
-        false if is_replicating(session).await => Finding::warning(
-            "primary",
-            "the server accepts writes, but replicates another server, which has its own locks",
-        )
-        .advice("use the same server everywhere, and set read_only on replicas"),
-        false => Finding::fine("primary", "the server accepts writes"),
+    findings.push(if is_on(row, 4) {
+        Finding::problem("primary", "the server has become read-only: its locks may exclude nobody")
+            .advice("connect to the primary")
+    } else if is_replicating(session).await {
+        Finding::warning("primary", "the server accepts writes, but replicates another server, which has its own locks")
+            .advice("use the same server everywhere, and set read_only on replicas")
+    } else {
+        Finding::fine("primary", "the server accepts writes")
     });
     findings.push(connections_finding(session, number(0), number(6), max_sessions as u64).await);
     findings.push(idle_timeout_finding(number(1), number(2)));

@@ -126,7 +126,9 @@ pub(crate) async fn inspect(session: &mut OracleSession, lock: &OracleRequest, t
     inspection.name = Some(target.name.as_str().to_owned());
     if target.primitive == Primitive::Mutex {
         // Readers of the same physical name block the mutex, so they must not look like holders of another lock.
-        inspection.holders.iter_mut().for_each(|holder| holder.primitive = None);
+        for holder in &mut inspection.holders {
+            holder.primitive = None;
+        }
     }
     Ok(inspection)
 }

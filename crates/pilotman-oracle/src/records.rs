@@ -71,12 +71,12 @@ impl OracleSession {
         let error = self.error(failure);
         let table = self.oracle().quoted_record_table();
         let user = self.user();
-        match is_denied {
-            true => {
-                error.with_advice(format!("ask the table's owner to run: GRANT {permissions} ON {table} TO {user}"))
-            }
-            false if is_locked => error.with_advice(format!("end the transaction that has locked a row of {table}")),
-            false => error,
+        if is_denied {
+            error.with_advice(format!("ask the table's owner to run: GRANT {permissions} ON {table} TO {user}"))
+        } else if is_locked {
+            error.with_advice(format!("end the transaction that has locked a row of {table}"))
+        } else {
+            error
         }
     }
 }

@@ -282,7 +282,9 @@ impl KeyScanner {
             let (message, rest) = bytes.split_at_mut(skipped);
             if self.is_error && std::str::from_utf8(message).is_err() {
                 // Before the login, the server writes errors in its own encoding, but the driver reads only UTF-8.
-                message.iter_mut().filter(|byte| !byte.is_ascii()).for_each(|byte| *byte = b'?');
+                for byte in message.iter_mut().filter(|byte| !byte.is_ascii()) {
+                    *byte = b'?';
+                }
             }
             bytes = rest;
             let wanted = if self.head.first() == Some(&KEY_DATA) { HEADER_LENGTH + 8 } else { HEADER_LENGTH };

@@ -256,12 +256,12 @@ pub(crate) fn connect_error(error: RedisError, server: &str, tls: bool) -> Error
         return failed(error).no_effect(true);
     }
     let was_closed = error.is_connection_dropped() && !error.is_connection_refusal();
-    let advice = match tls {
-        false if was_closed => "check that the server runs, and whether this port speaks TLS (then use rediss://)",
-        true if was_closed => {
-            "check that the server runs, that the port speaks TLS, and whether it requires cert-file and key-file"
-        }
-        _ => "check that the server runs and can be reached from here",
+    let advice = if tls && was_closed {
+        "check that the server runs, that the port speaks TLS, and whether it requires cert-file and key-file"
+    } else if !tls && was_closed {
+        "check that the server runs, and whether this port speaks TLS (then use rediss://)"
+    } else {
+        "check that the server runs and can be reached from here"
     };
     let refused = Error::unavailable(format!("can't connect to Redis at {server}")).with_advice(advice);
     with_source(refused, error).no_effect(true)

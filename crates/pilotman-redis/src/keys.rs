@@ -337,7 +337,8 @@ mod tests {
             let keys = |name: &str| {
                 PRIMITIVES.map(|primitive| Keys::new(&format, false, name, primitive))
             };
-            let (first, second) = (keys(&a), keys(&b));
+            let first = keys(&a);
+            let second = keys(&b);
             for one in &first {
                 for other in &second {
                     for key in [&one.lock, &one.queue, &one.waiters, &one.details] {

@@ -169,7 +169,9 @@ impl Store for Objects {
 
     fn start(&self, environment: &Environment) {
         self.environment.get_or_init(|| environment.clone());
-        self.warnings().iter().for_each(|warning| tracing::warn!(lock.backend = Self::KIND, "{}", warning.what));
+        for warning in &self.warnings() {
+            tracing::warn!(lock.backend = Self::KIND, "{}", warning.what);
+        }
     }
 
     fn warnings(&self) -> Vec<Finding> {

@@ -36,7 +36,8 @@
 //!         if map.get(key).map(|object| &object.version) != put.expected {
 //!             return Ok(PutOutcome::Conflict);
 //!         }
-//!         let (version, time) = (put.expected.map_or(1, |old| old + 1), Some(SystemTime::now()));
+//!         let version = put.expected.map_or(1, |old| old + 1);
+//!         let time = Some(SystemTime::now());
 //!         map.insert(key.to_owned(), Object::new(put.body.to_owned(), version, time));
 //!         Ok(PutOutcome::Written { version, time })
 //!     }

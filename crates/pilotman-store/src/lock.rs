@@ -445,7 +445,9 @@ impl<S: Store> Lock<S> {
         let PutOutcome::Written { version, time } = slot.put(&self.key, put).await? else {
             return Ok(false);
         };
-        record.round.iter_mut().for_each(|round| round.observe(view.record.round, Duration::ZERO, self.requests.now()));
+        if let Some(round) = &mut record.round {
+            round.observe(view.record.round, Duration::ZERO, self.requests.now());
+        }
         let store_time = self.requests.store_time().unwrap_or(view.store_time);
         // Without a time in the reply, this process knows only a lower bound, and a job must not start early.
         record.stamp_published(time.map_or(store_time + micros(S::CLOCK_RESOLUTION), stamp));
@@ -462,7 +464,9 @@ impl<S: Store> Lock<S> {
         let longest = (self.requests.write_time() * races).min(spare_time);
         let time = longest * (environment.random.next() % 64) as u32 / 64;
         let waiting: Vec<_> = locked(&self.claims).keys().copied().collect();
-        waiting.into_iter().for_each(|id| environment.events.crowded(id));
+        for id in waiting {
+            environment.events.crowded(id);
+        }
         Budget::current().allow_pause(time);
         Sleep::new(environment.clock.clone(), time).await;
     }

@@ -173,7 +173,9 @@ impl<S: Store> Slot<'_, S> {
         let now = requests.now();
         let timeout = requests.environment().operation_timeout();
         self.took = now.since(sent);
-        self.permit.iter_mut().for_each(|permit| permit.record(answer.is_ok().then_some(now)));
+        if let Some(permit) = &mut self.permit {
+            permit.record(answer.is_ok().then_some(now));
+        }
         if answer.as_ref().is_err_and(|error| !error.has_no_effect()) && self.took >= timeout / 2 {
             // A store may answer reads while its writes hang, and each of those reads looks like progress.
             requests.slots.turn_away(now, timeout);

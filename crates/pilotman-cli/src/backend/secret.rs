@@ -210,7 +210,8 @@ mod tests {
 
     #[test]
     fn error_that_quotes_the_secret_is_scrubbed() {
-        let (url, error_of) = ("redis://u:hunter2@h", |url: &str| Some(format!("can't parse {url}")));
+        let url = "redis://u:hunter2@h";
+        let error_of = |url: &str| Some(format!("can't parse {url}"));
         assert_eq!(scrub_error(url, error_of(url).unwrap(), error_of), "can't parse redis://u:***@h");
     }
 

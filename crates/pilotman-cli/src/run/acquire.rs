@@ -57,7 +57,9 @@ pub(crate) async fn acquire(
         return Ok(hold);
     }
     let holders = acquire.current_holders(holders, wait.end()).await.map(Box::new);
-    nested.inspect(|nested| client.reporter.warn(nested.warning));
+    if let Some(nested) = nested {
+        client.reporter.warn(nested.warning);
+    }
     let waited = wait.limit.map_or(Duration::ZERO, |_| now().since(wait.start));
     Err(Stop::NotAcquired { waited, holders, ending: wait.conflict })
 }
@@ -71,7 +73,10 @@ struct Acquire<'a> {
 impl Acquire<'_> {
     async fn attempt(&self, limit: Duration) -> Result<Option<Hold>, Error> {
         let Self { client, request, .. } = self;
-        if let ([name], true) = (&request.names[..], request.only_waits_until_free && client.capabilities.inspect) {
+        if request.only_waits_until_free
+            && client.capabilities.inspect
+            && let [name] = &request.names[..]
+        {
             match client.inspect(name, request.primitive).await {
                 Ok(found) if conflicts_with_holders(request.primitive, &found.holders) => return Ok(None),
                 Ok(_) => return Ok(Some(Hold::Nothing)),

@@ -132,7 +132,9 @@ impl<'a> Client<'a> {
         let warnings = self.locks.warnings();
         let reported = self.reported_warnings.replace(warnings.clone());
         let is_new = |warning: &&Finding| warning.severity < Severity::Problem && !reported.contains(warning);
-        warnings.iter().filter(is_new).for_each(|warning| self.reporter.warn(&describe(warning)));
+        for warning in warnings.iter().filter(is_new) {
+            self.reporter.warn(&describe(warning));
+        }
     }
 
     /// Returns why renewals fail, if the backend knows.

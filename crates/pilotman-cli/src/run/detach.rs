@@ -37,8 +37,12 @@ async fn lock(
 ) -> Result<Ending, Stop> {
     let labels = Labels::of(args.labels.iter().cloned()).map_err(|error| Failure::usage(error.to_string()))?;
     let backend = Backend::choose_for_job(backend, OsStr::new("pilotman"), labels)?;
-    backend.warning().iter().chain(&backend.slips([args.name.as_str()])).for_each(|warning| reporter.warn(warning));
-    args.time.warning.iter().for_each(|warning| reporter.warn(warning));
+    for warning in backend.warning().iter().chain(&backend.slips([args.name.as_str()])) {
+        reporter.warn(warning);
+    }
+    if let Some(warning) = &args.time.warning {
+        reporter.warn(warning);
+    }
     let wait = WaitPlan::new(args.wait_options, false, now());
     let client = Client::open(main_loop, reporter, backend, Kind::default(), wait).await?;
     let mutex = client.locks.mutex(&args.name);

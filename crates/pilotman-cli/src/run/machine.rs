@@ -124,7 +124,9 @@ impl<'a> Setup<'a> {
         if args.schedule.is_some() || args.once_per.is_some() {
             slips.extend(backend.container_warning());
         }
-        backend.warning().iter().chain(&slips).for_each(|warning| reporter.warn(warning));
+        for warning in backend.warning().iter().chain(&slips) {
+            reporter.warn(warning);
+        }
         nested::check_size(&plan.request)?;
         let file = program::resolve(name).map_err(|failure| plan.explain_missing_program(failure))?;
         main_loop.host.track_descendants(|warning| reporter.warn(warning));
@@ -405,7 +407,9 @@ impl<'a> Round<'a> {
     fn report_late_loss(&mut self, reason: &LossReason, affects_job: bool) {
         let reporter = self.setup.client.reporter;
         if affects_job && self.setup.plan.args.on_lost == OnLost::Kill {
-            platform::kill_leftovers(Time::ZERO).inspect(|warning| reporter.warn(warning));
+            if let Some(warning) = &platform::kill_leftovers(Time::ZERO) {
+                reporter.warn(warning);
+            }
         }
         reporter.report(&Event::Lost { reason, held: now().since(self.acquired) });
         self.is_loss_reported = true;

@@ -132,7 +132,9 @@ impl<'a> Supervisor<'a> {
 
     fn forward_notices(&mut self) -> Result<(), Failure> {
         while let Some(notice) = self.main_loop.take_notice() {
-            self.job.forward(notice)?.inspect(|request| self.progress.note(*request, now()));
+            if let Some(request) = self.job.forward(notice)? {
+                self.progress.note(request, now());
+            }
         }
         Ok(())
     }
@@ -221,7 +223,9 @@ impl<'a> Supervisor<'a> {
                         OnLost::Ignore => {}
                     }
                     self.reporter.report(&Event::Lost { reason: &reason, held: self.snapshot.held });
-                    cause.inspect(|cause| self.reporter.report(&Event::Notice(cause)));
+                    if let Some(cause) = &cause {
+                        self.reporter.report(&Event::Notice(cause));
+                    }
                 }
                 Action::Kill => _ = self.progress.killing_since.get_or_insert_with(now),
                 Action::Release => {

@@ -37,7 +37,9 @@ fn sorted_and_without_duplicates(ctx: &Ctx) {
     let all = ctx.handle().block_on(client.locks.acquire_all(&unsorted)).unwrap();
     assert_eq!(all.names().collect::<Vec<_>>(), sorted, "names should be sorted bytewise");
     assert_eq!(all.state(), HoldState::Held);
-    sorted.iter().for_each(|name| client.mutex(name).assert_contended());
+    for name in &sorted {
+        client.mutex(name).assert_contended();
+    }
     assert_eq!(ctx.handle().block_on(all.release()).unwrap(), Release::Released);
     let unsorted: Vec<_> = unsorted.iter().map(String::as_str).collect();
     let lock = client.all(&unsorted);
@@ -120,7 +122,9 @@ fn later_locks_are_free_during_a_wait(ctx: &Ctx) {
     blocker.release();
     later.release();
     let (all, _) = waiter.hold_within(STEP_TIMEOUT);
-    [a, b, c, d].iter().for_each(|name| other.mutex(name).assert_contended());
+    for name in &[a, b, c, d] {
+        other.mutex(name).assert_contended();
+    }
     all.release();
 }
 
@@ -167,7 +171,9 @@ fn readers_share_and_exclude_writers(ctx: &Ctx) {
     let read = |client| acquire_as(client, &names, Primitive::Read, STEP_TIMEOUT).expect("readers should share");
     let release_first = read(&one);
     let release_second = read(&other);
-    names.iter().for_each(|name| other.writer(name).assert_contended());
+    for name in &names {
+        other.writer(name).assert_contended();
+    }
     release_first();
     release_second();
 
@@ -175,7 +181,9 @@ fn readers_share_and_exclude_writers(ctx: &Ctx) {
     assert!(acquire_as(&one, &names, Primitive::Write, Duration::ZERO).is_none());
     reader.release();
     let release = acquire_as(&one, &names, Primitive::Write, STEP_TIMEOUT).expect("the locks should be free");
-    names.iter().for_each(|name| other.reader(name).assert_contended());
+    for name in &names {
+        other.reader(name).assert_contended();
+    }
     release();
 }
 

@@ -68,7 +68,8 @@ fn has_one_leader(ctx: &Ctx) {
 /// Another candidate becomes the leader after a force release (the "break" in the name).
 fn takes_over_after_break(ctx: &Ctx) {
     let name = ctx.mutex_name();
-    let (locks, other) = (locks(ctx), locks(ctx));
+    let other = locks(ctx);
+    let locks = locks(ctx);
     ctx.handle().block_on(async {
         let first = locks.election(&name).campaign("first").await.unwrap();
         assert_eq!(other.force_release(&name, Primitive::Mutex).await.unwrap().len(), 1);
@@ -84,7 +85,8 @@ fn takes_over_after_break(ctx: &Ctx) {
 
 fn observer_sees_terms_in_order(ctx: &Ctx) {
     let name = ctx.mutex_name();
-    let (locks, other) = (locks(ctx), locks(ctx));
+    let other = locks(ctx);
+    let locks = locks(ctx);
     ctx.handle().block_on(async {
         let mut observer = other.election(&name).observe();
         assert!(observer.next().await.unwrap().is_none());
@@ -235,7 +237,8 @@ fn failed_run_counts_unless_retried(ctx: &Ctx) {
 /// A retired job keeps its ticks, and is left out of the list.
 fn is_retired_until_its_next_run(ctx: &Ctx) {
     let name = ctx.mutex_name();
-    let (locks, other) = (locks(ctx), locks(ctx));
+    let other = locks(ctx);
+    let locks = locks(ctx);
     ctx.handle().block_on(async {
         let job = other.mutex(&name).job();
         let run = async |tick: &str| locks.mutex(&name).job().tick(tick).run(async |_| ()).await.unwrap();
@@ -279,7 +282,8 @@ fn is_dropped_after_its_limit(ctx: &Ctx) {
 /// A blocking job that exceeds `at_most` is asked to stop, but keeps the lock until its closure returns.
 fn keeps_lock_until_it_returns(ctx: &Ctx) {
     let name = ctx.mutex_name();
-    let (locks, other) = (locks(ctx), pilotman_core::blocking::Locks::from(locks(ctx)));
+    let other = pilotman_core::blocking::Locks::from(locks(ctx));
+    let locks = locks(ctx);
     let job = pilotman_core::blocking::Locks::from(locks).mutex(&name).job().at_most(Duration::from_millis(50));
     let outcome = job.run(|_, cancel| {
         while !cancel.is_cancelled() {

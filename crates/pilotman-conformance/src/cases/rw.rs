@@ -66,7 +66,9 @@ fn blocked_readers_come_in_together(ctx: &Ctx) {
     writer.release();
     // All readers hold the lock at once.
     let readers = waiting.map(|waiter| waiter.hold_within(STEP_TIMEOUT).0);
-    readers.into_iter().for_each(|reader| reader.release());
+    for reader in readers {
+        reader.release();
+    }
 }
 
 fn a_waiting_writer_goes_first(ctx: &Ctx) {

@@ -79,7 +79,9 @@ fn many_permits_and_a_long_name(ctx: &Ctx) {
         ctx.track(Kind::Permit(count), &name);
         let permits: Vec<_> =
             (0..30).map(|i| if i % 2 == 0 { &one } else { &other }.semaphore(&name, count).take()).collect();
-        permits.into_iter().for_each(|permit| permit.release());
+        for permit in permits {
+            permit.release();
+        }
     }
 }
 

@@ -252,7 +252,9 @@ impl Future for Place<'_> {
             state.has_moved = true;
             let is_turned_away = rank.since <= state.turned_away.0 && rank.number <= state.turned_away.1;
             if is_turned_away || state.used < state.size {
-                state.used += usize::from(!is_turned_away);
+                if !is_turned_away {
+                    state.used += 1;
+                }
                 self.is_in_line = false;
                 offer(state);
                 return Poll::Ready(!is_turned_away);

@@ -335,7 +335,9 @@ impl crate::backend::Sink for Engine {
     }
 
     fn report(&self, id: AttemptId, report: Report) {
-        self.waiting_queue(id).inspect(|lock_queue| lock_queue.wait_reported(id, report));
+        if let Some(lock_queue) = self.waiting_queue(id) {
+            lock_queue.wait_reported(id, report);
+        }
     }
 
     fn rival_shown(&self, name: &Name, id: AttemptId) {

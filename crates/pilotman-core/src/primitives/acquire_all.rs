@@ -168,7 +168,8 @@ impl AcquireAll {
                     return Ok(false);
                 }
                 // If many locks are taken, large groups would acquire and release the same locks again and again.
-                (next, size) = (miss.index, ((miss.index - next) * 2).max(2));
+                size = ((miss.index - next) * 2).max(2);
+                next = miss.index;
                 break;
             }
         }
@@ -254,7 +255,9 @@ impl AcquireAll {
             self.until_timeout(GRACE, all).await;
         }
         let has_failures = answers.iter().any(|answer| !matches!(answer, Some(Ok(_))));
-        group.iter().zip(&answers).for_each(|(index, answer)| self.note_contention(*index, answer.as_ref()));
+        for (index, answer) in group.iter().zip(&answers) {
+            self.note_contention(*index, answer.as_ref());
+        }
         let mut first_miss = None;
         for (&index, answer) in group.iter().zip(answers) {
             let stored = self.store(index, answer);

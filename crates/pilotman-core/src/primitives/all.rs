@@ -156,7 +156,9 @@ fn loss_or_error<T>(results: Vec<Result<T>>, is_loss: impl Fn(&Result<T>) -> boo
     let (losses, others): (Vec<_>, Vec<_>) = results.into_iter().partition(is_loss);
     let mut errors = others.into_iter().filter_map(Result::err);
     let Some(loss) = losses.into_iter().next() else { return errors.next().map(Err) };
-    errors.for_each(|error| tracing::warn!(%error, "one lock was lost, and the release of another failed"));
+    for error in errors {
+        tracing::warn!(%error, "one lock was lost, and the release of another failed");
+    }
     Some(loss)
 }
 

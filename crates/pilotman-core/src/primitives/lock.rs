@@ -355,7 +355,8 @@ pub struct Mutex(Lock);
 /// # async fn example() -> pilotman::Result<()> {
 /// # let locks = pilotman::Locks::memory();
 /// let connections = locks.semaphore("smtp", 2);
-/// let (first, second) = (connections.acquire().await?, connections.acquire().await?);
+/// let first = connections.acquire().await?;
+/// let second = connections.acquire().await?;
 /// assert!(connections.try_acquire().await?.is_none());
 ///
 /// first.release().await?;

@@ -24,7 +24,8 @@ use crate::{Error, ErrorKind, HoldState, LockOptions, Name, Primitive, Release, 
 /// # async fn example() -> pilotman::Result<()> {
 /// # let locks = pilotman::Locks::memory();
 /// let catalogue = locks.rw_lock("catalogue");
-/// let (first, second) = (catalogue.read().await?, catalogue.read().await?);
+/// let first = catalogue.read().await?;
+/// let second = catalogue.read().await?;
 /// assert!(catalogue.try_write().await?.is_none());
 /// # Ok(())
 /// # }

@@ -92,10 +92,12 @@ impl Queue {
     pub(crate) fn has_earlier_waiter(&self, shared: &Shared, attempt: &Attempt) -> bool {
         // In the first attempt of a wait, `attempt.waits` can still be `false`. The caller has no ticket then, so every
         // waiter is an earlier one.
-        let found = match attempt.waits {
-            true => self.has_ticket_before(attempt.id),
-            false if self.is_contended.load(Ordering::Relaxed) => self.has_tickets(shared),
-            false => return false,
+        let found = if attempt.waits {
+            self.has_ticket_before(attempt.id)
+        } else if self.is_contended.load(Ordering::Relaxed) {
+            self.has_tickets(shared)
+        } else {
+            return false;
         };
         found.unwrap_or_else(|error| {
             tracing::debug!(%error, "competing for the lock without its queue");

@@ -188,7 +188,9 @@ impl Table {
         // value.
         #[allow(unsafe_code)]
         let words = unsafe { std::slice::from_raw_parts(self.layout.as_ptr().cast::<AtomicU64>(), all_words) };
-        words[header_words..].iter().for_each(|word| word.store(0, Ordering::Relaxed));
+        for word in &words[header_words..] {
+            word.store(0, Ordering::Relaxed);
+        }
         self.header.last_queue_position.0.store(0, Ordering::Relaxed);
         self.header.first_unused.0.store(0, Ordering::Relaxed);
         // A token far beyond any clock value can only be corrupt, so ignore it.

@@ -28,7 +28,9 @@ pub(crate) fn holders(physical: Physical, primitive: Primitive) -> Result<Vec<Ho
             let mut count = 0;
             for index in 0..physical.count().min(MAX_TRIED_PERMITS) {
                 let name = physical.object_name(index);
-                count += u32::from(is_owned(&name).map_err(|code| failed("can't check", &name, code))?);
+                if is_owned(&name).map_err(|code| failed("can't check", &name, code))? {
+                    count += 1;
+                }
             }
             count
         }

@@ -229,7 +229,9 @@ impl LockLoop {
         }
         let mut due = due;
         if due.iter().any(|waiting| matches!(waiting.physical.layout, Layout::Event | Layout::Semaphore(_))) {
-            due.iter_mut().for_each(|waiting| waiting.objects.clear());
+            for waiting in &mut due {
+                waiting.objects.clear();
+            }
             std::thread::sleep(REOPEN_PAUSE);
         }
         for mut waiting in due {

@@ -54,7 +54,10 @@ impl Connector {
         let failed = |error| failure::connect_error(&host.to_string(), "", error);
         let identify = self.identify(host, client, key, address);
         let refuses_poolers = scope == Scope::Session && !self.postgres.trusts_pooler;
-        if let (true, Some(key), Some(version)) = (refuses_poolers, key, connection.announced_version) {
+        if refuses_poolers
+            && let Some(key) = key
+            && let Some(version) = connection.announced_version
+        {
             // The settings go out before the identity is known. The guard keeps them from a pooler's other clients.
             let guard = format!("{READ_COMMITTED}{}", pooler::check_process(key.process(), ""));
             // The errors of `identify` come first, because they name the cause.

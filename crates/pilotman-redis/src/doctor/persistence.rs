@@ -42,19 +42,20 @@ fn restart_loss(server_info: &ServerInfo, is_aof_enabled: bool) -> RestartLoss {
 
 fn check_restart(setup: Setup<'_>, server_info: &ServerInfo, is_aof_enabled: bool) -> Finding {
     if setup.on_disk() {
-        return match is_aof_enabled {
-            true if server_info.setting("appendfsync") == Some("no") => {
-                Finding::problem("persistence", "wait-on-disk has nothing to wait for, as appendfsync is no")
-                    .advice("set appendfsync everysec or always")
-            }
-            true if server_info.setting("no-appendfsync-on-rewrite") == Some("yes") => Finding::warning(
+        return if !is_aof_enabled {
+            Finding::problem("persistence", "wait-on-disk needs an append-only file, and appendonly is off")
+                .advice("set appendonly yes (CONFIG SET and redis.conf, or the parameters of a managed service)")
+        } else if server_info.setting("appendfsync") == Some("no") {
+            Finding::problem("persistence", "wait-on-disk has nothing to wait for, as appendfsync is no")
+                .advice("set appendfsync everysec or always")
+        } else if server_info.setting("no-appendfsync-on-rewrite") == Some("yes") {
+            Finding::warning(
                 "persistence",
                 "during a snapshot or a rewrite nothing is synced to disk, so no lock is granted or renewed",
             )
-            .advice("set no-appendfsync-on-rewrite no"),
-            true => Finding::fine("persistence", "each lock is on disk before it counts (wait-on-disk)"),
-            false => Finding::problem("persistence", "wait-on-disk needs an append-only file, and appendonly is off")
-                .advice("set appendonly yes (CONFIG SET and redis.conf, or the parameters of a managed service)"),
+            .advice("set no-appendfsync-on-rewrite no")
+        } else {
+            Finding::fine("persistence", "each lock is on disk before it counts (wait-on-disk)")
         };
     }
     let loss = restart_loss(server_info, is_aof_enabled);

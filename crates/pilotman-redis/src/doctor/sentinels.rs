@@ -148,14 +148,14 @@ fn report(all: &[(String, Result<SentinelView, Error>)]) -> Vec<Finding> {
         let agreeing = down_quorum
             .map_or_else(String::new, |down_quorum| format!(", of which {down_quorum} must find the primary down"));
         let message = format!("{}{agreeing}", count(total, "Sentinel"));
-        findings.push(match total < MIN_SENTINELS {
-            true => Finding::warning("sentinels", format!("{message}: if one fails, no failover is possible"))
-                .advice("run three, on different machines"),
-            false if down_quorum.is_some_and(|down_quorum| down_quorum >= total) => {
-                Finding::warning("sentinels", format!("{message}: if one fails, no failover is possible"))
-                    .advice("lower their quorum to a majority: SENTINEL SET name quorum N, on each Sentinel")
-            }
-            false => Finding::fine("sentinels", message),
+        findings.push(if total < MIN_SENTINELS {
+            Finding::warning("sentinels", format!("{message}: if one fails, no failover is possible"))
+                .advice("run three, on different machines")
+        } else if down_quorum.is_some_and(|down_quorum| down_quorum >= total) {
+            Finding::warning("sentinels", format!("{message}: if one fails, no failover is possible"))
+                .advice("lower their quorum to a majority: SENTINEL SET name quorum N, on each Sentinel")
+        } else {
+            Finding::fine("sentinels", message)
         });
         if all.len() < total {
             let message = format!(

@@ -89,7 +89,8 @@ impl ConfirmRequest {
                         return;
                     }
                     stagger_end = Instant::now() + STAGGER;
-                    let (mut connection, callers) = (idle.pop(), std::mem::take(&mut waiting));
+                    let mut connection = idle.pop();
+                    let callers = std::mem::take(&mut waiting);
                     running.push(async move { (self.confirm(&mut connection).await, connection, callers) });
                 }
                 Some((result, connection, callers)) = running.next() => {

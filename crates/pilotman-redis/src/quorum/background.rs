@@ -138,7 +138,9 @@ mod tests {
     #[tokio::test]
     async fn excess_work_is_dropped_only_after_the_delay() {
         let background = Background::default();
-        (0..MAX_JOBS).for_each(|_| background.run(std::future::pending()));
+        for _ in 0..MAX_JOBS {
+            background.run(std::future::pending());
+        }
         // Dropping `request` closes `reply`.
         let (mut reply, request) = oneshot::channel::<()>();
         background.start(request.map(drop));

@@ -110,7 +110,9 @@ impl Redlock {
     /// All programs that share a lock must use the same setting, because holders that use different layouts don't
     /// exclude each other.
     pub fn dotnet_rw(mut self, on: bool) -> Self {
-        self.nodes.iter_mut().for_each(|node| node.dotnet_rw = on);
+        for node in &mut self.nodes {
+            node.dotnet_rw = on;
+        }
         self
     }
 

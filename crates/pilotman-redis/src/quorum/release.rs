@@ -166,7 +166,9 @@ pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Op
         votes[index] = match result {
             Ok(was_held) => {
                 reply_count += 1;
-                held_count += usize::from(was_held);
+                if was_held {
+                    held_count += 1;
+                }
                 missing |= if was_held { 0 } else { bit(index) };
                 if was_held { Vote::Granted } else { Vote::Conflicted }
             }

@@ -42,7 +42,9 @@ impl Renewals {
 pub(super) async fn renew(quorum: &Arc<Quorum>, holds: &[Arc<QuorumHold>]) -> Vec<Result<Renewal>> {
     let Some(first) = holds.first() else { return Vec::new() };
     let limit = request_limit(&first.attempt);
-    holds.iter().for_each(|hold| hold.count_late_replies());
+    for hold in &holds {
+        hold.count_late_replies();
+    }
     let renewals = Arc::new(Renewals {
         holds: holds.to_vec(),
         rounds: Mutex::new(vec![(Round::default(), RoundResult::Open); holds.len()]),
@@ -128,7 +130,9 @@ async fn renew_on_node(quorum: &Arc<Quorum>, index: usize, renewals: &Arc<Renewa
         match result {
             Ok((found, node_time)) => count_replies(quorum, index, renewals, batch, &found, node_time),
             Err(error) => {
-                batch.iter().for_each(|nth| renewals.holds[*nth].set_error(index, &error));
+                for nth in &batch {
+                    renewals.holds[*nth].set_error(index, &error);
+                }
                 tracing::debug!(%error, server = quorum.members[index].label, "a node did not renew");
             }
         }

@@ -148,7 +148,9 @@ impl<S: Session> SessionHandle<S> {
 
     fn send_locked(&self, state: &mut State<S>, command: Command<S>) -> bool {
         let sent = !state.is_over && self.commands.send(command).is_ok();
-        state.unfinished_commands += usize::from(sent);
+        if sent {
+            state.unfinished_commands += 1;
+        }
         sent
     }
 }

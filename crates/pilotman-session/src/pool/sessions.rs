@@ -246,7 +246,9 @@ impl<D: Driver> Sessions<D> {
         let shares_sessions = self.0.driver.shares_sessions();
         // The engine sees the requests of an attempt that doesn't wait.
         let events = self.0.environment.get().ok().filter(|_| attempt.waits).map(|environment| &environment.events);
-        events.inspect(|events| events.asking(id));
+        if let Some(events) = &events {
+            events.asking(id);
+        }
         let drop_guard = AttemptDropGuard(&self.0.registry, id);
         let reply =
             self.send_attempt(handle, attempt, |reply| handle.offer((id, request), shares_sessions, reply)).await;

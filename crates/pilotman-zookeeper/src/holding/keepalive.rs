@@ -56,7 +56,8 @@ pub(crate) async fn run(zookeeper: ZooKeeper, parents: Arc<ParentCleanup>, sessi
 fn spawn_limits_check(zookeeper: &ZooKeeper, session: &Arc<Session>) {
     let zookeeper = zookeeper.clone();
     // Hold a weak reference, so that an unresponsive member can't keep a closed session alive.
-    let (session, clock) = (Arc::downgrade(session), session.clock().clone());
+    let clock = session.clock().clone();
+    let session = Arc::downgrade(session);
     tokio::spawn(async move { session_limits::apply(&zookeeper, &session, &clock).await });
 }
 

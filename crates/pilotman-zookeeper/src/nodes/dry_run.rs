@@ -40,7 +40,8 @@ pub(crate) async fn dry_run_lock(
 ) -> std::result::Result<(), (&'static str, DriverError)> {
     // The servers check each step against a quota separately, so one node carries the data of the whole lock.
     let data = [parents::LOCK_MARKER, node_options.data(AttemptId(0)).as_bytes()].concat();
-    let (lock, hold) = (missing[0], path::child(missing[0], "lock-"));
+    let lock = missing[0];
+    let hold = path::child(missing[0], "lock-");
     let mut writer = client.new_multi_writer();
     let mut add_operations = || {
         for path in missing.iter().rev() {

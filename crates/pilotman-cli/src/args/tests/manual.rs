@@ -158,7 +158,9 @@ fn calls_in_block(info: &str, code: &str, line: usize) -> Vec<Call> {
         }
         _ => script(code, "shell"),
     };
-    calls.iter_mut().for_each(|call| call.kinds.extend(info.contains("no_run").then_some("no_run")));
+    for call in &mut calls {
+        call.kinds.extend(info.contains("no_run").then_some("no_run"));
+    }
     calls
 }
 

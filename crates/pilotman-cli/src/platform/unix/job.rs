@@ -98,7 +98,8 @@ impl<'a> Job<'a> {
                 Change::Stopped(signal) => self.handle_stop(signal)?,
                 Change::Continued => {
                     // `resume` clears the flag, so it is set only if another process sent the signal.
-                    if let (true, Some(stop)) = (take(&mut self.state.is_stopped), &mut self.state.stop) {
+                    let was_stopped = take(&mut self.state.is_stopped);
+                    if was_stopped && let Some(stop) = &mut self.state.stop {
                         stop.is_over = true;
                     }
                 }

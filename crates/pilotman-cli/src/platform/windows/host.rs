@@ -104,7 +104,10 @@ extern "system" fn handle_event(event: u32) -> BOOL {
 
 fn send(notice: Option<Notice>) {
     // Without a receiver, the process is exiting.
-    let _ = NOTICES.get().map(|notices| notices.send(notice));
+    if let Some(notices) = NOTICES.get() {
+        // The receiver may have left.
+        let _ = notices.send(notice);
+    }
 }
 
 /// Wakes the main thread from any thread.

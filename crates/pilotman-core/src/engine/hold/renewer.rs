@@ -183,7 +183,11 @@ async fn renew(engine: Arc<Engine>, lease: Duration, holds: Vec<Arc<Hold>>) {
             match within(&engine.clock, lease / 6, renewed.as_mut()).await {
                 Some(answers) => break answers,
                 // The renewal keeps its place until the deadline, so no failure would warn the holders.
-                None if engine.pace.is_waiting_for_pool() => batch.iter().for_each(|hold| hold.set_at_risk(true)),
+                None if engine.pace.is_waiting_for_pool() => {
+                    for hold in &batch {
+                        hold.set_at_risk(true);
+                    }
+                }
                 None => {}
             }
         };

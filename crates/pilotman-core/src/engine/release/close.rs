@@ -42,7 +42,9 @@ impl Engine {
             for lock_queue in self.registry.in_use_sorted() {
                 lock_queue.fail_all_waiters(&closed_during_wait());
             }
-            self.admission.iter().for_each(|admission| admission.close());
+            if let Some(admission) = &self.admission {
+                admission.close();
+            }
             self.request_deadlines.expire_all();
             self.closing.notify_waiters();
         }

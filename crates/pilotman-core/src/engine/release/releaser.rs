@@ -98,7 +98,10 @@ impl Cleanup {
                     lock_queue.update(Queue::returned);
                 }
                 // The caller may have dropped the release future.
-                let _ = reply.take().map(|reply| reply.send(Err(lock_queue.add_context(error))));
+                if let Some(reply) = reply.take() {
+                    // The receiver may have left.
+                    let _ = reply.send(Err(lock_queue.add_context(error)));
+                }
             }
             // A lost hold expires anyway, so `close` and the exit wait only for the first try.
             Work::CleanUp(_) => self.delay = None,
@@ -113,7 +116,10 @@ impl Cleanup {
         match (&mut self.work, answer) {
             (Work::Release { hold, reply, is_retried }, answer) => {
                 let answer = self.lock_queue.after_release(hold, answer, *is_retried);
-                let _ = reply.take().map(|reply| reply.send(answer));
+                if let Some(reply) = reply.take() {
+                    // The receiver may have left.
+                    let _ = reply.send(answer);
+                }
             }
             (Work::CleanUp(holding), Ok(_)) => name_state.record(|state| state.settled(holding.attempt.id)),
             (Work::CleanUp(_), Err(error)) => tracing::debug!(%error, "a lost hold could not be cleaned up"),
@@ -256,7 +262,9 @@ impl Flush {
             return Group::of(cleanup).send(engine, cleanups).await;
         }
         let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        cleanups.into_iter().for_each(|cleanup| groups.entry(Group::of(&cleanup)).or_default().push(cleanup));
+        for cleanup in cleanups {
+            groups.entry(Group::of(&cleanup)).or_default().push(cleanup);
+        }
         for (group, cleanups) in groups {
             engine.spawn_or_warn(group.send(engine.clone(), cleanups));
         }

@@ -20,7 +20,13 @@ pub(crate) struct Batches<'a, Item> {
 }
 
 impl<'a, Item> Batches<'a, Item> {
-    pub(crate) fn new(engine: &'a Engine, kind: CallKind, timeout: Duration, patience: Duration, items: Vec<Item>) -> Self {
+    pub(crate) fn new(
+        engine: &'a Engine,
+        kind: CallKind,
+        timeout: Duration,
+        patience: Duration,
+        items: Vec<Item>,
+    ) -> Self {
         Self { engine, kind, timeout, patience, items: items.into_iter(), outage: None }
     }
 

@@ -147,7 +147,9 @@ impl JobClaim {
         self.job.metrics().last_success(&**clock, history.last_success);
         #[cfg(feature = "schedule")]
         {
-            self.job.schedule_warning(history).into_iter().for_each(|warning| self.warn(warning));
+            if let Some(warning) = self.job.schedule_warning(history) {
+                self.warn(warning);
+            }
             if let Some(later) = self.job.later_due_run(history).filter(|_| !self.job.force) {
                 if self.warning.is_none() {
                     let tick = self.job.tick.as_deref().unwrap_or_default();

@@ -79,7 +79,8 @@ impl JobStatus {
         let Some(text) = self.schedule.as_ref().filter(|_| !self.is_retired) else { return Ok(None) };
         let schedule: Schedule = text.parse()?;
         let Some(due) = now.checked_sub(grace).and_then(|time| schedule.latest_at(time)) else { return Ok(None) };
-        let (tick, now) = (Some(Schedule::tick(due)), Schedule::tick(now + MAX_LEAD));
+        let tick = Some(Schedule::tick(due));
+        let now = Schedule::tick(now + MAX_LEAD);
         let is_in_order = self.history.due_runs(&now).filter(|run| run.tick >= tick).any(|run| match run.state {
             JobState::Succeeded => true,
             JobState::Running | JobState::Unfinished => !self.history.follows_failure,

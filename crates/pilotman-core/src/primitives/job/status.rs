@@ -140,7 +140,9 @@ impl Job {
 impl History {
     /// Says what has become of the last run, unless it has recorded its end.
     pub(super) fn with_unfinished_as(mut self, state: JobState) -> Self {
-        self.last.iter_mut().filter(|last| last.succeeded.is_none()).for_each(|last| last.state = state);
+        if let Some(last) = self.last.as_mut().filter(|last| last.succeeded.is_none()) {
+            last.state = state;
+        }
         self
     }
 }

@@ -223,11 +223,17 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         for method in [Method::Map, Method::Syscall] {
             let waiters = Waiters::open_with_method(directory.path(), trust(), move |_| Ok(method));
-            (1..=8).for_each(|key| waiters.mark(key));
+            for key in 1..=8 {
+                waiters.mark(key);
+            }
             assert_eq!(waiters.take(99), OtherWaiters::Nobody);
-            (1..=8).for_each(|key| assert_eq!(waiters.take(key), OtherWaiters::Somebody));
+            for key in 1..=8 {
+                assert_eq!(waiters.take(key), OtherWaiters::Somebody);
+            }
             // A bucket has eight entries, so the ninth key replaces an earlier one.
-            (1..=9).for_each(|key| waiters.mark(key));
+            for key in 1..=9 {
+                waiters.mark(key);
+            }
             assert_eq!((1..=9).filter(|key| waiters.take(*key) == OtherWaiters::Somebody).count(), 8);
         }
     }

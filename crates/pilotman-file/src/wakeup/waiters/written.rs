@@ -28,7 +28,9 @@ impl FileTable {
         }
         let (entries, _) = bytes.as_chunks::<ENTRY_BYTES>();
         let mut bucket = [0; BUCKET_ENTRIES];
-        bucket.iter_mut().zip(entries).for_each(|(entry, bytes)| *entry = u64::from_ne_bytes(*bytes));
+        for (entry, bytes) in bucket.iter_mut().zip(entries) {
+            *entry = u64::from_ne_bytes(*bytes);
+        }
         (start, bucket)
     }
 
@@ -57,7 +59,9 @@ impl FileTable {
     pub(super) fn take(&self, key: u64) -> bool {
         let (start, bucket) = self.bucket(key);
         let found: Vec<usize> = (0..BUCKET_ENTRIES).filter(|index| bucket[*index] == key).collect();
-        found.iter().for_each(|index| self.write(start, *index, 0));
+        if let Some(index) = &found {
+            self.write(start, *index, 0);
+        }
         !found.is_empty()
     }
 }

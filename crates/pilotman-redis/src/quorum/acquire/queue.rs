@@ -130,7 +130,9 @@ impl QuorumAcquire<'_> {
         if is_new && within(&quorum.members[0].node, self.limit, quorum.ready()).await.is_err() {
             // Count every node as failing from now on, as if a request had timed out. Otherwise the time spent here
             // would delay the acquire's failure.
-            self.nodes.iter_mut().for_each(|node| node.failing = Some((quorum.now(), RETRY_FIRST)));
+            for node in &mut self.nodes {
+                node.failing = Some((quorum.now(), RETRY_FIRST));
+            }
         }
     }
 }

@@ -85,7 +85,9 @@ impl Quorum {
                 .collect();
             let mut checked = 0;
             while let Some(result) = checks.next().await {
-                checked += usize::from(result.is_ok());
+                if result.is_ok() {
+                    checked += 1;
+                }
                 if checked >= still_needed {
                     break;
                 }

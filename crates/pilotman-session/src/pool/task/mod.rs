@@ -213,7 +213,9 @@ impl<S: Session> Task<S> {
             // session's own holds. Also skip those whose caller is gone: a grant would block the caller's next attempt.
             let is_sent = |(_, request, reply): &QueuedAttempt<S>| shared.can_join(request) && !reply.is_closed();
             let (sent, refused) = batch.into_iter().partition::<Vec<_>, _>(is_sent);
-            refused.iter().for_each(|(id, ..)| shared.remove_pending(*id));
+            for (id, ..) in &refused {
+                shared.remove_pending(*id);
+            }
             let with_cookies = |(_, request, _): &QueuedAttempt<S>| (request.clone(), shared.cookies(request.key()));
             let requests: Vec<_> = sent.iter().map(with_cookies).collect();
             (sent, refused, requests)
@@ -335,7 +337,9 @@ impl<S: Session> Task<S> {
         if let Some(remote_termination) = remote_termination
             && remote_termination.await
         {
-            unsettled.iter().for_each(|(name, id)| guard.environment.events.settled(name, *id));
+            for (name, id) in &unsettled {
+                guard.environment.events.settled(name, *id);
+            }
         }
     }
 }
