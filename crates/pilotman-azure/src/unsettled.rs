@@ -22,12 +22,12 @@ pub(crate) struct Unsettled(Mutex<State>);
 #[derive(Default)]
 struct State {
     /// By blob name and lease id.
-    entries: BTreeMap<(String, String), Entry>,
+    entries: BTreeMap<(String, String), UnsettledLease>,
     next_purge: Option<Time>,
 }
 
 #[derive(Clone, Copy)]
-struct Entry {
+struct UnsettledLease {
     began: Time,
     /// How many acquires may have been granted.
     acquires: u32,
@@ -46,7 +46,7 @@ impl Unsettled {
     }
 
     /// Changes an entry, and returns its new value.
-    fn update(&self, blob: &Blob, id: &str, change: impl FnOnce(&mut Entry)) -> Option<Entry> {
+    fn update(&self, blob: &Blob, id: &str, change: impl FnOnce(&mut UnsettledLease)) -> Option<UnsettledLease> {
         let mut state = self.state();
         let entry = state.entries.get_mut(&key(blob, id))?;
         change(entry);
@@ -60,7 +60,9 @@ impl Unsettled {
             state.entries.retain(|_, entry| now.since(entry.began) < LIFETIME);
             state.next_purge = Some(now.after(LIFETIME / 8));
         }
-        state.entries.insert(key(blob, id), Entry { began: now, acquires: 0, unanswered: 0, is_abandoned: false });
+        state
+            .entries
+            .insert(key(blob, id), UnsettledLease { began: now, acquires: 0, unanswered: 0, is_abandoned: false });
     }
 
     pub(crate) fn settle(&self, blob: &Blob, id: &str) {
@@ -69,7 +71,7 @@ impl Unsettled {
 
     /// Sends one acquire of an attempt, unless the attempt is abandoned.
     pub(crate) async fn acquire(&self, blob: &Blob, id: &str, lease: Option<Duration>) -> Answer<(String, u64)> {
-        let count = |entry: &mut Entry| {
+        let count = |entry: &mut UnsettledLease| {
             if !entry.is_abandoned {
                 entry.acquires += 1;
                 entry.unanswered += 1;

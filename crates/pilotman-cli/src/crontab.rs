@@ -26,7 +26,7 @@ const SHOWN_DUE_TIMES: usize = 3;
 const COMMON_USERS: [&str; 3] = ["root", "nobody", "www-data"];
 
 pub(crate) type Crontab = parse::Crontab<JobOptions>;
-pub(crate) type CronJob = parse::Job<JobOptions>;
+pub(crate) type CronJob = parse::CronJob<JobOptions>;
 
 /// Fails with one message that lists every bad line.
 pub(crate) fn read(path: &Path) -> Result<Crontab, Failure> {

@@ -21,9 +21,11 @@ pub fn crypto_provider() -> Result<Arc<CryptoProvider>> {
 /// Installs aws-lc-rs as the process-wide provider if there is none. This makes the program's own `install_default()`
 /// fail, so call it only for a driver that takes no provider. Does nothing with `--cfg pilotman_no_tls_provider`.
 pub fn install_crypto_provider() {
-    if CryptoProvider::get_default().is_none() {
+    if CryptoProvider::get_default().is_none()
+        && let Some(provider) = own_provider()
+    {
         // This fails if another thread has just installed a provider. That provider works too.
-        let _ = own_provider().map(CryptoProvider::install_default);
+        let _ = provider.install_default();
     }
 }
 

@@ -109,6 +109,7 @@ struct Inner {
 pub(crate) enum Cause {
     /// The server refused the lock, perhaps because of this client's own request. That passes.
     Unsettled,
+    /// The lock had room, but so many processes wrote its record that this one lost every race.
     Crowded,
     Silence,
 }

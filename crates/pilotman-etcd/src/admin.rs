@@ -8,11 +8,11 @@ use pilotman_core::backend::{Holder, Inspection};
 use pilotman_core::{Error, Result, Target};
 
 use crate::client::Cluster;
-use crate::layout::{Entry, Kind, Lock, holders};
+use crate::layout::{Kind, Lock, QueueKey, holders};
 use crate::messages::{Condition, Keys, Operation, Range, Response, TimeToLive, Txn};
 
 /// Returns the entries of the mutex, the reader-writer lock and the semaphore that have the name of `target`.
-async fn entries(cluster: &Cluster, target: &Target) -> Result<Vec<Entry>> {
+async fn entries(cluster: &Cluster, target: &Target) -> Result<Vec<QueueKey>> {
     let locks =
         [Kind::Mutex, Kind::Write, Kind::Permit].map(|kind| Lock::new(&cluster.options.prefix, &target.name, kind));
     let queues = try_join_all(locks.iter().map(|lock| queue(cluster, lock))).await?;
@@ -20,7 +20,7 @@ async fn entries(cluster: &Cluster, target: &Target) -> Result<Vec<Entry>> {
 }
 
 /// Returns a lock's entries, oldest first. The waiters of a mutex lack their values.
-async fn queue(cluster: &Cluster, lock: &Lock) -> Result<Vec<Entry>> {
+async fn queue(cluster: &Cluster, lock: &Lock) -> Result<Vec<QueueKey>> {
     let found = cluster.client().range(lock.read_rivals()).await?;
     let revision = found.header().revision;
     let mut queue = lock.queue(found.keys);
@@ -51,7 +51,7 @@ pub(crate) async fn inspect(cluster: &Cluster, target: &Target) -> Result<Inspec
     Ok(inspection(cluster, lock, holders, waiters))
 }
 
-async fn with_remaining_lease(cluster: &Cluster, entry: &Entry) -> Result<Holder> {
+async fn with_remaining_lease(cluster: &Cluster, entry: &QueueKey) -> Result<Holder> {
     let left = cluster.client().call_with_lease(TimeToLive { id: entry.stored.lease }).await?;
     let mut holder = entry.holder();
     holder.remaining = left.and_then(|left| left.seconds.try_into().ok()).map(Duration::from_secs);
@@ -59,16 +59,20 @@ async fn with_remaining_lease(cluster: &Cluster, entry: &Entry) -> Result<Holder
 }
 
 pub(crate) async fn list(cluster: &Cluster) -> Result<Vec<Inspection>> {
-    let mut locks: BTreeMap<_, (Lock, Vec<Entry>)> = BTreeMap::new();
-    for entry in cluster.client().scan(&cluster.options.prefix, Entry::parse).await? {
+    let mut locks: BTreeMap<_, (Lock, Vec<QueueKey>)> = BTreeMap::new();
+    for entry in cluster.client().scan(&cluster.options.prefix, QueueKey::parse).await? {
         let id = (entry.lock.physical.clone(), entry.lock.name(&cluster.options.prefix));
         locks.entry(id).or_insert_with(|| (entry.lock.clone(), Vec::new())).1.push(entry);
     }
     let describe = |(lock, entries)| {
         let (holders, waiters) = holders(entries);
-        inspection(cluster, lock, holders.iter().map(Entry::holder).collect(), waiters)
+        inspection(cluster, lock, holders.iter().map(QueueKey::holder).collect(), waiters)
     };
-    Ok(locks.into_values().filter(|(_, entries)| entries.iter().any(Entry::has_value_of_lock)).map(describe).collect())
+    Ok(locks
+        .into_values()
+        .filter(|(_, entries)| entries.iter().any(QueueKey::has_value_of_lock))
+        .map(describe)
+        .collect())
 }
 
 /// Deletes the keys of all holders, or of `only` these. Their leases stay, because another client may have attached
@@ -88,7 +92,7 @@ pub(crate) async fn force_release(cluster: &Cluster, target: &Target, only: Opti
     Ok(ended.into_iter().flatten().collect())
 }
 
-async fn end_hold(cluster: &Cluster, entry: &Entry, spares_successor: bool) -> Result<Option<Holder>> {
+async fn end_hold(cluster: &Cluster, entry: &QueueKey, spares_successor: bool) -> Result<Option<Holder>> {
     let key = &*entry.stored.key;
     // A hand-off inside a process keeps the key, and writes it again.
     let condition = if spares_successor {

@@ -12,7 +12,7 @@ use pilotman_core::{Error, LossReason, Result};
 
 use crate::client::{Client, Cluster};
 use crate::connection::Connection;
-use crate::layout::{Entry, Lock, permits};
+use crate::layout::{Lock, QueueKey, permits};
 use crate::messages::{Condition, Delete, GrantLease, KeyValue, Keys, Operation, Range, Response, RevokeLease, Txn};
 use crate::{failure, locked};
 
@@ -98,8 +98,17 @@ impl Contender {
         locked(leases).insert(attempt.id, lease);
         let cluster = cluster.clone();
         let attempt = attempt.clone();
-        let (created, written) = Default::default();
-        Ok((Self { cluster, attempt, lease, key: lock.key(lease), created, written }, sent))
+        Ok((
+            Self {
+                cluster,
+                attempt,
+                lease,
+                key: lock.key(lease),
+                created: Default::default(),
+                written: Default::default(),
+            },
+            sent,
+        ))
     }
 
     pub(crate) fn client(&self) -> Client<'_> {
@@ -184,7 +193,7 @@ impl Contender {
     }
 
     fn put(&self) -> Operation {
-        Operation::put(&self.key, Entry::value(&self.attempt, self.cluster.environment()), self.lease)
+        Operation::put(&self.key, QueueKey::value(&self.attempt, self.cluster.environment()), self.lease)
     }
 
     fn is_own(&self, found: &KeyValue) -> bool {

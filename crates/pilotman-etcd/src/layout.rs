@@ -113,9 +113,9 @@ impl Lock {
     }
 
     /// Returns those of `keys` that this lock may have to wait for, oldest first.
-    pub(crate) fn queue(&self, keys: Vec<KeyValue>) -> Vec<Entry> {
-        let is_rival = |entry: &Entry| entry.lock.physical == self.physical && self.kind.waits_for(entry.lock.kind);
-        let mut queue: Vec<_> = keys.into_iter().filter_map(Entry::parse).filter(is_rival).collect();
+    pub(crate) fn queue(&self, keys: Vec<KeyValue>) -> Vec<QueueKey> {
+        let is_rival = |entry: &QueueKey| entry.lock.physical == self.physical && self.kind.waits_for(entry.lock.kind);
+        let mut queue: Vec<_> = keys.into_iter().filter_map(QueueKey::parse).filter(is_rival).collect();
         queue.sort_by_key(|entry| entry.stored.create_revision);
         queue
     }
@@ -123,7 +123,7 @@ impl Lock {
 
 /// The key of a holder or a waiter.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct QueueKey {
     pub(crate) lock: Lock,
     pub(crate) stored: KeyValue,
 }
@@ -136,7 +136,7 @@ struct Owner<'a> {
     process: &'a str,
 }
 
-impl Entry {
+impl QueueKey {
     /// Returns `None` if the key belongs to no lock.
     pub(crate) fn parse(stored: KeyValue) -> Option<Self> {
         let key = std::str::from_utf8(&stored.key).ok().filter(|_| stored.lease != 0)?;
@@ -187,7 +187,7 @@ pub(crate) fn permits(primitive: Primitive) -> usize {
 }
 
 /// Splits the entries of one name into its holders, oldest first, and the number of its waiters.
-pub(crate) fn holders(mut entries: Vec<Entry>) -> (Vec<Entry>, usize) {
+pub(crate) fn holders(mut entries: Vec<QueueKey>) -> (Vec<QueueKey>, usize) {
     entries.sort_by_key(|entry| entry.stored.create_revision);
     let all = entries.len();
     let mut older = [0; Kind::ALL.len()];
@@ -245,7 +245,7 @@ mod tests {
         let keys = ["a/b%2F/ff", "a%2Fb%252F:rw:read:ff", "a%2Fb%252F:rw:write:ff", "a%2Fb%252F:permit:ff"];
         for (lock, key) in locks.iter().zip(keys) {
             assert_eq!(lock.key(255), format!("/app/{key}"));
-            let parsed = Entry::parse(stored(&lock.key(255), 255, "")).unwrap().lock;
+            let parsed = QueueKey::parse(stored(&lock.key(255), 255, "")).unwrap().lock;
             assert_eq!((parsed.kind, parsed.name("/app/").as_deref()), (lock.kind, Some(name.as_str())));
         }
         for same in [name.clone(), Name::physical("/app/a/b%2F").unwrap()] {
@@ -267,7 +267,7 @@ mod tests {
         let kinds = [":rw:read:", ":rw:read:", ":rw:write:", ":rw:read:", ":permit:", ":permit:", ":permit:", "/", "/"];
         let entry = |(kind, lease): (&str, i64)| {
             let permits = if kind == ":permit:" { 2 } else { 1 };
-            Entry::parse(stored(
+            QueueKey::parse(stored(
                 &format!("a{kind}{lease}"),
                 lease,
                 &format!("pilotman/1 ab 1000 {permits} pid 7 on web"),

@@ -12,12 +12,12 @@ use tokio::sync::oneshot;
 use crate::driver::{Call, Connection, Driver, Failure, Value};
 
 /// A call on the connection. Returns whether the connection is still usable.
-type Job = Box<dyn FnOnce(&mut dyn Connection) -> bool + Send>;
+type ConnectionCall = Box<dyn FnOnce(&mut dyn Connection) -> bool + Send>;
 
 /// The thread that runs a session's blocking calls. When the `Worker` is dropped, the connection closes once its
 /// current call ends.
 pub(crate) struct Worker {
-    jobs: mpsc::Sender<Job>,
+    jobs: mpsc::Sender<ConnectionCall>,
     /// Whether to end the connection with [`Connection::abort`], because the state of the session is unknown.
     is_abandoned: Arc<AtomicBool>,
     /// Resolves when the thread has ended the session.
@@ -57,7 +57,7 @@ impl Worker {
         work: impl FnOnce(&mut dyn Connection) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
         let (reply, answer) = oneshot::channel();
-        let job: Job = Box::new(move |connection| {
+        let job: ConnectionCall = Box::new(move |connection| {
             let answer = catch_panic(|| work(connection));
             let is_usable = !matches!(&answer, Err(failure) if !failure.is_session_usable());
             // Sending fails only if the caller has given up, in which case the caller abandons the session.
@@ -108,7 +108,7 @@ impl Drop for Worker {
 
 /// Runs jobs until the worker is dropped or a job makes the connection unusable.
 fn serve(mut connection: Box<dyn Connection>, reply: oneshot::Sender<Result<Worker, Failure>>) {
-    let (jobs, pending_jobs) = mpsc::channel::<Job>();
+    let (jobs, pending_jobs) = mpsc::channel::<ConnectionCall>();
     let (end, ended) = oneshot::channel();
     let is_abandoned = Arc::new(AtomicBool::new(false));
     let worker = Worker { jobs, is_abandoned: is_abandoned.clone(), ended: Some(ended), serial: connection.serial() };

@@ -6,7 +6,7 @@ use redis::{Cmd, RedisResult, Value};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::unconstrained;
 
-type Request = (Cmd, oneshot::Sender<RedisResult<Value>>);
+type ForwardedCommand = (Cmd, oneshot::Sender<RedisResult<Value>>);
 
 /// Passes requests, in order, to a task that sends them.
 ///
@@ -14,14 +14,14 @@ type Request = (Cmd, oneshot::Sender<RedisResult<Value>>);
 /// the connection broken, so a request from the I/O thread would move the program's own traffic to that thread.
 #[derive(Clone)]
 pub(crate) struct Forwarder {
-    pub(crate) queue: mpsc::UnboundedSender<Request>,
+    pub(crate) queue: mpsc::UnboundedSender<ForwardedCommand>,
     pub(crate) database: i64,
 }
 
 impl Forwarder {
     /// Spawns the task on the current runtime. It ends with the last clone of the forwarder.
     pub(crate) fn start(connection: impl ConnectionLike + Clone + Send + 'static) -> Self {
-        let (queue, mut requests) = mpsc::unbounded_channel::<Request>();
+        let (queue, mut requests) = mpsc::unbounded_channel::<ForwardedCommand>();
         let database = connection.get_db();
         let requests = stream::poll_fn(move |cx| requests.poll_recv(cx));
         tokio::spawn(requests.for_each_concurrent(None, move |(cmd, mut reply)| {

@@ -40,7 +40,7 @@ pub(super) trait Context {
 #[derive(Debug, PartialEq)]
 pub(crate) struct Crontab<Options> {
     pub(crate) backend: Option<String>,
-    pub(crate) jobs: Vec<Job<Options>>,
+    pub(crate) jobs: Vec<CronJob<Options>>,
     /// Each begins with the number of its line, if it has one.
     pub(crate) warnings: Vec<String>,
     /// All assignments but that of the backend, in their order.
@@ -49,13 +49,13 @@ pub(crate) struct Crontab<Options> {
 
 impl<Options> Crontab<Options> {
     /// Returns the assignments above a job. A later one replaces an earlier one.
-    pub(crate) fn variables_of(&self, job: &Job<Options>) -> &[(String, String)] {
+    pub(crate) fn variables_of(&self, job: &CronJob<Options>) -> &[(String, String)] {
         &self.variables[..job.variable_count]
     }
 }
 
 #[derive(Debug, PartialEq)]
-pub(crate) struct Job<Options> {
+pub(crate) struct CronJob<Options> {
     pub(crate) line: usize,
     pub(crate) name: String,
     pub(crate) options: Options,
@@ -201,7 +201,15 @@ impl<C: Context> Parser<C> {
         if let Some((name, options)) = heading {
             let shell = self.value("SHELL").unwrap_or_else(|| DEFAULT_SHELL.into());
             let variable_count = self.crontab.variables.len();
-            self.crontab.jobs.push(Job { line: self.line, name, options, schedule, shell, command, variable_count });
+            self.crontab.jobs.push(CronJob {
+                line: self.line,
+                name,
+                options,
+                schedule,
+                shell,
+                command,
+                variable_count,
+            });
         }
         Ok(())
     }

@@ -54,7 +54,7 @@ pub(crate) enum StartError {
 
 /// What a notice asks of a running job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Request {
+pub(crate) enum Demand {
     /// To end, as `TERM` and `INT` do.
     End,
     /// Perhaps to end. After `HUP` or `QUIT`, many programs only reload their configuration or print their threads.

@@ -8,10 +8,10 @@ use pilotman::backend::Leftover;
 pub(super) struct Leftovers {
     /// Each physical name, followed by the lock's name unless it already ends with that.
     text: String,
-    entries: Vec<Entry>,
+    entries: Vec<PackedLeftover>,
 }
 
-struct Entry {
+struct PackedLeftover {
     start: usize,
     physical_length: u32,
     /// The range of the lock's name, counted from `start`.
@@ -19,7 +19,7 @@ struct Entry {
     age_micros: u64,
 }
 
-impl Entry {
+impl PackedLeftover {
     fn names<'a>(&self, text: &'a str) -> (Option<&'a str>, &'a str) {
         let part = |(from, to): (u32, u32)| &text[self.start + from as usize..self.start + to as usize];
         (self.name.map(part), part((0, self.physical_length)))
@@ -34,7 +34,7 @@ impl Leftovers {
         let end = self.text.len() - start;
         let name = name.as_ref().map(|name| ((end - name.len()) as u32, end as u32));
         let age_micros = age.as_micros().try_into().unwrap_or(u64::MAX);
-        self.entries.push(Entry { start, physical_length: physical.len() as u32, name, age_micros });
+        self.entries.push(PackedLeftover { start, physical_length: physical.len() as u32, name, age_micros });
     }
 
     /// Returns the leftovers by the name of their lock, and then by their physical name.

@@ -30,7 +30,7 @@ use crate::events::{Event, Reporter};
 use crate::exit::{Code, Ending, Failure};
 use crate::holder::holders_of_lock;
 use crate::on_lost::OnLost;
-use crate::platform::{self, Job, Launch, Suspend, now};
+use crate::platform::{self, Launch, ProcessTree, Suspend, now};
 
 /// The minimum time allowed for recording the start, even if the wait or hold limit ends sooner. Giving up early is
 /// risky: the server may still record the start, and then every machine skips a job that never ran.
@@ -145,7 +145,7 @@ impl<'a> Setup<'a> {
 
 /// A job that has just started.
 struct Started<'a> {
-    job: Job<'a>,
+    job: ProcessTree<'a>,
     waited: Duration,
     /// The hold limit, counted from the grant.
     at_most: Option<Duration>,
@@ -342,7 +342,12 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    fn start_job(&mut self, held_variable: String, waited: Duration, limit_end: Time) -> Result<Job<'a>, Failure> {
+    fn start_job(
+        &mut self,
+        held_variable: String,
+        waited: Duration,
+        limit_end: Time,
+    ) -> Result<ProcessTree<'a>, Failure> {
         let Setup { plan, client, file, .. } = self.setup;
         let backend = client.locks.backend_kind();
         let token = self.hold.token();
@@ -361,8 +366,8 @@ impl<'a> Round<'a> {
         let may_restart = plan.restarts;
         let inherited = if plan.args.close { &[] } else { self.hold.guards() };
         let launch = Launch { file, command, variables: &variables, inherited, deadline: limit_end, may_restart };
-        let job =
-            Job::start(&client.main_loop.host, &launch).map_err(|error| program::start_failure(&command[0], error))?;
+        let job = ProcessTree::start(&client.main_loop.host, &launch)
+            .map_err(|error| program::start_failure(&command[0], error))?;
         self.has_started = true;
         self.cleanup.restart();
         Ok(job)
@@ -452,7 +457,7 @@ impl<'a> Round<'a> {
                 self.report_late_loss(&reason, outcome.lost);
             }
         }
-        if matches!(self.record, Record::Job(_)) && result.as_ref().is_ok_and(|outcome| outcome.lost) {
+        if matches!(self.record, Record::ProcessTree(_)) && result.as_ref().is_ok_and(|outcome| outcome.lost) {
             self.record_end(Some(Code::Lost.into()), "that the run lost its lock").await;
         }
         if is_last {

@@ -118,7 +118,7 @@ impl Plan {
             return Err(Failure::usage("--grace can't be used with --on-lost ignore, which sends no signal"));
         }
         self.check_hold_limit(hold_at_most, "--hold-at-most").map_err(Failure::usage)?;
-        // Otherwise a standby would fail only when it has to take over.
+        // Check the leader's value now, or a standby would fail only when it has to take over.
         let value = self.leader_value.as_deref().map_or(Ok(()), Election::check_value);
         Ok(value.map_err(|error| error.with_advice("give --value a text such as the leader's address"))?)
     }

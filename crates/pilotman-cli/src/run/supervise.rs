@@ -10,7 +10,7 @@ use super::watch::{HoldWatch, Observation};
 use crate::events::{Event, Reporter};
 use crate::exit::{Code, Ending, Failure};
 use crate::on_lost::OnLost;
-use crate::platform::{Job, Request, now};
+use crate::platform::{Demand, ProcessTree, now};
 
 /// How long the guardian of a nested `pilotman run` may outlive the first kill, to release its lock.
 const NESTED_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -56,11 +56,11 @@ struct Progress {
 }
 
 impl Progress {
-    fn note(&mut self, request: Request, now: Time) {
+    fn note(&mut self, request: Demand, now: Time) {
         match request {
-            Request::End => self.was_terminated = true,
-            Request::Ambiguous { signal } => self.ambiguous_signal = Some((signal, now)),
-            Request::Die => self.wrapper_died = true,
+            Demand::End => self.was_terminated = true,
+            Demand::Ambiguous { signal } => self.ambiguous_signal = Some((signal, now)),
+            Demand::Die => self.wrapper_died = true,
         }
         if self.wrapper_died || self.were_leftovers_signalled {
             self.killing_since.get_or_insert(now);
@@ -79,7 +79,7 @@ impl Progress {
 pub(super) struct Supervisor<'a> {
     main_loop: &'a MainLoop,
     reporter: &'a Reporter,
-    job: Job<'a>,
+    job: ProcessTree<'a>,
     hold: &'a mut dyn HoldWatch,
     rules: Rules,
     progress: Progress,
@@ -102,7 +102,7 @@ impl<'a> Supervisor<'a> {
     pub(super) fn new(
         main_loop: &'a MainLoop,
         reporter: &'a Reporter,
-        job: Job<'a>,
+        job: ProcessTree<'a>,
         hold: &'a mut dyn HoldWatch,
         rules: Rules,
     ) -> Self {
@@ -171,7 +171,7 @@ impl<'a> Supervisor<'a> {
     fn kill(&mut self) -> Result<Time, Failure> {
         self.job.kill(self.guardian_deadline())?;
         if self.progress.killing_since.is_some_and(|since| now().since(since) < KILL_TIMEOUT) {
-            return Ok(now().after(Job::KILL_INTERVAL));
+            return Ok(now().after(ProcessTree::KILL_INTERVAL));
         }
         if !std::mem::replace(&mut self.progress.is_overdue, true) {
             self.reporter.report(&Event::Overdue { held: now().since(self.rules.acquired) });
@@ -205,7 +205,7 @@ impl<'a> Supervisor<'a> {
     /// Acts on the state of the hold, and returns when to check again.
     fn check_hold(&mut self) -> Result<Time, Failure> {
         if self.hold.is_abandoned() {
-            self.progress.note(Request::Die, now());
+            self.progress.note(Demand::Die, now());
         }
         if self.progress.is_released {
             return Ok(Time::NEVER);
@@ -270,7 +270,7 @@ mod tests {
         let mut progress = Progress::default();
         let grace = Duration::from_secs(5);
         assert!(!progress.was_asked_to_end(Ending::ChildSignal(1), grace, at(0)));
-        progress.note(Request::Ambiguous { signal: 1 }, at(10));
+        progress.note(Demand::Ambiguous { signal: 1 }, at(10));
         assert!(progress.was_asked_to_end(Ending::Child(0), grace, at(15)));
         assert!(!progress.was_asked_to_end(Ending::Child(0), grace, at(16)));
         assert!(progress.was_asked_to_end(Ending::ChildSignal(1), grace, at(16)));
@@ -281,10 +281,10 @@ mod tests {
     #[test]
     fn signal_kills_only_leftovers_that_were_already_asked_to_end() {
         let mut progress = Progress::default();
-        progress.note(Request::End, at(1));
+        progress.note(Demand::End, at(1));
         assert_eq!(progress.killing_since, None);
         progress.were_leftovers_signalled = true;
-        progress.note(Request::End, at(2));
+        progress.note(Demand::End, at(2));
         assert_eq!(progress.killing_since, Some(at(2)));
     }
 }

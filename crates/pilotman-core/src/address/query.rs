@@ -176,8 +176,9 @@ impl Query {
     /// Takes the [`LOCK_OPTIONS`].
     pub fn take_lock_options(&mut self) -> Result<LockOptions> {
         let mut options = LockOptions::default();
-        (options.lease, options.retry, options.hold_at_most) =
-            (self.take_duration(LEASE)?, self.take_duration(RETRY)?, self.take_duration(HOLD_AT_MOST)?);
+        options.lease = self.take_duration(LEASE)?;
+        options.retry = self.take_duration(RETRY)?;
+        options.hold_at_most = self.take_duration(HOLD_AT_MOST)?;
         let parse_timeout = |text: &str| parse_duration(text).ok().filter(|timeout| !timeout.is_zero());
         options.operation_timeout =
             self.take_as(OPERATION_TIMEOUT, "a duration above zero, like 10s", parse_timeout)?;

@@ -23,7 +23,7 @@
 //!
 //! # A wait
 //!
-//! 1. If the lock is taken, the caller joins the queue (`acquire::QueuedWait`).
+//! 1. If the lock is taken, the caller joins the queue (`QueuedWait`).
 //! 2. [`LockQueue::apply`] starts one [acquire task](acquire::task) for the lock. That task waits at the backend.
 //! 3. The task passes a grant to the waiter that is first at that moment (`AcquireTask::deliver`).
 //! 4. At the timeout, [`acquire::time_limit::TimeLimit`] ends the wait. It reports [contention] only if the

@@ -15,6 +15,8 @@ use crate::{Error, ErrorKind, Locks, Result};
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Decides, for the command, which errors end an acquire and what the end of its time means.
+///
+/// An error that ends the acquire of a job then goes to its [`JobClaim`], which may begin a new one.
 #[derive(Debug)]
 pub struct Acquisition {
     engine: Arc<Engine>,

@@ -33,7 +33,7 @@ impl Wake for Waiters {
 
 impl Shutdown {
     pub(super) fn new(signal: impl Future<Output = ()> + Send + 'static) -> Self {
-        // Otherwise a signal that has arrived looks pending to a task that has used up its budget.
+        // Poll outside tokio's budget. To a task that has used that up, even a signal that has arrived looks pending.
         let signal: BoxFuture<'static, ()> = Box::pin(tokio::task::coop::unconstrained(signal));
         Self { signal: Mutex::new(Some(signal)), waiters: Arc::new(Waiters(Notify::new())) }
     }

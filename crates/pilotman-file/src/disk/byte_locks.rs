@@ -9,7 +9,7 @@ use crate::disk::sys::{Errno, Result};
 pub(crate) const IS_SUPPORTED: bool =
     cfg!(all(target_os = "linux", not(pilotman_portable), target_pointer_width = "64"));
 
-enum Request {
+enum ByteOperation {
     Share,
     Unlock,
     Find,
@@ -17,29 +17,29 @@ enum Request {
 
 /// Adds a shared lock. Never blocks.
 pub(crate) fn share(file: &LockFile, bytes: Range<u64>) -> Result<()> {
-    call_fcntl(file, Request::Share, bytes).map(drop)
+    call_fcntl(file, ByteOperation::Share, bytes).map(drop)
 }
 
 /// Unlocks all bytes from `start` on.
 pub(crate) fn unlock_from(file: &LockFile, start: u64) -> Result<()> {
     // To `fcntl`, a length of zero means that the range has no end.
-    call_fcntl(file, Request::Unlock, start..start).map(drop)
+    call_fcntl(file, ByteOperation::Unlock, start..start).map(drop)
 }
 
 /// Returns the range of a lock that overlaps `bytes` and is held through another file description. If the returned
 /// range is empty, that lock covers all bytes from its start on.
 pub(crate) fn find(file: &LockFile, bytes: Range<u64>) -> Result<Option<Range<u64>>> {
-    call_fcntl(file, Request::Find, bytes)
+    call_fcntl(file, ByteOperation::Find, bytes)
 }
 
 #[cfg(all(target_os = "linux", not(pilotman_portable), target_pointer_width = "64"))]
-fn call_fcntl(file: &LockFile, request: Request, bytes: Range<u64>) -> Result<Option<Range<u64>>> {
+fn call_fcntl(file: &LockFile, request: ByteOperation, bytes: Range<u64>) -> Result<Option<Range<u64>>> {
     use std::os::fd::AsRawFd;
 
     let (command, kind) = match request {
-        Request::Share => (libc::F_OFD_SETLK, libc::F_RDLCK),
-        Request::Unlock => (libc::F_OFD_SETLK, libc::F_UNLCK),
-        Request::Find => (libc::F_OFD_GETLK, libc::F_WRLCK),
+        ByteOperation::Share => (libc::F_OFD_SETLK, libc::F_RDLCK),
+        ByteOperation::Unlock => (libc::F_OFD_SETLK, libc::F_UNLCK),
+        ByteOperation::Find => (libc::F_OFD_GETLK, libc::F_WRLCK),
     };
     // SAFETY: the structure consists of integers, so zeros are valid. The call accesses nothing else.
     #[allow(unsafe_code)]
@@ -58,6 +58,6 @@ fn call_fcntl(file: &LockFile, request: Request, bytes: Range<u64>) -> Result<Op
 }
 
 #[cfg(not(all(target_os = "linux", not(pilotman_portable), target_pointer_width = "64")))]
-fn call_fcntl(_: &LockFile, _: Request, _: Range<u64>) -> Result<Option<Range<u64>>> {
+fn call_fcntl(_: &LockFile, _: ByteOperation, _: Range<u64>) -> Result<Option<Range<u64>>> {
     Err(Errno::NOSYS)
 }

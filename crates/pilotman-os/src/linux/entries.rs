@@ -10,10 +10,12 @@ use pilotman_core::backend::AttemptId;
 use pilotman_core::{Error, Result};
 
 use super::latch::{ATTEMPT_TIMEOUT, Latched, RELEASE_TIMEOUT, RETRY_TIMEOUT};
-use super::layout::{ENTRIES, Entry, HELD, NAME_BYTES, NOTIFIED, PERMIT, READ, SINCE_IS_LAST_ATTEMPT, WAITING, WRITE};
+use super::layout::{
+    ENTRIES, HELD, NAME_BYTES, NOTIFIED, PERMIT, READ, SINCE_IS_LAST_ATTEMPT, TableEntry, WAITING, WRITE,
+};
 use super::lock_id::LockId;
 use super::process::{Liveness, Process, free_member, has_stopped, is_dead, now};
-use super::wait::Wait;
+use super::wait::TableWait;
 use crate::sync::lock;
 
 /// A waiter watches the processes that block it, to notice when one dies. This is the maximum number that it watches.
@@ -135,7 +137,7 @@ impl Process {
     }
 
     /// Adds a waiter to the table.
-    pub(crate) fn add_waiter(&self, lock_id: &LockId, id: AttemptId) -> Result<Arc<Wait>> {
+    pub(crate) fn add_waiter(&self, lock_id: &LockId, id: AttemptId) -> Result<Arc<TableWait>> {
         // If the table is full, sweep it and try once more.
         for _ in 0..2 {
             let queue_position = self.table.header.last_queue_position.0.fetch_add(1, Ordering::SeqCst) + 1;
@@ -143,7 +145,7 @@ impl Process {
             if latched.add(lock_id, id, WAITING, queue_position) {
                 let index = latched.added;
                 drop(latched);
-                let wait = Arc::new(Wait::new(index));
+                let wait = Arc::new(TableWait::new(index));
                 lock(&self.waits).insert(id, wait.clone());
                 return Ok(wait);
             }
@@ -305,22 +307,22 @@ impl Process {
 }
 
 /// Returns whether a waiter has gone so long without an attempt that it is considered stopped.
-pub(super) fn is_stalled(entry: &Entry) -> bool {
+pub(super) fn is_stalled(entry: &TableEntry) -> bool {
     entry.limit.load(Ordering::Relaxed) == SINCE_IS_LAST_ATTEMPT
         && now().abs_diff(entry.since.load(Ordering::Relaxed)) > STALLED_WAITER_MS
 }
 
 /// Returns whether an entry belongs to this key.
-pub(super) fn has_key(entry: &Entry, key: [u64; 2]) -> bool {
+pub(super) fn has_key(entry: &TableEntry, key: [u64; 2]) -> bool {
     entry.key[0].load(Ordering::Relaxed) == key[0] && entry.key[1].load(Ordering::Relaxed) == key[1]
 }
 
-pub(super) fn attempt_of(entry: &Entry) -> AttemptId {
+pub(super) fn attempt_of(entry: &TableEntry) -> AttemptId {
     let word = |index: usize| u128::from(entry.attempt[index].load(Ordering::Relaxed));
     AttemptId(word(0) << 64 | word(1))
 }
 
-pub(super) fn key_of(entry: &Entry) -> [u64; 2] {
+pub(super) fn key_of(entry: &TableEntry) -> [u64; 2] {
     [entry.key[0].load(Ordering::Relaxed), entry.key[1].load(Ordering::Relaxed)]
 }
 
@@ -465,7 +467,11 @@ impl Latched<'_> {
     }
 
     /// Force-releases each hold of `key` for which `should_break` returns `true`.
-    pub(super) fn break_holds(&mut self, key: [u64; 2], mut should_break: impl FnMut(&Entry) -> bool) -> Result<()> {
+    pub(super) fn break_holds(
+        &mut self,
+        key: [u64; 2],
+        mut should_break: impl FnMut(&TableEntry) -> bool,
+    ) -> Result<()> {
         for index in self.entries()? {
             let Some(entry) = self.process.entry(index) else { continue };
             if !has_key(entry, key) || entry.state.load(Ordering::Relaxed) != HELD || !should_break(entry) {

@@ -11,7 +11,7 @@ use pilotman_core::{Result, Target};
 use super::dying::read_proc;
 use super::entries::{is_stalled, key_of};
 use super::latch::RETRY_TIMEOUT;
-use super::layout::{Entry, HELD, NAME_BYTES, WRITE};
+use super::layout::{HELD, NAME_BYTES, TableEntry, WRITE};
 use super::lock_id::{DOMAINS, LockId, bucket, domain, key, physical_name, primitive_name};
 use super::process::{Liveness, Process};
 use super::shared::Shared;
@@ -141,7 +141,7 @@ impl Snapshot {
         Ok(all)
     }
 
-    fn from_entry(entry: &Entry) -> Self {
+    fn from_entry(entry: &TableEntry) -> Self {
         Self {
             key: key_of(entry),
             owner: entry.owner.load(Ordering::Relaxed),
@@ -200,7 +200,7 @@ impl Snapshot {
     }
 }
 
-fn name_of(entry: &Entry) -> Option<String> {
+fn name_of(entry: &TableEntry) -> Option<String> {
     let length = (entry.length.load(Ordering::Relaxed) as usize).min(NAME_BYTES);
     let mut bytes: Vec<u8> = entry.name.iter().flat_map(|word| word.load(Ordering::Relaxed).to_le_bytes()).collect();
     bytes.truncate(length);

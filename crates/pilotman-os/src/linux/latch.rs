@@ -11,7 +11,7 @@ use rustix::fs::Timespec;
 use rustix::io::Errno;
 use rustix::thread::futex;
 
-use super::layout::{Bucket, DIED, ENTRIES, Entry, TID, WAITERS};
+use super::layout::{Bucket, DIED, ENTRIES, TID, TableEntry, WAITERS};
 use super::process::Process;
 use super::stalled_owner::latch_timeout;
 use crate::sync::lock;
@@ -37,7 +37,7 @@ pub(crate) struct Latched<'a> {
     bucket: &'a Bucket,
     /// Where the search for a free entry starts.
     next_free: MutexGuard<'a, usize>,
-    /// The processes to wake when the latch is released, as [`Entry::owner`] values.
+    /// The processes to wake when the latch is released, as [`TableEntry::owner`] values.
     notify: Vec<u64>,
     /// The index of the last added entry.
     pub(super) added: u32,
@@ -165,7 +165,7 @@ impl Latched<'_> {
 
     /// Calls `visit` with each entry, until a call returns `false`. `visit` is allowed to remove its entry from the
     /// chain.
-    pub(super) fn each(&self, mut visit: impl FnMut(u32, &Entry) -> bool) -> Result<()> {
+    pub(super) fn each(&self, mut visit: impl FnMut(u32, &TableEntry) -> bool) -> Result<()> {
         // A link is the index of an entry plus one. Zero ends the chain.
         let mut link_value = self.bucket.head.load(Ordering::Relaxed);
         for _ in 0..=ENTRIES {
@@ -220,7 +220,7 @@ impl Latched<'_> {
     }
 
     /// Adds a fully initialized entry to the chain.
-    pub(super) fn link(&self, index: u32, entry: &Entry) {
+    pub(super) fn link(&self, index: u32, entry: &TableEntry) {
         entry.bucket.store(self.bucket_number(), Ordering::SeqCst);
         entry.next.store(self.bucket.head.load(Ordering::Relaxed), Ordering::SeqCst);
         self.bucket.head.store(index + 1, Ordering::SeqCst);

@@ -29,7 +29,7 @@ pub(crate) const WAITING: u32 = 2;
 /// The waiter was notified that it can try again.
 pub(crate) const NOTIFIED: u32 = 3;
 
-/// Stored in a waiter's [`Entry::limit`] to indicate that [`Entry::since`] is the time of its last attempt.
+/// Stored in a waiter's [`TableEntry::limit`] to indicate that [`TableEntry::since`] is the time of its last attempt.
 pub(crate) const SINCE_IS_LAST_ATTEMPT: u32 = u32::MAX;
 
 /// Kinds of an entry.
@@ -43,7 +43,7 @@ pub(crate) struct Layout {
     pub(crate) header: Header,
     pub(crate) members: [Member; MEMBERS],
     pub(crate) buckets: [Bucket; BUCKETS],
-    pub(crate) entries: [Entry; ENTRIES],
+    pub(crate) entries: [TableEntry; ENTRIES],
 }
 
 #[repr(C, align(4096))]
@@ -63,7 +63,7 @@ pub(crate) struct Header {
 
 impl Layout {
     /// Returns the entries that have ever been used.
-    pub(crate) fn used(&self) -> &[Entry] {
+    pub(crate) fn used(&self) -> &[TableEntry] {
         let used = self.header.first_unused.0.load(Ordering::SeqCst) as usize;
         &self.entries[..used.min(ENTRIES)]
     }
@@ -130,7 +130,7 @@ pub(crate) struct Bucket {
 
 /// A hold or a wait.
 #[repr(C, align(64))]
-pub(crate) struct Entry {
+pub(crate) struct TableEntry {
     /// The owning member's generation (high 32 bits) and index plus one (low 32 bits), or zero if the entry is free.
     pub(crate) owner: AtomicU64,
     /// The index of the chain's next entry plus one, or zero at the end of the chain.
@@ -159,6 +159,6 @@ pub(crate) struct Entry {
 const _: () = {
     assert!(size_of::<Member>() == 64);
     assert!(size_of::<Bucket>() == 8);
-    assert!(size_of::<Entry>() == 192);
+    assert!(size_of::<TableEntry>() == 192);
     assert!(size_of::<Layout>().is_multiple_of(4096));
 };

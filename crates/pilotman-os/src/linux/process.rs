@@ -8,12 +8,12 @@ use pilotman_core::backend::{AttemptId, Events};
 
 use super::dying;
 use super::fork;
-use super::layout::{DIED, ENTRIES, Entry, Member, TID};
+use super::layout::{DIED, ENTRIES, Member, TID, TableEntry};
 use super::lock_id::LockId;
 use super::robust::Robust;
 use super::stalled_owner::StalledOwners;
 use super::table::Table;
-use super::wait::Wait;
+use super::wait::TableWait;
 use crate::sync::lock;
 
 /// How often to check that the table still exists, in milliseconds.
@@ -27,14 +27,14 @@ pub(crate) struct Process {
     pub(crate) tid: u32,
     /// The index of this process's slot (its [`Member`]) in the table.
     index: u32,
-    /// The [`Entry::owner`] value of this process's entries.
+    /// The [`TableEntry::owner`] value of this process's entries.
     pub(crate) owner: u64,
     /// The value of [`fork::generation`] when this membership was created. A forked child sees a different value.
     fork_generation: u32,
     /// Where the search for a free table entry starts. This field's mutex also ensures that the process holds only
     /// one bucket lock (*latch*) at a time, because the kernel's robust list can name only one pending futex.
     pub(super) next_free: Mutex<usize>,
-    pub(super) waits: Mutex<HashMap<AttemptId, Arc<Wait>>>,
+    pub(super) waits: Mutex<HashMap<AttemptId, Arc<TableWait>>>,
     /// The holds that are watched for loss, each with the index of its entry.
     pub(super) observed: Mutex<HashMap<AttemptId, (u32, Events)>>,
     /// The size of `observed`, readable without its mutex.
@@ -123,7 +123,7 @@ impl Process {
         }
     }
 
-    /// Returns the member that an [`Entry::owner`] value names, or `None` if another process has reused its slot.
+    /// Returns the member that an [`TableEntry::owner`] value names, or `None` if another process has reused its slot.
     pub(super) fn member_of(&self, owner: u64) -> Option<&Member> {
         let index = (owner as u32).checked_sub(1)?;
         let member = self.table.members.get(index as usize)?;
@@ -169,13 +169,13 @@ impl Process {
         }
     }
 
-    pub(crate) fn entry(&self, index: u32) -> Option<&Entry> {
+    pub(crate) fn entry(&self, index: u32) -> Option<&TableEntry> {
         self.table.entries.get(index as usize)
     }
 
     /// Returns whether this process has holds or waits. If so, a replaced table is still needed.
     pub(crate) fn has_holds_or_waits(&self) -> bool {
-        let is_ours = |entry: &Entry| entry.owner.load(Ordering::SeqCst) == self.owner;
+        let is_ours = |entry: &TableEntry| entry.owner.load(Ordering::SeqCst) == self.owner;
         self.table.used().iter().any(is_ours) || !lock(&self.waits).is_empty()
     }
 }

@@ -18,7 +18,7 @@ use super::latch::RETRY_TIMEOUT;
 use super::layout::{DIED, HELD, Member, NOTIFIED, TID, WAITERS};
 use super::process::{Process, free_member};
 use super::table::Table;
-use super::wait::Wait;
+use super::wait::TableWait;
 use crate::panics::runs_without_panic;
 use crate::sync::lock;
 
@@ -101,7 +101,7 @@ fn sleep(
     limit: Option<Duration>,
 ) -> Result<(), Errno> {
     let wait = |word: &std::sync::atomic::AtomicU32, value: u32| {
-        let mut wait = futex::Wait::new();
+        let mut wait = futex::TableWait::new();
         wait.val = value.into();
         wait.uaddr = futex::WaitPtr::new(word.as_ptr().cast());
         wait.flags = WaitFlags::SIZE_U32;
@@ -149,7 +149,7 @@ fn member_index(table: &Table, member: &Member) -> u32 {
 impl Process {
     /// Wakes this process's notified waiters and reports its lost holds.
     fn deliver(&self) {
-        let notified = |(id, wait): &(&AttemptId, &Arc<Wait>)| {
+        let notified = |(id, wait): &(&AttemptId, &Arc<TableWait>)| {
             self.entry(wait.entry)
                 .is_some_and(|entry| entry.state.load(Ordering::SeqCst) == NOTIFIED && attempt_of(entry) == **id)
         };

@@ -8,16 +8,16 @@ use crate::sync::lock;
 
 /// A waiter's table entry, waker and blockers.
 #[derive(Debug)]
-pub(crate) struct Wait {
+pub(crate) struct TableWait {
     /// The index of the waiter's entry in the lock table.
     pub(super) entry: u32,
     notified: AtomicBool,
     waker: Mutex<Option<Waker>>,
-    /// The other processes that hold or wait for the same lock, as `Entry::owner` values.
+    /// The other processes that hold or wait for the same lock, as `TableEntry::owner` values.
     blockers: Mutex<Vec<u64>>,
 }
 
-impl Wait {
+impl TableWait {
     pub(super) fn new(entry: u32) -> Self {
         Self { entry, notified: AtomicBool::new(false), waker: Mutex::default(), blockers: Mutex::default() }
     }

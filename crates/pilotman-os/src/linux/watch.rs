@@ -14,7 +14,7 @@ use super::lock_id::LockId;
 use super::process::Process;
 use super::shared::Shared;
 use super::stalled_owner::stalled_thread;
-use super::wait::Wait;
+use super::wait::TableWait;
 use crate::sync::lock;
 
 /// How often a waiter retries even if it isn't notified: the process that should notify it might be suspended.
@@ -31,7 +31,7 @@ pub(crate) struct OsWatch {
     id: AttemptId,
     /// The longest pause between two attempts, if the caller has set one.
     retry: Option<Duration>,
-    entry: Option<(Arc<Process>, Arc<Wait>)>,
+    entry: Option<(Arc<Process>, Arc<TableWait>)>,
 }
 
 impl OsWatch {

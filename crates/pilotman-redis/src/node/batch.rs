@@ -16,7 +16,7 @@ const JOINABLE_ENTRIES: usize = 16;
 pub(super) type ReplySender = oneshot::Sender<RedisResult<Value>>;
 
 /// What the server gets as one command.
-pub(super) enum Entry {
+pub(super) enum BatchPart {
     Command(Cmd, ReplySender),
     Batch(Batch),
 }
@@ -37,10 +37,10 @@ pub(super) struct Batch {
 }
 
 /// Adds a request to the last batch that it may join, or to a new one.
-pub(super) fn add(queue: &mut Vec<Entry>, script: &'static BatchScript, call: &ScriptCall<'_>, reply: ReplySender) {
+pub(super) fn add(queue: &mut Vec<BatchPart>, script: &'static BatchScript, call: &ScriptCall<'_>, reply: ReplySender) {
     let lock = crc16::State::<crc16::XMODEM>::calculate(call.keys[0].as_bytes());
     let mut joinable = queue.iter_mut().rev().take(JOINABLE_ENTRIES).map_while(|entry| match entry {
-        Entry::Batch(batch) if !batch.locks.contains(&lock) => Some(batch),
+        BatchPart::Batch(batch) if !batch.locks.contains(&lock) => Some(batch),
         _ => None,
     });
     if let Some(batch) = joinable.find(|batch| batch.accepts(script, call)) {
@@ -48,7 +48,7 @@ pub(super) fn add(queue: &mut Vec<Entry>, script: &'static BatchScript, call: &S
     }
     let mut batch = Batch::new(script, call.words().count());
     batch.push(lock, call, reply);
-    queue.push(Entry::Batch(batch));
+    queue.push(BatchPart::Batch(batch));
 }
 
 impl Batch {
@@ -111,7 +111,7 @@ mod tests {
     use crate::scripts::{MUTEX_ACQUIRE, MUTEX_RELEASE};
 
     /// Queues requests such as `+a` (acquire), `*a` (acquire with another lease), `-a` (release) and `?` (other).
-    fn queued(requests: &str) -> Vec<Entry> {
+    fn queued(requests: &str) -> Vec<BatchPart> {
         let mut queue = Vec::new();
         for text in requests.split_whitespace() {
             let (kind, key) = text.split_at(1);
@@ -120,7 +120,7 @@ mod tests {
             let keys = [key, key, key, "counter", key];
             let arguments = [text, if kind == "*" { "9" } else { "30" }];
             match kind {
-                "?" => queue.push(Entry::Command(Cmd::new(), reply)),
+                "?" => queue.push(BatchPart::Command(Cmd::new(), reply)),
                 _ => add(&mut queue, script.batch.unwrap(), &ScriptCall::new(script, 0, &keys, &arguments), reply),
             }
         }
@@ -128,9 +128,11 @@ mod tests {
     }
 
     fn grouped(requests: &str) -> String {
-        let text = |entry: &Entry| match entry {
-            Entry::Command(..) => "?".to_owned(),
-            Entry::Batch(batch) => (0..batch.locks.len()).map(|n| String::from_utf8_lossy(batch.word(n, 5))).collect(),
+        let text = |entry: &BatchPart| match entry {
+            BatchPart::Command(..) => "?".to_owned(),
+            BatchPart::Batch(batch) => {
+                (0..batch.locks.len()).map(|n| String::from_utf8_lossy(batch.word(n, 5))).collect()
+            }
         };
         queued(requests).iter().map(text).collect::<Vec<_>>().join(" ")
     }
@@ -155,7 +157,7 @@ mod tests {
 
     #[test]
     fn shared_words_outlive_a_cancelled_first_request() {
-        let Some(Entry::Batch(mut batch)) = queued("+a +b +c").pop() else { panic!("expected a batch") };
+        let Some(BatchPart::Batch(mut batch)) = queued("+a +b +c").pop() else { panic!("expected a batch") };
         for expected in ["hash 9 b c b c b c counter b c +b +c 30", "hash 5 c c c counter c +c 30"] {
             drop(batch.callers.remove(0));
             let expected = redis::cmd("EVALSHA").arg(expected.split(' ').collect::<Vec<_>>()).get_packed_command();

@@ -18,7 +18,7 @@ use redis::{Cmd, ErrorKind, RedisError, RedisResult, Value};
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, unconstrained, yield_now};
 
-use super::batch::{self, Batch, Entry};
+use super::batch::{self, Batch, BatchPart};
 use super::{ScriptCall, exchange};
 use crate::failure;
 use crate::scripts::BatchScript;
@@ -44,7 +44,7 @@ struct Shared {
 
 #[derive(Default)]
 struct Queue {
-    entries: Vec<Entry>,
+    entries: Vec<BatchPart>,
     /// Whether a reply will wake the task.
     awaits_reply: bool,
     is_closed: bool,
@@ -79,7 +79,7 @@ impl Batcher {
     /// Queues a command that can't be merged.
     pub(super) fn send(&self, cmd: Cmd) -> impl Future<Output = RedisResult<Value>> + use<> {
         let (reply, receiver) = oneshot::channel();
-        self.enqueue(|entries| entries.push(Entry::Command(cmd, reply)));
+        self.enqueue(|entries| entries.push(BatchPart::Command(cmd, reply)));
         self.shared.task.wake();
         receiver.map(or_broken)
     }
@@ -102,7 +102,7 @@ impl Batcher {
     }
 
     /// Runs `add`, unless the task has ended. Returns whether a reply will wake the task.
-    fn enqueue(&self, add: impl FnOnce(&mut Vec<Entry>)) -> bool {
+    fn enqueue(&self, add: impl FnOnce(&mut Vec<BatchPart>)) -> bool {
         let mut queue = lock(&self.shared.queue);
         if !queue.is_closed {
             add(&mut queue.entries);
@@ -169,10 +169,10 @@ impl SendTask {
 
     /// Sends the requests whose callers still wait, and distributes the replies. If a caller is cancelled later, the
     /// engine undoes its request.
-    async fn send(&self, entry: Entry) {
+    async fn send(&self, entry: BatchPart) {
         let (cmd, caller) = match entry {
-            Entry::Command(cmd, caller) => (cmd, caller),
-            Entry::Batch(mut batch) => {
+            BatchPart::Command(cmd, caller) => (cmd, caller),
+            BatchPart::Batch(mut batch) => {
                 batch.callers.retain(|(_, caller)| !caller.is_closed());
                 match batch.callers.len() {
                     0 => return,

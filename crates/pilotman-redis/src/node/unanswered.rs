@@ -24,7 +24,7 @@ use crate::values::number;
 /// The attempts that have an acquire without a reply.
 #[derive(Default)]
 pub(super) struct UnansweredAcquires {
-    by_id: Mutex<HashMap<AttemptId, Entry>>,
+    by_id: Mutex<HashMap<AttemptId, UnansweredAcquire>>,
     /// Spares an ordinary release the mutex.
     has_entries: AtomicBool,
     /// The generation of the last connection that was replaced without being closed.
@@ -32,7 +32,7 @@ pub(super) struct UnansweredAcquires {
 }
 
 #[derive(Clone, Copy)]
-struct Entry {
+struct UnansweredAcquire {
     /// The generation of the oldest connection that may still deliver an acquire.
     generation: u64,
     expiry: Time,
@@ -43,7 +43,7 @@ impl UnansweredAcquires {
         self.last_left_open.fetch_max(generation, Ordering::AcqRel);
     }
 
-    fn insert(&self, id: AttemptId, mut entry: Entry, now: Time) {
+    fn insert(&self, id: AttemptId, mut entry: UnansweredAcquire, now: Time) {
         let mut by_id = lock(&self.by_id);
         // Not every attempt gets an answered release. Pruning only before the map grows keeps the cost constant.
         if by_id.len() == by_id.capacity() {
@@ -58,7 +58,7 @@ impl UnansweredAcquires {
         self.has_entries.store(true, Ordering::Release);
     }
 
-    fn get(&self, id: AttemptId) -> Option<Entry> {
+    fn get(&self, id: AttemptId) -> Option<UnansweredAcquire> {
         if self.has_entries.load(Ordering::Acquire) { lock(&self.by_id).get(&id).copied() } else { None }
     }
 
@@ -92,7 +92,7 @@ impl Drop for AcquireGuard<'_> {
         if let Some(attempt) = self.attempt {
             let now = self.node.now();
             let expiry = now.after(attempt.spec.lease.unwrap_or(DEFAULT_LEASE));
-            self.node.unanswered.insert(attempt.id, Entry { generation: self.generation, expiry }, now);
+            self.node.unanswered.insert(attempt.id, UnansweredAcquire { generation: self.generation, expiry }, now);
         }
     }
 }

@@ -14,12 +14,12 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::sync;
 
-/// The number of running jobs beyond which deferred work is dropped.
-const MAX_JOBS: usize = 4096;
+/// The number of running tasks beyond which deferred work is dropped.
+const MAX_TASKS: usize = 4096;
 /// How long deferred work waits, so that one wake-up serves a batch.
 pub(super) const BATCH_DELAY: Duration = Duration::from_millis(10);
 
-/// The background jobs of a quorum.
+/// The background tasks of a quorum.
 #[derive(Default)]
 pub(super) struct Background {
     state: Arc<State>,
@@ -33,7 +33,7 @@ struct State {
     deferred: Mutex<Vec<BoxFuture<'static, ()>>>,
 }
 
-/// Keeps a job counted as running until this guard is dropped.
+/// Keeps a task counted as running until this guard is dropped.
 struct JobGuard(Arc<State>);
 
 impl Drop for JobGuard {
@@ -45,7 +45,7 @@ impl Drop for JobGuard {
 }
 
 impl State {
-    /// Counts `work` as a job until it ends or is dropped.
+    /// Counts `work` as a task until it ends or is dropped.
     fn counted<F: Future<Output = ()>>(self: &Arc<Self>, work: F) -> impl Future<Output = ()> + use<F> {
         self.count.fetch_add(1, Ordering::AcqRel);
         let guard = JobGuard(self.clone());
@@ -54,7 +54,7 @@ impl State {
 }
 
 impl Background {
-    /// Spawns a job.
+    /// Spawns a task.
     pub(super) fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
         // Remember the runtime of the first call. That call comes from the I/O thread, because other threads send
         // requests only after the I/O thread has checked the nodes.
@@ -67,7 +67,7 @@ impl Background {
         self.runtime.get().map(Handle::enter)
     }
 
-    /// Spawns a job and waits for its result. The job continues if this future is dropped.
+    /// Spawns a task and waits for its result. The task continues if this future is dropped.
     pub(super) async fn run_and_wait<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
@@ -90,7 +90,7 @@ impl Background {
         }
     }
 
-    /// Runs `work` in a batch after [`BATCH_DELAY`]. If [`MAX_JOBS`] jobs are running by then, the work is dropped, and
+    /// Runs `work` in a batch after [`BATCH_DELAY`]. If [`MAX_TASKS`] tasks are running by then, the work is dropped, and
     /// its keys are left to expire.
     pub(super) fn defer(&self, work: BoxFuture<'static, ()>) {
         let mut deferred = sync::lock(&self.state.deferred);
@@ -103,12 +103,12 @@ impl Background {
                 tokio::time::sleep(BATCH_DELAY).await;
                 let due = std::mem::take(&mut *sync::lock(&state.deferred));
                 // Dropping the work any earlier would cancel its unsent requests, even those to healthy nodes.
-                if state.count.load(Ordering::Acquire) >= MAX_JOBS {
+                if state.count.load(Ordering::Acquire) >= MAX_TASKS {
                     tracing::debug!(lock.backend = "redlock", "too many background jobs; releases are not retried");
                     return;
                 }
                 for mut work in due {
-                    // Nearly all jobs have their replies by now, and finish without a task of their own.
+                    // Nearly all tasks have their replies by now, and finish without a task of their own.
                     if tokio::task::unconstrained(&mut work).now_or_never().is_none() {
                         tokio::spawn(state.counted(work));
                     }
@@ -117,7 +117,7 @@ impl Background {
         }
     }
 
-    /// Waits until no job runs.
+    /// Waits until no task runs.
     pub(super) async fn idle(&self) {
         loop {
             let idle = self.state.idle.notified();
@@ -138,7 +138,7 @@ mod tests {
     #[tokio::test]
     async fn excess_work_is_dropped_only_after_the_delay() {
         let background = Background::default();
-        for _ in 0..MAX_JOBS {
+        for _ in 0..MAX_TASKS {
             background.run(std::future::pending());
         }
         // Dropping `request` closes `reply`.

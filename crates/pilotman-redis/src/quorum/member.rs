@@ -72,8 +72,7 @@ struct Reading {
 
 impl Member {
     pub(super) fn new(label: String, node: Arc<Node>) -> Self {
-        let (checking, admitting, state) = Default::default();
-        Self { label, node, checking, admitting, state }
+        Self { label, node, checking: Default::default(), admitting: Default::default(), state: Default::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -33,7 +33,7 @@ pub(super) struct Requests {
 }
 
 /// A request that goes to several nodes at once.
-pub(super) struct Request {
+pub(super) struct Broadcast {
     requests: Arc<Requests>,
     started: Time,
     /// The proposed token; 0 if the attempt needs no token.
@@ -55,15 +55,21 @@ pub(super) struct QueueEntry {
 impl Requests {
     pub(super) fn new(quorum: &Arc<Quorum>, attempt: &Attempt, is_single: bool) -> Arc<Self> {
         let hold_id = attempt.spec.prepared::<QuorumLock>().hold_id(attempt.id);
-        let (is_stopped, reached) = Default::default();
-        Arc::new(Self { quorum: quorum.clone(), attempt: attempt.clone(), hold_id, is_single, is_stopped, reached })
+        Arc::new(Self {
+            quorum: quorum.clone(),
+            attempt: attempt.clone(),
+            hold_id,
+            is_single,
+            is_stopped: Default::default(),
+            reached: Default::default(),
+        })
     }
 
     /// Prepares the next request.
-    pub(super) fn prepare(self: &Arc<Self>, started: Time, lease: Duration, proposal: u64) -> Arc<Request> {
+    pub(super) fn prepare(self: &Arc<Self>, started: Time, lease: Duration, proposal: u64) -> Arc<Broadcast> {
         let proposal_text = proposal.to_string();
         let lease = millis(lease).to_string();
-        Arc::new(Request { requests: self.clone(), started, proposal, proposal_text, lease })
+        Arc::new(Broadcast { requests: self.clone(), started, proposal, proposal_text, lease })
     }
 
     /// Cancels unsent requests, because they could arrive after the release. Returns the nodes that were sent one.
@@ -73,7 +79,7 @@ impl Requests {
     }
 }
 
-impl Request {
+impl Broadcast {
     /// Returns the future that sends this request to a node. `number` is the request's sequence number among the
     /// attempt's requests to that node.
     pub(super) fn send(

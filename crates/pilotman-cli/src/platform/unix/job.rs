@@ -16,7 +16,7 @@ use super::terminal::{self, ACCESS_SIGNALS, Terminal};
 use super::wrapper::Scope;
 use super::{signals, tree};
 use crate::exit::{Ending, Failure};
-use crate::platform::common::{Launch, Request, StartError, now};
+use crate::platform::common::{Demand, Launch, StartError, now};
 
 /// How often to check whether a process other than the child is waiting for the terminal.
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(200);
@@ -26,7 +26,7 @@ const ADOPTS_ORPHANS: bool = cfg!(all(target_os = "linux", not(pilotman_portable
 
 /// The command (the child) and its descendants. Dropping an unfinished job kills them all.
 #[derive(Debug)]
-pub(crate) struct Job<'a> {
+pub(crate) struct ProcessTree<'a> {
     host: &'a Host,
     child: Child,
     terminal: Terminal,
@@ -70,7 +70,7 @@ struct Stop {
     is_over: bool,
 }
 
-impl<'a> Job<'a> {
+impl<'a> ProcessTree<'a> {
     /// How often to repeat [`Self::kill`]. New processes may appear in between.
     pub(crate) const KILL_INTERVAL: Duration = tree::LONGEST_PAUSE;
 
@@ -152,11 +152,11 @@ impl<'a> Job<'a> {
     }
 
     /// Passes a notice on, and returns what it asks of the job.
-    pub(crate) fn forward(&mut self, notice: Notice) -> Result<Option<Request>, Failure> {
+    pub(crate) fn forward(&mut self, notice: Notice) -> Result<Option<Demand>, Failure> {
         let signal = match notice {
             Notice::Signal(signal) => signal,
             Notice::Resumed { stopped } => return self.handle_resume(stopped).map(|()| None),
-            Notice::WrapperDied => return Ok(Some(Request::Die)),
+            Notice::WrapperDied => return Ok(Some(Demand::Die)),
         };
         match signal {
             // The child didn't stop, but other processes of its group may have.
@@ -178,8 +178,8 @@ impl<'a> Job<'a> {
             self.resume()?;
         }
         Ok(match signal {
-            SIGTERM | SIGINT | SIGXCPU => Some(Request::End),
-            SIGHUP | SIGQUIT => Some(Request::Ambiguous { signal: signal as i32 }),
+            SIGTERM | SIGINT | SIGXCPU => Some(Demand::End),
+            SIGHUP | SIGQUIT => Some(Demand::Ambiguous { signal: signal as i32 }),
             _ => None,
         })
     }
@@ -341,7 +341,7 @@ impl<'a> Job<'a> {
     }
 }
 
-impl Drop for Job<'_> {
+impl Drop for ProcessTree<'_> {
     fn drop(&mut self) {
         // After an error or a panic, an unsupervised job could outlive the lock.
         if !self.state.is_reaped && self.finish(Some(Time::ZERO)).is_err() {

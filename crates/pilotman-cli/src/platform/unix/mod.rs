@@ -18,7 +18,7 @@ pub(crate) use files::{
     DEFAULT_PATH, check_executable, executable_names, open_status_output, wait_until_output_is_unread,
 };
 pub(crate) use host::{Host, Notice};
-pub(crate) use job::Job;
+pub(crate) use job::ProcessTree;
 pub(crate) use nix::sys::signal::Signal;
 pub(crate) use procfs::is_descendant_of;
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]

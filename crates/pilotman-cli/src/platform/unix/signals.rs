@@ -45,7 +45,7 @@ impl BlockedSignals {
     pub(super) fn take() -> Result<Self, Failure> {
         let sigchld_was_ignored = is_ignored(Signal::SIGCHLD);
         if sigchld_was_ignored {
-            // Otherwise the kernel would reap the child and discard its status.
+            // While this signal is ignored, the kernel reaps the child and discards its status.
             set_disposition(Signal::SIGCHLD, SigHandler::SigDfl).map_err(failed)?;
         }
         let mut watched: SigSet =

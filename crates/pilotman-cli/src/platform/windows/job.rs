@@ -28,7 +28,7 @@ use windows_sys::core::BOOL;
 
 use super::host::{Host, Notice, Signal, wake};
 use crate::exit::{Code, Ending, Failure};
-use crate::platform::common::{Launch, Request, StartError, now};
+use crate::platform::common::{Demand, Launch, StartError, now};
 
 /// The statuses that begin with this digit are those of a crash or of Ctrl-C.
 const ERROR_STATUS_DIGIT: u32 = 0xC;
@@ -40,7 +40,7 @@ thread_local! {
 
 /// The command and its descendants. Dropping an unfinished job kills them all.
 #[derive(Debug)]
-pub(crate) struct Job<'a> {
+pub(crate) struct ProcessTree<'a> {
     object: Rc<JobObject>,
     child: Child,
     status: Option<u32>,
@@ -48,7 +48,7 @@ pub(crate) struct Job<'a> {
     host: PhantomData<&'a Host>,
 }
 
-impl<'a> Job<'a> {
+impl<'a> ProcessTree<'a> {
     /// How often to check whether the job's processes have ended.
     pub(crate) const KILL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -105,11 +105,11 @@ impl<'a> Job<'a> {
     }
 
     /// Returns what a notice asks of the job, which has got it from the console too.
-    pub(crate) fn forward(&mut self, notice: Notice) -> Result<Option<Request>, Failure> {
+    pub(crate) fn forward(&mut self, notice: Notice) -> Result<Option<Demand>, Failure> {
         Ok(Some(match notice {
-            Notice::CtrlC | Notice::Close => Request::End,
+            Notice::CtrlC | Notice::Close => Demand::End,
             // Java only prints its threads.
-            Notice::CtrlBreak => Request::Ambiguous { signal: notice as i32 },
+            Notice::CtrlBreak => Demand::Ambiguous { signal: notice as i32 },
         }))
     }
 
@@ -149,7 +149,7 @@ impl<'a> Job<'a> {
     }
 }
 
-impl Drop for Job<'_> {
+impl Drop for ProcessTree<'_> {
     fn drop(&mut self) {
         if !self.is_finished {
             self.object.empty();
@@ -210,7 +210,7 @@ impl JobObject {
             if let Err(error) = self.terminate() {
                 return Some(format!("can't end the processes of the job, which continue without the lock: {error}"));
             }
-            thread::sleep(Job::KILL_INTERVAL);
+            thread::sleep(ProcessTree::KILL_INTERVAL);
         }
         None
     }

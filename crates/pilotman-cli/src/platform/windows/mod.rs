@@ -14,4 +14,4 @@ pub(crate) use files::{
     wait_until_output_is_unread,
 };
 pub(crate) use host::{Host, Notice, Signal, exit, init, is_descendant_of, parse_signal, wake};
-pub(crate) use job::{Job, kill_leftovers};
+pub(crate) use job::{ProcessTree, kill_leftovers};

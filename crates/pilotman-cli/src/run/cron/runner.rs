@@ -14,7 +14,7 @@ use super::link::{Assignment, HoldReport};
 use crate::events::{Event, Reporter};
 use crate::exit::{Code, Ending, Failure};
 use crate::panics;
-use crate::platform::{self, Host, Job, Launch, now};
+use crate::platform::{self, Host, Launch, ProcessTree, now};
 use crate::run::limits::Limits;
 use crate::run::loss::Watchdog;
 use crate::run::main_loop::{MainLoop, spawn};
@@ -75,7 +75,7 @@ async fn supervise(
     }
     let deadline = acquired.after(at_most.unwrap_or(Duration::MAX));
     let launch = Launch { file: &file, command, variables: &[], inherited: &[], deadline, may_restart: false };
-    let job = Job::start(&main_loop.host, &launch).map_err(|error| program::start_failure(shell, error))?;
+    let job = ProcessTree::start(&main_loop.host, &launch).map_err(|error| program::start_failure(shell, error))?;
     let watchdog = Watchdog::new(on_lost, grace, at_most).with_url_limit_after(url_limit.map(|_| Duration::ZERO));
     let rules = Rules { watchdog, on_lost, grace, allows_daemons: true, acquired };
     let outcome = Supervisor::new(main_loop, reporter, job, &mut hold, rules).run().await?;

@@ -28,6 +28,22 @@ const FUTURE_RUN_WARNING: &str =
 /// The library and the command acquire the lock in their own ways, and leave each decision to this type. A grant goes
 /// to `start`, a refusal to `confirm_refusal`, and any error to `pause_after`. A caller that gives up calls `withdraw`.
 /// A wait that follows a refused attempt goes through `wait`.
+///
+/// ```text
+///            an error that may pass: pause_after
+///        +-----------------------------------------+
+///        v                                         |
+///   attempting ------------granted----------> starting ---the start is on record---> running
+///        |                                     ^   |
+///     refused                           granted|   +-----the tick has run----------> skipped
+///        v                                     |
+///    watching ---the tick isn't running---> queued ------the wait has ended--------> missed
+///        |    <--another has started it----    |
+///        +-------------------------------------+---------the tick has run----------> skipped
+/// ```
+///
+/// A claim that is *watching* only reads the record, and one that is *queued* also waits for the lock. A final error
+/// ends the claim in any state, and its start is then withdrawn. From *running* on, a [`JobRun`] takes over.
 #[derive(Debug)]
 pub struct JobClaim {
     job: Job,

@@ -110,7 +110,8 @@ impl Job {
     /// A failed run is repeated only with [`retry_failed`](Self::retry_failed), until the next due time. The pause
     /// before that doubles from one second to five minutes. [`max_attempts`](Self::max_attempts) sets a limit.
     ///
-    /// After the shutdown signal, no further run begins. Running work sees the signal through
+    /// After the shutdown signal, the loop no longer waits for a due time or for the lock. A run that already has the
+    /// lock goes on, because the other replicas skip for it. Its work sees the signal through
     /// [`ScheduledRun::stopping`], and this method returns once that work has.
     /// [`Locks::close`](crate::Locks::close) ends the loop too, and also lets running work finish.
     ///
@@ -162,7 +163,8 @@ impl Job {
     }
 }
 
-/// Otherwise one bad input would end the loop of each replica in turn, while the service goes on.
+/// Turns a panic of the work into a failed run. Without that, one bad input would end the loop of each replica in turn,
+/// while the service goes on.
 pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, JobError> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
         let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
@@ -189,9 +191,8 @@ pub struct Scheduler {
     clock: Arc<dyn Clock>,
     shutdown: Arc<Shutdown>,
     began: Time,
-    /// At this time, due times below this age counted. `None` until the record has been read. Wall times would be
-    /// wrong after a step of the clock.
-    horizon: Option<(Time, Duration)>,
+    /// `None` until the record has been read.
+    catch_up: Option<CatchUp>,
     /// The due times that need no further attempt.
     passed: VecDeque<SystemTime>,
     current: Attempts,
@@ -203,6 +204,21 @@ pub struct Scheduler {
     /// The claim of the last attempt, if that has failed. Its start may be on record, and would look like a crash.
     failed_claim: Option<JobClaim>,
     logs_results: bool,
+}
+
+/// How far back the loop makes up for due times. It counts in ages, because a step of the clock would falsify a date.
+#[derive(Debug, Clone, Copy)]
+struct CatchUp {
+    decided: Time,
+    /// The age of the oldest due time that counted then.
+    max_age: Duration,
+}
+
+impl CatchUp {
+    /// Returns whether a due time counts that has this `age` at `now`.
+    fn includes(self, age: Duration, now: Time) -> bool {
+        age < self.max_age.saturating_add(now.since(self.decided))
+    }
 }
 
 /// The attempts for one due time.
@@ -240,7 +256,7 @@ impl Scheduler {
             schedule,
             shutdown,
             began: clock.now(),
-            horizon: None,
+            catch_up: None,
             passed: VecDeque::new(),
             current: Attempts::new(clock.wall_time()),
             retries: LoopRetries::default(),
@@ -345,14 +361,14 @@ impl Scheduler {
                 self.failed_claim = None;
                 continue;
             }
-            let Some((time, age)) = self.horizon else {
+            let Some(catch_up) = self.catch_up else {
                 if let Err(error) = self.start_up().await {
                     return Ok(Err(error));
                 }
                 continue;
             };
             let lateness = self.clock.wall_time().duration_since(due).unwrap_or_default();
-            if lateness < age.saturating_add(self.clock.now().since(time)) {
+            if catch_up.includes(lateness, self.clock.now()) {
                 return Ok(self.job.clone().due_at(due));
             }
             tracing::info!(
@@ -381,7 +397,7 @@ impl Scheduler {
         }
     }
 
-    /// Reads the record for the first time, and sets the horizon.
+    /// Reads the record for the first time, and decides how far to catch up.
     async fn start_up(&mut self) -> Result<()> {
         self.job.mutex.fenced()?;
         let records = self.records()?;
@@ -389,7 +405,7 @@ impl Scheduler {
         let now = self.clock.now();
         let limit = self.job.catch_up_limit(&self.schedule, &history, self.clock.wall_time());
         // Due times after the loop's start always count.
-        self.horizon = Some((now, limit.max(now.since(self.began))));
+        self.catch_up = Some(CatchUp { decided: now, max_age: limit.max(now.since(self.began)) });
         self.retries.note_success();
         self.note_recovery();
         self.job.metrics().last_success(&*self.clock, history.last_success);

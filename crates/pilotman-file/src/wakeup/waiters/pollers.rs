@@ -21,7 +21,7 @@ const ENTRIES: u64 = 256;
 const IDLE_TIME: Duration = Duration::from_secs(3);
 
 /// The key of a lock and the id of a waiter.
-type Entry = [[u8; 8]; 2];
+type PollerEntry = [[u8; 8]; 2];
 
 /// Whether others wait for a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl Waiters {
 
     /// Removes the lock's entry, and returns whether it was another backend's.
     pub(crate) fn take(&self, key: u64) -> OtherWaiters {
-        let waiter = self.read(key).and_then(|waiter| self.write(key, Entry::default()).map(|()| waiter));
+        let waiter = self.read(key).and_then(|waiter| self.write(key, PollerEntry::default()).map(|()| waiter));
         if waiter.is_some_and(|waiter| waiter != self.id) { OtherWaiters::Somebody } else { OtherWaiters::Nobody }
     }
 
@@ -80,12 +80,12 @@ impl Waiters {
             return None;
         }
         let file = open::open_existing(path, self.trust, Access::Lock).ok()??;
-        let mut entry = Entry::default();
+        let mut entry = PollerEntry::default();
         sys::read_at(file.fd(), entry.as_flattened_mut(), offset(key)).ok()?;
         (entry[0] == key.to_le_bytes()).then_some(entry[1])
     }
 
-    fn write(&self, key: u64, entry: Entry) -> Option<()> {
+    fn write(&self, key: u64, entry: PollerEntry) -> Option<()> {
         let file = open::open_or_create(self.path.as_ref()?, self.trust, Access::Write, None).ok()?;
         // A file with other hard links may contain unrelated data.
         sys::info(file.fd()).ok().filter(|info| info.links == 1)?;
@@ -94,5 +94,5 @@ impl Waiters {
 }
 
 fn offset(key: u64) -> u64 {
-    key % ENTRIES * size_of::<Entry>() as u64
+    key % ENTRIES * size_of::<PollerEntry>() as u64
 }

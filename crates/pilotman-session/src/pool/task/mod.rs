@@ -12,7 +12,7 @@ use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, LossReason, Result};
 use tokio::sync::{mpsc, oneshot};
 
-use self::watchdog::{EndReason, Step, Watchdog};
+use self::watchdog::{EndReason, SessionResult, Watchdog};
 use crate::driver::{Attempted, Request, Session};
 use crate::pool::registry::SessionDropGuard;
 use crate::pool::session_handle::{Command, SessionHandle, Visit, VisitReply};
@@ -61,7 +61,7 @@ impl<S: Session> Task<S> {
     }
 
     /// Runs the next command of the backlog, or waits for one.
-    async fn step(&mut self) -> Step {
+    async fn step(&mut self) -> SessionResult {
         let Some(command) = self.backlog.pop_front() else { return self.receive().await };
         self.handle.state().start_command(self.watchdog.clock().now());
         let was_release = is_release(&command);
@@ -103,7 +103,7 @@ impl<S: Session> Task<S> {
 
     /// Waits for commands. If none comes in time, pings the server, or ends this session if the pool has more idle
     /// sessions than it keeps.
-    async fn receive(&mut self) -> Step {
+    async fn receive(&mut self) -> SessionResult {
         let has_holds = self.handle.state().has_holds();
         let pause = if has_holds {
             // Pinging after half a heartbeat, with a timeout of one heartbeat, detects a loss within two heartbeats.
@@ -128,7 +128,7 @@ impl<S: Session> Task<S> {
         if is_shortage { self.idle.min(SHORTAGE_IDLE_TIMEOUT) } else { self.idle }
     }
 
-    async fn ping_or_end_surplus(&mut self, has_holds: bool) -> Step {
+    async fn ping_or_end_surplus(&mut self, has_holds: bool) -> SessionResult {
         let now = self.watchdog.clock().now();
         let registry = &self.watchdog.guard.registry;
         if !has_holds && registry.upgrade().is_none_or(|registry| registry.reserve_surplus(&self.handle, now)) {
@@ -141,11 +141,11 @@ impl<S: Session> Task<S> {
     }
 
     /// Ends the session if the driver can't use it any more.
-    fn ensure_usable(&self) -> Step {
+    fn ensure_usable(&self) -> SessionResult {
         if self.session.is_usable() { Ok(()) } else { Err(self.watchdog.broken(EndReason::Unknown)) }
     }
 
-    async fn perform(&mut self, command: Command<S>) -> Step {
+    async fn perform(&mut self, command: Command<S>) -> SessionResult {
         match command {
             Command::Try { id, request, reply } => self.try_each((id, request, reply)).await?,
             Command::Wait { id, request, reply } => {
@@ -175,7 +175,7 @@ impl<S: Session> Task<S> {
         Ok(())
     }
 
-    async fn visit(&mut self, visit: Visit<S>) -> Step {
+    async fn visit(&mut self, visit: Visit<S>) -> SessionResult {
         let query = visit(&mut self.session);
         let visited = self.watchdog.run(async { Ok(query.await) }).await;
         if matches!(visited, Err(EndReason::Unknown))
@@ -197,7 +197,7 @@ impl<S: Session> Task<S> {
     }
 
     /// Makes an attempt, together with attempts that arrived after it.
-    async fn try_each(&mut self, first: QueuedAttempt<S>) -> Step {
+    async fn try_each(&mut self, first: QueuedAttempt<S>) -> SessionResult {
         let mut batch = vec![first];
         while batch.len() < self.session.attempts_at_once() {
             let has_distinct_key = |command: &Command<S>| match command {
@@ -255,7 +255,7 @@ impl<S: Session> Task<S> {
     }
 
     /// Releases holds, together with releases that arrived after them.
-    async fn release_each(&mut self, (mut ids, reply): Releases) -> Step {
+    async fn release_each(&mut self, (mut ids, reply): Releases) -> SessionResult {
         let mut replies = vec![(ids.len(), reply)];
         while let Some(Command::Release { ids: more, reply }) =
             self.next_if(|command| matches!(command, Command::Release { .. }))
@@ -271,7 +271,7 @@ impl<S: Session> Task<S> {
     }
 
     /// Releases the holds of these attempts.
-    async fn release(&mut self, ids: &[AttemptId]) -> Step<Vec<Result<Released>>> {
+    async fn release(&mut self, ids: &[AttemptId]) -> SessionResult<Vec<Result<Released>>> {
         let mut was_held = Vec::new();
         let mut holds = Vec::new();
         {

@@ -4,7 +4,7 @@ use pilotman_core::backend::AttemptId;
 use pilotman_core::{Error, LossReason, Result};
 use tokio::sync::oneshot;
 
-use super::watchdog::{EndReason, Step};
+use super::watchdog::{EndReason, SessionResult};
 use super::{Task, session_ended_error};
 use crate::driver::{Session, Stop};
 use crate::pool::session_handle::{Command, Waited};
@@ -16,7 +16,7 @@ impl<S: Session> Task<S> {
         id: AttemptId,
         request: S::Request,
         reply: oneshot::Sender<Result<Waited<S::Cookie>>>,
-    ) -> Step {
+    ) -> SessionResult {
         let (stopper, stop) = Stop::new();
         let stopped = async {
             while let Some(command) = self.commands.recv().await {
@@ -64,7 +64,7 @@ impl<S: Session> Task<S> {
         id: AttemptId,
         waits: bool,
         mut reply: oneshot::Sender<Result<bool>>,
-    ) -> Step {
+    ) -> SessionResult {
         let held = self.handle.state().held(id).map(|held| (held.request.clone(), held.cookie.clone()));
         let Some((request, cookie)) = held else {
             let _ = reply.send(Err(Error::lost(LossReason::Gone)));

@@ -20,7 +20,7 @@ pub(super) enum EndReason {
 
 /// The result of something that may end the session. A broken session is marked before the error is returned, so a
 /// command can just pass the error on. That drops its reply channel, which tells the caller.
-pub(super) type Step<T = ()> = Result<T, EndReason>;
+pub(super) type SessionResult<T = ()> = Result<T, EndReason>;
 
 /// Kept separate from the session, because a running statement borrows the session.
 pub(super) struct Watchdog<S: Session> {
@@ -47,7 +47,7 @@ impl<S: Session> Watchdog<S> {
     }
 
     /// Runs one statement, which the server must answer within a heartbeat.
-    pub(super) async fn run<T>(&mut self, statement: impl Future<Output = Result<T>>) -> Step<Result<T>> {
+    pub(super) async fn run<T>(&mut self, statement: impl Future<Output = Result<T>>) -> SessionResult<Result<T>> {
         let clock = self.clock();
         let heartbeat = self.guard.heartbeat;
         let timeout = async {
@@ -64,7 +64,11 @@ impl<S: Session> Watchdog<S> {
     }
 
     /// Runs a statement that waits on the server. It must end within a heartbeat after `stopped` has completed.
-    pub(super) async fn run_wait<T>(&mut self, wait: impl Future<Output = T>, stopped: impl Future) -> Step<T> {
+    pub(super) async fn run_wait<T>(
+        &mut self,
+        wait: impl Future<Output = T>,
+        stopped: impl Future,
+    ) -> SessionResult<T> {
         let clock = self.clock();
         let heartbeat = self.guard.heartbeat;
         let timeout = async {
@@ -76,7 +80,7 @@ impl<S: Session> Watchdog<S> {
         Ok(answer)
     }
 
-    async fn watch<T>(&mut self, work: impl Future<Output = T>, timeout: impl Future<Output = ()>) -> Step<T> {
+    async fn watch<T>(&mut self, work: impl Future<Output = T>, timeout: impl Future<Output = ()>) -> SessionResult<T> {
         tokio::select! {
             biased;
             answer = work => Ok(answer),
