@@ -85,9 +85,10 @@ fn measure(row: &Row, options: Options) -> Result<()> {
     let mut programs = server.iter().flat_map(|server| server.programs).chain(row.tools);
     if let Some(program) = programs.find(|program| servers::program(program).is_err()) {
         let reason = format!("the package {} is not installed", program.package);
-        match options.is_json {
-            true => println!("{}", json!({ "name": row.name, "skipped": reason })),
-            false => println!("{}: skipped: {reason}", row.name),
+        if options.is_json {
+            println!("{}", json!({ "name": row.name, "skipped": reason }));
+        } else {
+            println!("{}: skipped: {reason}", row.name);
         }
         return Ok(());
     }

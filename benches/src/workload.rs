@@ -145,9 +145,10 @@ async fn contend<C: Client>(clients: &mut Vec<C>, time: Duration) -> Result<Vec<
     let (end, mut tasks) = (Instant::now() + time, JoinSet::new());
     for (index, mut client) in clients.drain(..).enumerate() {
         let task = async move { (take_turns(&mut client, index, end).await, client) };
-        match C::BLOCKS {
-            true => tasks.spawn_blocking(|| Handle::current().block_on(task)),
-            false => tasks.spawn(task),
+        if C::BLOCKS {
+            tasks.spawn_blocking(|| Handle::current().block_on(task));
+        } else {
+            tasks.spawn(task);
         };
     }
     let mut holds = Vec::new();

@@ -101,12 +101,13 @@ impl Backend for SilentBackend {
 
 impl DirectBackend for SilentBackend {
     fn try_acquire<'a>(&'a self, _: &'a Attempt) -> BoxFuture<'a, Result<Option<Outcome>>> {
-        match self.is_held.swap(true, Ordering::SeqCst) {
-            true => Box::pin(async {
+        if self.is_held.swap(true, Ordering::SeqCst) {
+            Box::pin(async {
                 let _counter = DropCounter(self.cleanups.clone());
                 pending().await
-            }),
-            false => Box::pin(async { Ok(Some(Outcome::Granted(Grant::default()))) }),
+            })
+        } else {
+            Box::pin(async { Ok(Some(Outcome::Granted(Grant::default()))) })
         }
     }
 

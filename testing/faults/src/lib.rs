@@ -99,9 +99,10 @@ pub fn run() -> Result<()> {
     if let Some(assignment) = &options.worker {
         return worker::run(serde_json::from_str(assignment)?);
     }
-    let mut selected = match options.backend.is_empty() {
-        true => cells(BACKENDS.iter()),
-        false => cells(selectable().filter(|backend| options.backend.iter().any(|name| name == backend.name))),
+    let mut selected = if options.backend.is_empty() {
+        cells(BACKENDS.iter())
+    } else {
+        cells(selectable().filter(|backend| options.backend.iter().any(|name| name == backend.name)))
     };
     let faults = match &options.fault[..] {
         [] if options.quick => &[Fault::Kill, Fault::Cut, Fault::Restart],

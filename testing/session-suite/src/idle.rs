@@ -5,9 +5,10 @@ use crate::helpers::{HEARTBEAT, SECOND, acquire, client, release};
 
 /// Ported from the .NET library DistributedLock.
 pub async fn keepalive_protects_from_idle_session_killer<F: OwnServer>(server: &mut F) {
-    match F::LIFTS_IDLE_LIMIT {
-        true => assert_sessions_are_exempt(server).await,
-        false => assert_pings_protect_holds(server).await,
+    if F::LIFTS_IDLE_LIMIT {
+        assert_sessions_are_exempt(server).await
+    } else {
+        assert_pings_protect_holds(server).await
     }
 }
 

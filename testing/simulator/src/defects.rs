@@ -210,10 +210,13 @@ impl Defective {
         let renewed = Ok(Renewal::Renewed { valid_from: Some(self.lease_start(sent, hold.attempt.spec.lease)) });
         match (answer, self.defect) {
             (Ok(Renewal::Renewed { .. }), _) | (Ok(_), Defect::LossNotReported) => renewed,
-            (Ok(gone), Defect::RenewalRecreatesHold) => match self.recreate(hold).await? {
-                true => renewed,
-                false => Ok(gone),
-            },
+            (Ok(gone), Defect::RenewalRecreatesHold) => {
+                if self.recreate(hold).await? {
+                    renewed
+                } else {
+                    Ok(gone)
+                }
+            }
             (Err(_), Defect::FailedRenewalCounts) => renewed,
             (Err(_), Defect::RenewalNotRetried) => Ok(Renewal::Gone(LossReason::Expired)),
             (answer, _) => answer,

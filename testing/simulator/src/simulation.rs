@@ -152,9 +152,10 @@ impl Simulation {
             Chore::Disrupt(disruption) if self.plan.is_quiet => self.disrupt(0, disruption),
             Chore::Disrupt(disruption) => {
                 let Some(victim) = self.choose_victim() else { return };
-                match self.world.chance(50) {
-                    true => self.members[victim].trap = Some((self.world.below(16), disruption)),
-                    false => self.disrupt(victim, disruption),
+                if self.world.chance(50) {
+                    self.members[victim].trap = Some((self.world.below(16), disruption));
+                } else {
+                    self.disrupt(victim, disruption)
                 }
             }
             Chore::Resume => {}

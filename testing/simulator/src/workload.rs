@@ -212,10 +212,13 @@ impl Program {
         if let Some(crowd) = &self.plan.crowd {
             return crowd.hold_time(&self.world, self.process);
         }
-        match self.is_working() && self.world.chance(self.plan.long_percent) {
-            _ if self.is_long_holder() => LONG_HOLD,
-            true => LONG_HOLD / 2 + self.world.up_to(LONG_HOLD / 2),
-            false => self.world.any_up_to(ms(400)),
+        let is_long = self.is_working() && self.world.chance(self.plan.long_percent);
+        if self.is_long_holder() {
+            LONG_HOLD
+        } else if is_long {
+            LONG_HOLD / 2 + self.world.up_to(LONG_HOLD / 2)
+        } else {
+            self.world.any_up_to(ms(400))
         }
     }
 

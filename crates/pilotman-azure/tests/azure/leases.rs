@@ -199,9 +199,10 @@ async fn number_of_requests_matches_the_documentation() {
         (&locks, "fenced", true, 3),
     ] {
         let mutex = locks.mutex(name);
-        match fenced {
-            true => mutex.fenced().unwrap().acquire().await.unwrap().release().await.unwrap(),
-            false => mutex.acquire().await.unwrap().release().await.unwrap(),
+        if fenced {
+            mutex.fenced().unwrap().acquire().await.unwrap().release().await.unwrap();
+        } else {
+            mutex.acquire().await.unwrap().release().await.unwrap();
         };
         assert_eq!(counter.take_count(), requests, "{name}, fenced: {fenced}");
     }

@@ -171,14 +171,13 @@ pub(crate) fn full_stderr_does_not_delay_loss_in_real_time() {
             pilotman_command(&["--backend", &url, "run", "-v", "x", "sh", "-c", "echo held $$; exec sleep 30"]);
         command.stderr(duplicate_as_stdio(&writer));
         let holder = Running::start(command, "held ");
-        match should_freeze {
-            true => server.freeze().unwrap(),
-            false => {
-                assert_eq!(
-                    code(&pilotman_command(&["--backend", &url, "release", "--force", "-y", "x"]).output().unwrap()),
-                    0
-                )
-            }
+        if should_freeze {
+            server.freeze().unwrap();
+        } else {
+            assert_eq!(
+                code(&pilotman_command(&["--backend", &url, "release", "--force", "-y", "x"]).output().unwrap()),
+                0
+            )
         }
         let job = nix::unistd::Pid::from_raw(holder.child_pid());
         let ((), took) = time_of(|| until("the end of the job", || nix::sys::signal::kill(job, None).is_err()));

@@ -268,9 +268,12 @@ fn stopped_waiter_is_shown_as_holder_and_can_be_force_released() {
             Running::start(command_for(&url, &["run", &name, "sh", "-c", "echo held; exec sleep 600"]), "held");
         let first = inspect().holders;
         let mut waiter = command_for(&url, &["run", "-w", "60s", &name, "true"]).spawn().unwrap();
-        until("a waiter", || match url == postgres.url() {
-            true => inspect().waiters == Some(1),
-            false => mariadb.sql("SHOW PROCESSLIST").unwrap().contains("User lock"),
+        until("a waiter", || {
+            if url == postgres.url() {
+                inspect().waiters == Some(1)
+            } else {
+                mariadb.sql("SHOW PROCESSLIST").unwrap().contains("User lock")
+            }
         });
         // The database session belongs to the guardian, which is the wrapper's only child.
         let guardian = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", waiter.id())).unwrap();

@@ -47,12 +47,11 @@ fn record_serves_both(url: &str, name: &str, can_list: bool) {
     run(&released, url, "run --at-least 1h NAME true", name).expect(75);
     run(&current, url, &format!("run --tick b NAME {}", broken.display()), name).expect(127);
     let listing = run(&current, url, "jobs --json", name);
-    let jobs = match can_list {
-        true => serde_json::from_str(&listing.expect(0)).unwrap(),
-        false => {
-            assert!(listing.status == Some(78) && listing.stderr.contains("name the jobs"), "{listing:?}");
-            current.json(url, &["jobs", "--json", name])
-        }
+    let jobs = if can_list {
+        serde_json::from_str(&listing.expect(0)).unwrap()
+    } else {
+        assert!(listing.status == Some(78) && listing.stderr.contains("name the jobs"), "{listing:?}");
+        current.json(url, &["jobs", "--json", name])
     };
     let job = jobs.as_array().unwrap().iter().find(|job| job["name"] == name).unwrap_or_else(|| panic!("{jobs}"));
     let found = json!([job["state"], job["last_run"]["tick"], job["last_success_ago_ms"].is_number()]);

@@ -136,9 +136,10 @@ impl Script {
     }
 
     fn maybe_drop_reply(&self) -> Result<()> {
-        match self.drop_next_reply.swap(false, Ordering::SeqCst) {
-            true => Err(Error::unavailable("the answer to the attempt was lost").may_have_taken_effect()),
-            false => Ok(()),
+        if self.drop_next_reply.swap(false, Ordering::SeqCst) {
+            Err(Error::unavailable("the answer to the attempt was lost").may_have_taken_effect())
+        } else {
+            Ok(())
         }
     }
 

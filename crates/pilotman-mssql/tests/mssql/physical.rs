@@ -30,13 +30,12 @@ async fn physical_name_selects_the_lock_of_another_program() {
         assert!(mutex.try_acquire().await.unwrap().is_none());
         assert_eq!(physical.inspect(resource, Primitive::Mutex).await.unwrap().holders.len(), 1);
         let listed = &ours.list().await.unwrap()[0].physical;
-        match resource == long {
+        if resource == long {
             // The server lists only the start of a long name. That is refused as a name: it would be a different lock.
-            true => {
-                let error = physical.mutex(listed).try_acquire().await.unwrap_err();
-                assert_eq!(error.kind(), ErrorKind::InvalidName, "{listed}: {error}");
-            }
-            false => assert_eq!(listed, resource),
+            let error = physical.mutex(listed).try_acquire().await.unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::InvalidName, "{listed}: {error}");
+        } else {
+            assert_eq!(listed, resource);
         }
         let waiting = tokio::spawn(async move { mutex.acquire().await });
         until("the waiter queues", || has_holders_and_waiters(&server, resource, 1, 1)).await;

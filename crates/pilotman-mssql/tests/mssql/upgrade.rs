@@ -74,9 +74,8 @@ async fn upgrade_that_times_out_during_its_grant_keeps_the_hold() {
         outcome_counts[usize::from(is_upgraded)] += 1;
         upgradeable.ensure_held().unwrap();
         let rows: Vec<_> = server.locks().into_iter().filter(|row| row.granted && row.session == session).collect();
-        let is_held = |row: &LockRow| match is_upgraded {
-            true => row.mode == Mode::Exclusive,
-            false => matches!(row.mode, Mode::Update | Mode::Exclusive),
+        let is_held = |row: &LockRow| {
+            if is_upgraded { row.mode == Mode::Exclusive } else { matches!(row.mode, Mode::Update | Mode::Exclusive) }
         };
         assert!(rows.iter().any(is_held), "{is_upgraded}: {rows:?}");
         if !is_upgraded {

@@ -16,9 +16,10 @@ async fn lock_ends_with_its_transaction() {
         client.begin_transaction().await.unwrap();
         assert!(lock_in(&mut client, &name, Wait::No).await.unwrap());
         assert!(locks.mutex("m").try_acquire().await.unwrap().is_none());
-        match commits {
-            true => client.commit_transaction().await.unwrap(),
-            false => client.rollback_transaction().await.unwrap(),
+        if commits {
+            client.commit_transaction().await.unwrap();
+        } else {
+            client.rollback_transaction().await.unwrap();
         }
         locks.mutex("m").try_acquire().await.unwrap().unwrap().release().await.unwrap();
     }

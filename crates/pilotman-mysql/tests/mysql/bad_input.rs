@@ -127,9 +127,12 @@ async fn changed_password_is_used() {
     let port = mariadb();
     let (is_missing, name) = (Arc::new(AtomicBool::new(false)), unique("changes"));
     let is_missing_flag = is_missing.clone();
-    let locks = locks_with(options(port).password_from(move || match is_missing_flag.load(Ordering::SeqCst) {
-        true => Err(Error::misconfigured("no password at the moment")),
-        false => Ok(PASSWORD.to_owned()),
+    let locks = locks_with(options(port).password_from(move || {
+        if is_missing_flag.load(Ordering::SeqCst) {
+            Err(Error::misconfigured("no password at the moment"))
+        } else {
+            Ok(PASSWORD.to_owned())
+        }
     }));
     // Don't wait here: a wait might open a second session to check whether a slow server is alive.
     let guard = locks.mutex(&name).try_acquire().await.unwrap().unwrap();

@@ -58,20 +58,17 @@ async fn sessions_that_ended_while_idle_are_replaced() {
             admin.execute_ignoring_errors(&format!("KILL CONNECTION {id}")).await;
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        match is_contended {
-            false => {
-                for number in 0..3 {
-                    let guard = locks.mutex(format!("{name}-{number}")).try_acquire().await.unwrap();
-                    guard.expect("it is free").release().await.unwrap();
-                }
-            }
-            true => {
-                let guard = other.mutex(&name).acquire().await.unwrap();
-                let mutex = locks.mutex(&name);
-                let waiting = tokio::spawn(async move { mutex.acquire().await });
-                tokio::time::sleep(Duration::from_millis(200)).await;
-                guard.release().await.unwrap();
-                with_timeout("it is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
+        if is_contended {
+            let guard = other.mutex(&name).acquire().await.unwrap();
+            let mutex = locks.mutex(&name);
+            let waiting = tokio::spawn(async move { mutex.acquire().await });
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            guard.release().await.unwrap();
+            with_timeout("it is granted", waiting).await.unwrap().unwrap().release().await.unwrap();
+        } else {
+            for number in 0..3 {
+                let guard = locks.mutex(format!("{name}-{number}")).try_acquire().await.unwrap();
+                guard.expect("it is free").release().await.unwrap();
             }
         }
     }

@@ -207,9 +207,10 @@ async fn default_mode_connects_to_a_server_with_an_rsa_key() {
     server.restart().unwrap();
     locks(server.port()).check().await.unwrap();
     let required = locks_with(options(server.port()).tls(TlsMode::Require)).check().await;
-    match server.sql("SELECT @@tls_version").unwrap().contains("TLSv1.2") {
-        true => required.unwrap(),
-        false => assert_error(&required.unwrap_err(), ErrorKind::Misconfigured, "TLS 1.2"),
+    if server.sql("SELECT @@tls_version").unwrap().contains("TLSv1.2") {
+        required.unwrap()
+    } else {
+        assert_error(&required.unwrap_err(), ErrorKind::Misconfigured, "TLS 1.2")
     }
 }
 

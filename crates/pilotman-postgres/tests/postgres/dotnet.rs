@@ -94,9 +94,10 @@ async fn test_lock_on_rolled_back_and_committed_transaction() {
         let transaction = client.transaction().await.unwrap();
         assert!(lock_in(&transaction, key, Wait::Forever).await.unwrap());
         assert!(locks.mutex(&name).try_acquire().await.unwrap().is_none());
-        match commit {
-            true => transaction.commit().await.unwrap(),
-            false => transaction.rollback().await.unwrap(),
+        if commit {
+            transaction.commit().await.unwrap();
+        } else {
+            transaction.rollback().await.unwrap();
         }
         locks.mutex(&name).try_acquire().await.unwrap().expect("it is free").release().await.unwrap();
     }

@@ -20,9 +20,10 @@ async fn on_both_backends(test: impl AsyncFn(&Node, Locks, Locks)) {
     for (version, is_quorum) in ServerVersion::available().into_iter().flat_map(|one| [(one, false), (one, true)]) {
         let node = Node::start_version(version, &[]).unwrap();
         let connect = async || {
-            let builder = match is_quorum {
-                true => Locks::builder(RedlockBackend::new(redlock([at(node.port())])).unwrap()),
-                false => Locks::builder(RedisBackend::new(at(node.port())).unwrap()),
+            let builder = if is_quorum {
+                Locks::builder(RedlockBackend::new(redlock([at(node.port())])).unwrap())
+            } else {
+                Locks::builder(RedisBackend::new(at(node.port())).unwrap())
             };
             let locks = builder.runtime(Handle::current()).build();
             locks.check().await.unwrap();

@@ -30,9 +30,10 @@ fn pool_of_two<D: sqlx::Database>(url: &str) -> sqlx::Pool<D> {
 }
 
 fn with_pool(url: &str) -> Locks {
-    match url.starts_with("mysql") {
-        true => with_backend(mysql::table_backend(pool_of_two(url))),
-        false => with_backend(postgres::table_backend(pool_of_two(url))),
+    if url.starts_with("mysql") {
+        with_backend(mysql::table_backend(pool_of_two(url)))
+    } else {
+        with_backend(postgres::table_backend(pool_of_two(url)))
     }
 }
 

@@ -135,14 +135,13 @@ impl Store for Memory {
             }
             let foreign = stored.and_then(|object| object.foreign.clone()).filter(|_| put.keeps_foreign);
             let version = server.write(key, put.body, foreign);
-            match std::mem::take(&mut server.loses_next_reply) {
-                true => {
-                    if let Some(text) = server.next_text.take() {
-                        server.write(key, text, None);
-                    }
-                    Err(Error::unavailable("the connection was reset"))
+            if std::mem::take(&mut server.loses_next_reply) {
+                if let Some(text) = server.next_text.take() {
+                    server.write(key, text, None);
                 }
-                false => Ok(PutOutcome::Written { version, time: server.objects[key].written.map(|at| self.date(at)) }),
+                Err(Error::unavailable("the connection was reset"))
+            } else {
+                Ok(PutOutcome::Written { version, time: server.objects[key].written.map(|at| self.date(at)) })
             }
         };
         self.request("put", write).await

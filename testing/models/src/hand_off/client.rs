@@ -333,9 +333,10 @@ impl HandOff {
             .iter()
             .find(|(granted_ticket, _)| *granted_ticket == ticket || self.has_mutant(Mutant::AcceptsStalePush));
         let granted_lease = if self.has_mutant(Mutant::WholeLease) { LEASE } else { INITIAL_LEASE };
-        let lease_left = match self.has_mutant(Mutant::FromArrival) {
-            true => granted_lease,
-            false => granted_lease.saturating_sub(request_age),
+        let lease_left = if self.has_mutant(Mutant::FromArrival) {
+            granted_lease
+        } else {
+            granted_lease.saturating_sub(request_age)
         };
         match granted {
             Some((_, token)) if lease_left > 0 => return Some((lease_left, token)),

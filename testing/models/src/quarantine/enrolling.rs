@@ -38,9 +38,10 @@ impl Quarantine {
                     return state.stop(client);
                 }
                 if !has_due_node(state) {
-                    match self.has_mutant(Mutant::LiftsWithoutClaims) {
-                        true => state.start_phase(client, EnrollPhase::Lifting),
-                        false => state.enrolling[client] = EnrollPhase::Claiming,
+                    if self.has_mutant(Mutant::LiftsWithoutClaims) {
+                        state.start_phase(client, EnrollPhase::Lifting)
+                    } else {
+                        state.enrolling[client] = EnrollPhase::Claiming;
                     }
                 }
             }

@@ -332,9 +332,8 @@ impl Backend for LeaseBackend {
 
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
         let others_wait = self.settings.waiting != Waiting::Queue;
-        Box::pin(self.call_each("release", attempts_of(holds), move |server, attempt| match server.end(attempt.id) {
-            true => Released::Free { others_wait },
-            false => Released::Gone(LossReason::Gone),
+        Box::pin(self.call_each("release", attempts_of(holds), move |server, attempt| {
+            if server.end(attempt.id) { Released::Free { others_wait } } else { Released::Gone(LossReason::Gone) }
         }))
     }
 

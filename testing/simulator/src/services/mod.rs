@@ -47,8 +47,9 @@ pub(crate) fn choose(world: &Arc<World>, plan: &Plan, seed: u64, defect: Option<
     if crate::is_store(seed) {
         return Box::new(store::StoreService::new(world, plan, defect));
     }
-    match world.chance(60) {
-        true => Box::new(leases::LeaseService::new(world, plan)),
-        false => Box::new(sessions::SessionService::new(world, plan)),
+    if world.chance(60) {
+        Box::new(leases::LeaseService::new(world, plan))
+    } else {
+        Box::new(sessions::SessionService::new(world, plan))
     }
 }

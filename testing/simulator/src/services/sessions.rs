@@ -244,9 +244,10 @@ impl Session for SimulatedSession {
     async fn try_lock(&mut self, request: &LockRequest, _: &[u128]) -> Result<Attempted<u128>> {
         let claim = self.new_claim(request);
         let granted = Granted { cookie: claim.id, token: None };
-        match self.connection.query(("try", &request.target), |table| table.acquire(claim, Duration::MAX)).await? {
-            true => self.complete_wait(request, granted).await.map(Attempted::Granted),
-            false => Ok(Attempted::Contended),
+        if self.connection.query(("try", &request.target), |table| table.acquire(claim, Duration::MAX)).await? {
+            self.complete_wait(request, granted).await.map(Attempted::Granted)
+        } else {
+            Ok(Attempted::Contended)
         }
     }
 

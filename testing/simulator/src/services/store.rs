@@ -208,9 +208,10 @@ impl Service for StoreService {
     fn backend(&self, link: Arc<Link>) -> Arc<dyn Backend> {
         link.record_round_trip(self.commit);
         let (server, commit) = (self.server.clone(), self.commit);
-        match self.watches {
-            true => Arc::new(StoreBackend::new(Client::<true> { server, link, commit })),
-            false => Arc::new(StoreBackend::new(Client::<false> { server, link, commit })),
+        if self.watches {
+            Arc::new(StoreBackend::new(Client::<true> { server, link, commit }))
+        } else {
+            Arc::new(StoreBackend::new(Client::<false> { server, link, commit }))
         }
     }
 

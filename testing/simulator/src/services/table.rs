@@ -82,10 +82,12 @@ impl Table {
     /// Grants the claim, or extends its hold, and returns `true`. Otherwise queues the claim if it waits.
     pub(super) fn acquire(&mut self, mut claim: Claim, waits_until: Duration) -> bool {
         let is_granted = self.hold(claim.id).is_some() || self.fits(claim.id, &claim.target);
-        match is_granted {
-            true => claim.on_grant = None,
-            false if claim.is_hold() => return false,
-            false => claim.expires = waits_until,
+        if is_granted {
+            claim.on_grant = None;
+        } else if claim.is_hold() {
+            return false;
+        } else {
+            claim.expires = waits_until;
         }
         let name = claim.target.name.clone();
         match self.claims.iter_mut().find(|known| known.id == claim.id) {

@@ -36,9 +36,10 @@ impl Parser {
         self.expect_symbol("(")?;
         let text = self.expression()?;
         let is_supported = self.eat_symbol(",") && self.number()? == 0 && self.eat_symbol(",") && self.number()? == 1;
-        match is_supported && self.eat_symbol(")") && self.eat_words(&["WITH", "NOWAIT"]) {
-            true => Ok(Statement::Notice(text)),
-            false => Err(self.unexpected()),
+        if is_supported && self.eat_symbol(")") && self.eat_words(&["WITH", "NOWAIT"]) {
+            Ok(Statement::Notice(text))
+        } else {
+            Err(self.unexpected())
         }
     }
 

@@ -126,9 +126,10 @@ impl Connection {
     }
 
     fn flow(&self, direction: Direction) -> Flow {
-        match self.is_stalled.load(Ordering::SeqCst) {
-            true => Flow::Hold,
-            false => self.open_guard.state.rules().flow[direction as usize],
+        if self.is_stalled.load(Ordering::SeqCst) {
+            Flow::Hold
+        } else {
+            self.open_guard.state.rules().flow[direction as usize]
         }
     }
 

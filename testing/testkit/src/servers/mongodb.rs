@@ -271,9 +271,10 @@ fn send(port: u16, command: Vec<u8>, timeout: Duration) -> io::Result<Vec<u8>> {
     let (mut size, mut reply) = ([0; 4], Vec::new());
     stream.read_exact(&mut size)?;
     stream.take(u32::from_le_bytes(size).saturating_sub(4).into()).read_to_end(&mut reply)?;
-    match contains(&reply, &element(DOUBLE, "ok", &1_f64.to_le_bytes())) {
-        true => Ok(reply),
-        false => Err(io::Error::other(format!("MongoDB refused a command: {}", reply.escape_ascii()))),
+    if contains(&reply, &element(DOUBLE, "ok", &1_f64.to_le_bytes())) {
+        Ok(reply)
+    } else {
+        Err(io::Error::other(format!("MongoDB refused a command: {}", reply.escape_ascii())))
     }
 }
 

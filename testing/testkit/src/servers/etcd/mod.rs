@@ -280,9 +280,10 @@ impl EtcdCluster {
         let member = &mut self.members[member];
         port::start_on_same(|| {
             member.process = member.launcher.spawn()?;
-            match has_majority {
-                true => member.wait_until_serving(),
-                false => member.process.wait_ready(STARTUP_TIMEOUT, || net::is_listening(member.port)),
+            if has_majority {
+                member.wait_until_serving()
+            } else {
+                member.process.wait_ready(STARTUP_TIMEOUT, || net::is_listening(member.port))
             }
         })
     }

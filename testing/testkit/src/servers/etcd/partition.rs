@@ -62,9 +62,10 @@ impl Peer {
     }
 
     pub(super) fn set_cut_off(&self, is_cut_off: bool) {
-        match is_cut_off {
-            true => self.partition.ports().insert(self.port()),
-            false => self.partition.ports().remove(&self.port()),
+        if is_cut_off {
+            self.partition.ports().insert(self.port());
+        } else {
+            self.partition.ports().remove(&self.port());
         };
     }
 }

@@ -86,9 +86,10 @@ async fn new_client_never_waits_for_a_hung_node() {
     for (name, should_wait) in [("a", true), ("b", false)] {
         let backend = RedlockBackend::new(options.clone()).unwrap();
         let locks = Locks::builder(backend).clock(Arc::new(NoTimeouts::default())).build();
-        let guard = match should_wait {
-            true => within("the acquire", LONG, locks.mutex(name).acquire()).await.unwrap(),
-            false => within("the attempt", LONG, locks.mutex(name).try_acquire()).await.unwrap().unwrap(),
+        let guard = if should_wait {
+            within("the acquire", LONG, locks.mutex(name).acquire()).await.unwrap()
+        } else {
+            within("the attempt", LONG, locks.mutex(name).try_acquire()).await.unwrap().unwrap()
         };
         assert_eq!(within("the release", LONG, guard.release()).await.unwrap(), Release::Released);
         within("the close", LONG, locks.close()).await;
