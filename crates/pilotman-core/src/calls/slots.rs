@@ -251,7 +251,7 @@ impl Future for Place<'_> {
             state.offered = state.offered.saturating_sub(1);
             state.has_moved = true;
             let is_turned_away = rank.since <= state.turned_away.0 && rank.number <= state.turned_away.1;
-            if is_turned_away || state.used < state.size {
+            if is_turned_away || state.used < state.count.get() {
                 if !is_turned_away {
                     state.used += 1;
                 }

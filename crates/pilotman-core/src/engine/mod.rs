@@ -343,7 +343,7 @@ impl crate::backend::Sink for Engine {
     fn rival_shown(&self, name: &Name, id: AttemptId) {
         match self.waiting_queue(id) {
             Some(lock_queue) => lock_queue.wait_reported(id, Report::RivalShown),
-            None => self.registry.name_state(name).state().rival_shown(id),
+            None => self.registry.name_state(name).lock().rival_shown(id),
         }
     }
 
