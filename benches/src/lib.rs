@@ -60,7 +60,9 @@ pub fn run(arguments: impl Iterator<Item = String>) -> Result<()> {
             ("--json", "") => options.is_json = true,
             ("--only", side) => options.only = Some(side.to_owned().leak()),
             ("--list", "") => {
-                rows.iter().for_each(|row| println!("{}", row.name));
+                for row in rows.iter() {
+                    println!("{}", row.name);
+                }
                 return Ok(());
             }
             _ => return Err(USAGE.into()),
@@ -97,7 +99,9 @@ fn measure(row: &Row, options: Options) -> Result<()> {
         let figures: Vec<_> = figures.iter().map(Figure::to_json).collect();
         println!("{}", json!({ "name": row.name, "figures": figures }));
     } else {
-        figures.iter().for_each(|figure| println!("{} {figure}", row.name));
+        for figure in figures.iter() {
+            println!("{} {figure}", row.name);
+        }
     }
     Ok(())
 }

@@ -55,7 +55,9 @@ fn copies_write_each_report_once_and_go_on_after_an_outage() {
     };
     let mut copies = deployment.start::<3>();
     until("two reports", || count_reports(&deployment) >= 2);
-    copies.iter_mut().for_each(|copy| assert!(copy.process.terminate().unwrap().success()));
+    for copy in copies.iter_mut() {
+        assert!(copy.process.terminate().unwrap().success());
+    }
     assert_eq!(deployment.count_lines("report: the job ran"), count_reports(&deployment));
 
     let _copies = deployment.start::<3>();
@@ -129,7 +131,9 @@ fn run(redis: Option<Node>) {
         let (status, metrics) = request(copy.address, "GET /metrics").unwrap();
         assert!(status == 200 && metrics.contains("pilotman_attempts_total{") && metrics.contains("pilotman_holds{"));
     }
-    copies.iter_mut().for_each(|copy| deployment.stop(copy));
+    for copy in copies.iter_mut() {
+        deployment.stop(copy);
+    }
     let locks = deployment.locks().list().unwrap();
     assert!(locks.iter().all(|lock| lock.holders.is_empty()), "{locks:?}");
 

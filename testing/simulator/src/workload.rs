@@ -130,9 +130,9 @@ impl Program {
                         .for_each(|job| tasks.push(Box::pin(self.clone().schedule(job, workload))));
                 }
                 Workload::SingleWaits => {
-                    ["a", "b", "c", "d"]
-                        .into_iter()
-                        .for_each(|name| tasks.push(Box::pin(self.clone().wait_once(name))));
+                    for name in ["a", "b", "c", "d"] {
+                        tasks.push(Box::pin(self.clone().wait_once(name)));
+                    }
                 }
                 Workload::Schedules => {
                     tasks.extend(share_tasks(self.plan.jobs.len(), |job| self.clone().follow_schedule(job)))
@@ -324,7 +324,9 @@ impl Program {
         let names: &[&str] = self.world.pick(&[&["a", "b", "c"][..], &["a", "b", "c", "d"], &["b", "c", "d"]]);
         let limit = self.choose_limit();
         let mut calls: Vec<_> = names.iter().map(|name| self.call(name, Mode::Exclusive, limit)).collect();
-        calls.iter().for_each(|call| self.world.record(call.process, Event::Combined(call.id)));
+        for call in calls.iter() {
+            self.world.record(call.process, Event::Combined(call.id));
+        }
         let result = self.unless_dropped(self.locks.try_acquire_all_for(names, limit.unwrap_or(Duration::MAX))).await;
         // `None` doesn't say which lock was taken, and an error may be the end of a `hold_at_most` during the wait. So
         // such calls count as cancelled.

@@ -114,14 +114,18 @@ pub fn run(arguments: impl IntoIterator<Item = impl Into<String>>) -> io::Result
 
     let selected = BACKENDS.iter().filter(|backend| options.selects_backend(backend));
     let (backends, skipped): (Vec<_>, Vec<_>) = selected.partition(|backend| servers::is_available(backend.server));
-    skipped.iter().for_each(|backend| pilotman_testkit::harness::skip(&format!("needs {}", backend.server)));
+    for backend in skipped.iter() {
+        pilotman_testkit::harness::skip(&format!("needs {}", backend.server));
+    }
     let servers = pace::map(&backends, backends.len(), |&backend| backend.start());
     let servers = servers.into_iter().collect::<io::Result<Vec<_>>>()?;
     servers.iter().try_for_each(|server| warm_up(server, &options))?;
 
     let plans = plan_cases(&servers, &options)?;
     if options.list {
-        plans.iter().for_each(|plan| println!("{}", plan.name));
+        for plan in plans.iter() {
+            println!("{}", plan.name);
+        }
         return Ok(());
     }
     println!("found {} cases in {} s", plans.len(), start.elapsed().as_secs());

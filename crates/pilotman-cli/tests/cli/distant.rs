@@ -25,7 +25,9 @@ impl Distant {
     /// `url_for` returns the URL with other ports in place of `ports`.
     fn new(ports: &[u16], url_for: impl Fn(&[u16]) -> String) -> Self {
         let proxies: Vec<_> = ports.iter().map(|port| Proxy::in_front_of(*port).unwrap()).collect();
-        proxies.iter().for_each(|proxy| proxy.delay(ROUND_TRIP / 2, ROUND_TRIP / 2));
+        for proxy in proxies.iter() {
+            proxy.delay(ROUND_TRIP / 2, ROUND_TRIP / 2);
+        }
         let near = Locks::connect(&with_option(&url_for(ports), "operation-timeout=30s")).unwrap();
         Self { url: url_for(&proxies.iter().map(Proxy::port).collect::<Vec<_>>()), near, proxies }
     }

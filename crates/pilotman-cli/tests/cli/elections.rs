@@ -168,7 +168,9 @@ fn run(backend: &Backend, mut seed: u64) {
         let earliest_fault_time = now() + Duration::from_millis(200 + random(1_000) as u64);
         let leader =
             Step::wait_for(&scratch, "a term", |step| step.time > earliest_fault_time && step.token >= newest_token);
-        candidates.iter_mut().for_each(|candidate| candidate.assert_running(&scratch));
+        for candidate in candidates.iter_mut() {
+            candidate.assert_running(&scratch);
+        }
         let victim = leader.candidate;
         if round % 2 == 1 {
             observer.inject([Fault::Freeze, Fault::Partition, Fault::Reset][random(3)]);

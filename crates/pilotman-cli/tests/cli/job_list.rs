@@ -43,7 +43,9 @@ fn check((names, running): (Vec<String>, Running), ports: &[u16], reader: impl F
     for named in [&[][..], &names] {
         let count = |pause| {
             let counter = RoundTrips::new(Duration::from_millis(pause));
-            proxies.iter().for_each(|proxy| proxy.count_round_trips(&counter));
+            for proxy in proxies.iter() {
+                proxy.count_round_trips(&counter);
+            }
             let mut command = pilotman_command(&["jobs", "--check", "--json"]);
             let output = command.args(named).env("PILOTMAN_BACKEND", &url).output().unwrap();
             assert_eq!((code(&output), err(&output).as_str()), (0, ""));

@@ -106,7 +106,9 @@ fn each_tick_runs_once(count: usize, options: &[&[&str]], silence: fn(&mut Node)
     let mut nodes = nodes();
     assert_ends(start_job(&named_url(nodes.iter().map(Node::port)), &[], "first"), 0, "ran\n");
     let far = [1, 0].map(|node| Proxy::in_front_of(nodes[node].port()).unwrap());
-    far.iter().for_each(|proxy| proxy.delay(Duration::from_millis(5), Duration::from_millis(5)));
+    for proxy in far.iter() {
+        proxy.delay(Duration::from_millis(5), Duration::from_millis(5));
+    }
     let urls = [[nodes[0].port(), far[0].port()], [far[1].port(), nodes[1].port()]]
         .map(|live| named_url(live.into_iter().chain([nodes[2].port()])));
     silence(&mut nodes[2]);

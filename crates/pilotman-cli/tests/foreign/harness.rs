@@ -76,8 +76,12 @@ pub(crate) fn assert_exclusion(one: &mut Client, other: &mut Client) {
 /// Checks in both orders that the clients can hold the lock together.
 pub(crate) fn assert_sharing(one: &mut Client, other: &mut Client) {
     let shares = |mut clients: [&mut Client; 2]| {
-        clients.iter_mut().for_each(|client| client.request("try", "held"));
-        clients.iter_mut().for_each(|client| client.request("release", "released"));
+        for client in clients.iter_mut() {
+            client.request("try", "held");
+        }
+        for client in clients.iter_mut() {
+            client.request("release", "released");
+        }
     };
     shares([&mut *one, &mut *other]);
     shares([other, one]);
@@ -88,7 +92,9 @@ pub(crate) fn assert_sharing(one: &mut Client, other: &mut Client) {
 pub(crate) fn assert_same_lock(ours: impl Fn() -> Client, theirs: impl Fn() -> Client) {
     let mut pairs = [[ours(), theirs()], [ours(), theirs()]];
     // This also waits until all four have started, so that they compete from the first round.
-    pairs.iter_mut().for_each(|[one, other]| assert_exclusion(one, other));
+    for [one, other] in pairs.iter_mut() {
+        assert_exclusion(one, other);
+    }
     let counter = &AtomicUsize::new(0);
     thread::scope(|scope| {
         for client in pairs.iter_mut().flatten() {

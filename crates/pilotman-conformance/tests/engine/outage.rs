@@ -52,7 +52,9 @@ fn wait_survives_server_restart_but_not_permanent_outage() {
         let _guard = world.run(world.locks.mutex("a").acquire()).unwrap();
         let waiter = waiter(&world);
         world.advance(SECOND);
-        WAIT_OPERATIONS.into_iter().for_each(|operation| world.faults.fail(operation, outage()));
+        for operation in WAIT_OPERATIONS {
+            world.faults.fail(operation, outage());
+        }
         world.faults.interrupt(outage());
         world.advance(4 * SECOND);
         assert!(!waiter.is_finished(), "{waiting:?}");
@@ -77,7 +79,9 @@ fn wait_behind_a_holder_of_this_process_survives_server_restart() {
         let id = world.faults.log()[0].ids[0];
         let waiter = world.spawn(async move { mutex.acquire().await.map(drop) });
         world.advance(SECOND);
-        WAIT_OPERATIONS.into_iter().for_each(|operation| world.faults.fail(operation, outage()));
+        for operation in WAIT_OPERATIONS {
+            world.faults.fail(operation, outage());
+        }
         world.faults.report_lost(id, LossReason::SessionEnded);
         drop(guard);
         world.advance(4 * SECOND);
@@ -95,7 +99,9 @@ fn wait_behind_a_holder_of_this_process_survives_server_restart() {
 fn with_retry_unreachable_a_wait_lasts_until_its_timeout() {
     for waiting in WAITING_MODES {
         let world = world_with_waiting(waiting);
-        WAIT_OPERATIONS.into_iter().for_each(|operation| world.faults.fail(operation, outage()));
+        for operation in WAIT_OPERATIONS {
+            world.faults.fail(operation, outage());
+        }
         let start = |mutex: pilotman_core::Mutex| {
             world.spawn(async move { mutex.try_acquire_for(20 * SECOND).await.map(|guard| guard.is_some()) })
         };
@@ -124,7 +130,9 @@ fn brief_contention_for_one_lock_does_not_hide_an_outage_on_the_next() {
     let locks = world.locks.clone();
     let all = world.spawn(async move { locks.try_acquire_all_for(["a", "b"], SECOND).await.map(drop) });
     world.advance(10 * MILLI);
-    WAIT_OPERATIONS.into_iter().for_each(|operation| world.faults.hang(operation));
+    for operation in WAIT_OPERATIONS {
+        world.faults.hang(operation);
+    }
     drop(first);
     world.advance(2 * SECOND);
     assert_eq!(world.run(all).unwrap().unwrap_err().kind(), ErrorKind::Unavailable);

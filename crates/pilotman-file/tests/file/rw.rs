@@ -155,7 +155,9 @@ fn huge_semaphore_creates_few_files() {
         let held: Vec<_> = (0..300).map(|_| lock.take()).collect();
         let path = lock.backend.physical_name(&lock.spec.target).unwrap();
         assert!(std::fs::read_dir(path).unwrap().count() < 3000, "too many files for 300 holders");
-        held.iter().for_each(|hold| assert!(matches!(lock.release(hold), Released::Free { .. })));
+        for hold in held.iter() {
+            assert!(matches!(lock.release(hold), Released::Free { .. }));
+        }
     }
 }
 

@@ -53,7 +53,9 @@ fn holders_are_found_on_a_file_system_with_several_device_numbers() {
     let [lower, upper, merged] = ["lower", "upper", "merged"].map(|name| root.join(name));
     assert!(mount("tmpfs", "mode=700", &lower) && mount("tmpfs", "mode=700", &upper));
     (0..100).for_each(|number| std::fs::write(lower.join(number.to_string()), "").unwrap());
-    ["data", "work"].iter().for_each(|name| std::fs::create_dir(upper.join(name)).unwrap());
+    for name in ["data", "work"].iter() {
+        std::fs::create_dir(upper.join(name)).unwrap();
+    }
     let options = format!("lowerdir={},upperdir={1}/data,workdir={1}/work,xino=off", lower.display(), upper.display());
     if !mount("overlay", &options, &merged) {
         return skip("needs overlayfs");

@@ -29,7 +29,9 @@ async fn force_release_with_lost_reply(ours: &Locks, others: &Locks, breaker: &L
     wait_until_queued(breaker, "m").await;
     let before = lost_replies(proxies);
     // Only the request for the force release contains the holder's token, so only its reply is lost.
-    proxies.iter().for_each(|proxy| proxy.lose_reply(guard.token().unwrap().to_string(), 0));
+    for proxy in proxies.iter() {
+        proxy.lose_reply(guard.token().unwrap().to_string(), 0);
+    }
     let broken = breaker.force_release("m", Primitive::Mutex).await.unwrap();
     assert!(broken.iter().all(|holder| holder.token == guard.token()), "{broken:?}");
     // The cluster driver may retry through another node, whose reply is lost too.
@@ -76,12 +78,18 @@ async fn lost_cluster_reply_harms_neither_release_nor_next_holder() {
         let (ours, others, breaker) = (locks(node.clone()), locks(node.clone()), locks(node));
         let guard = ours.mutex("m").acquire().await.unwrap();
         let before = lost_replies(&proxies);
-        proxies.iter().for_each(|proxy| proxy.lose_reply("EVALSHA", 0));
+        for proxy in proxies.iter() {
+            proxy.lose_reply("EVALSHA", 0);
+        }
         assert_eq!(guard.release().await.unwrap(), Release::Released);
         assert!(lost_replies(&proxies) > before, "no reply was lost");
-        proxies.iter().for_each(|proxy| proxy.pass().unwrap());
+        for proxy in proxies.iter() {
+            proxy.pass().unwrap();
+        }
         force_release_with_lost_reply(&ours, &others, &breaker, &proxies).await;
-        proxies.iter().for_each(|proxy| proxy.pass().unwrap());
+        for proxy in proxies.iter() {
+            proxy.pass().unwrap();
+        }
     }
 }
 

@@ -187,7 +187,9 @@ async fn assert_all_renewed_after(locks: &Locks, guards: &[Guard], fault: impl F
     .await;
     let all_renewed = || guards.iter().zip(&before).all(|(guard, before)| guard.renewals() > *before);
     eventually("all holds are renewed early", LONG * 2, all_renewed).await;
-    guards.iter().for_each(|guard| guard.ensure_held().unwrap());
+    for guard in guards.iter() {
+        guard.ensure_held().unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -22,7 +22,9 @@ fn lift_memory_limit(node: &Node) {
 async fn wait_for_renewals(guards: [&Guard; 3]) {
     let before = guards.map(Guard::renewals);
     eventually("all are renewed", LONG, || {
-        guards.iter().for_each(|guard| guard.ensure_held().unwrap());
+        for guard in guards.iter() {
+            guard.ensure_held().unwrap();
+        }
         guards.iter().zip(before).all(|(guard, before)| guard.renewals() > before)
     })
     .await;

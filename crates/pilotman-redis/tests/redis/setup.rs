@@ -168,7 +168,9 @@ async fn documented_rights_suffice() {
 async fn the_primary_of_a_replica_set_is_found_without_the_info_command() {
     let set = Replicated::start(1, &[]).unwrap();
     let ports = [set.primary.port(), set.replicas[0].port()];
-    [&set.primary, &set.replicas[0]].into_iter().for_each(|node| allow(node, RIGHTS));
+    for node in [&set.primary, &set.replicas[0]] {
+        allow(node, RIGHTS);
+    }
     let node = replica_set(&ports).username("job").password("job-secret").key_format("app:{}").unwrap();
     let guard = locks(node).mutex("m").acquire().await.unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::Released);

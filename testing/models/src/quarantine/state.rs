@@ -178,7 +178,9 @@ impl State {
         for node in &mut self.nodes {
             node.progress[client] = Progress::Done;
             let record = node.record.as_mut().filter(|record| record.nonce == Some(Nonce::By(client as u8)));
-            record.into_iter().for_each(|record| record.nonce = Some(Nonce::Other));
+            if let Some(record) = record {
+                record.nonce = Some(Nonce::Other);
+            }
         }
     }
 

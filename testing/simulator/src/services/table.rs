@@ -112,7 +112,9 @@ impl Table {
                 claim.on_grant.take().into_iter().for_each(|on_grant| on_grant(token));
             }
         }
-        removed.iter().for_each(|claim| self.record_claims(&claim.target.name));
+        for claim in removed.iter() {
+            self.record_claims(&claim.target.name);
+        }
         removed
     }
 

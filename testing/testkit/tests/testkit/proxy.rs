@@ -126,11 +126,15 @@ fn only_requests_that_follow_a_reply_add_a_round_trip() {
     second.count_round_trips(&counter);
     let mut clients = [&first, &first, &second].map(Client::connect);
     for line in ["a\n", "b\n"] {
-        clients.iter_mut().for_each(|client| client.send(line));
+        for client in clients.iter_mut() {
+            client.send(line);
+        }
         // Without the counter, the replies would arrive before the next requests.
         thread::sleep(Duration::from_millis(10));
     }
-    clients.iter_mut().for_each(|client| assert_eq!(client.receive(4, TIMEOUT).unwrap(), "A\nB\n"));
+    for client in clients.iter_mut() {
+        assert_eq!(client.receive(4, TIMEOUT).unwrap(), "A\nB\n");
+    }
     assert_eq!(counter.count(), 1);
     clients[0].request("c");
     clients[2].request("d");
@@ -319,7 +323,9 @@ fn throttle_is_shared_by_all_connections() {
     let line = format!("{}\n", "x".repeat(99));
     proxy.throttle(1000);
     let start = Instant::now();
-    clients.iter_mut().for_each(|client| client.send(&line));
+    for client in clients.iter_mut() {
+        client.send(&line);
+    }
     for client in &mut clients {
         assert_eq!(client.receive(line.len(), TIMEOUT).unwrap(), line.to_uppercase());
     }

@@ -344,7 +344,9 @@ async fn survivors_of_losing_two_of_five_nodes(locks_held: usize, renewed_before
     let still_held = count_held(&holds);
     println!("{still_held} of {locks_held} kept, {taken} taken by a rival in {tries} tries");
     assert!(tries > locks_held);
-    holds.iter().for_each(|(_, history, _)| history.check());
+    for (_, history, _) in holds.iter() {
+        history.check();
+    }
     still_held
 }
 

@@ -158,7 +158,9 @@ async fn renewals_survive_a_hung_node() {
     // Wait for two more renewals, because the first may have begun before the node hung.
     let before: Vec<_> = guards.iter().map(Guard::renewals).collect();
     eventually("all are renewed again", LONG, || {
-        guards.iter().for_each(|guard| guard.ensure_held().unwrap());
+        for guard in guards.iter() {
+            guard.ensure_held().unwrap();
+        }
         guards.iter().zip(&before).all(|(guard, before)| guard.renewals() >= before + 2)
     })
     .await;

@@ -22,7 +22,9 @@ async fn lock_acquired_on_a_retry_is_renewed() {
     let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let set_foreign_lock = |name: &str, nodes: &[Node]| {
-        nodes.iter().for_each(|node| drop(node.cli(&["SET", name, FOREIGN_VALUE]).unwrap()));
+        for node in nodes.iter() {
+            drop(node.cli(&["SET", name, FOREIGN_VALUE]).unwrap());
+        }
     };
     let delete_key = |name: &str, nodes: &[Node]| nodes.iter().for_each(|node| drop(node.cli(&["DEL", name]).unwrap()));
     set_foreign_lock("m", &quorum.0[..2]);
