@@ -99,7 +99,7 @@ mod tests {
 
     fn headers(given: &[(&'static str, &'static str)]) -> Headers {
         let mut headers = Headers::new();
-        for (name, value) in &given {
+        for (name, value) in given {
             headers.insert(*name, *value);
         }
         headers

@@ -61,8 +61,8 @@ where
                 has_lost_response |= failure::may_have_taken_effect(&error);
                 let jitter = Duration::from_nanos(environment.random.next() % (2 * pause).as_nanos() as u64);
                 Sleep::new(environment.clock.clone(), pause + jitter).await;
-                tries = tries + 1;
-                pause = pause * 3;
+                tries += 1;
+                pause *= 3;
                 continue;
             }
             (answer, _) => answer,

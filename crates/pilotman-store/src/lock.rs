@@ -294,7 +294,7 @@ impl<S: Store> Lock<S> {
                 Ok(false) if false_conflicts == MAX_FALSE_CONFLICTS => break always_conflicts(),
                 Ok(false) if now > gives_up && races > 0 && kind != Change::Wait => break Error::crowded(),
                 Ok(false) if is_current => {
-                    races = races + 1;
+                    races += 1;
                     slot = requests.slot();
                     backoff = Backoff::default();
                     false_conflicts = if is_unchanged { false_conflicts + 1 } else { 0 };

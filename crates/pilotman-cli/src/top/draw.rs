@@ -288,7 +288,7 @@ fn wrapped_line_count(text: &str, width: u16) -> usize {
     let mut used = 0;
     for word_width in text.split(' ').map(|word| Line::from(word).width()) {
         if used > 0 && used + word_width > usize::from(width) {
-            lines = lines + 1;
+            lines += 1;
             used = 0;
         }
         used += word_width + 1;

@@ -142,7 +142,9 @@ fn brief_contention_for_one_lock_does_not_hide_an_outage_on_the_next() {
 fn a_failed_release_does_not_hide_the_outage_from_the_next_wait() {
     for world in WAITING_MODES.map(world_with_waiting).into_iter().chain([world_with_inline_calls()]) {
         let guard = world.take("a");
-        Operation::ALL.into_iter().for_each(|operation| world.faults.fail(operation, outage()));
+        for operation in Operation::ALL {
+            world.faults.fail(operation, outage());
+        }
         world.run(guard.release()).unwrap_err();
         world.advance(MILLI);
         let mutex = world.locks.mutex("a").lease(LEASE);
@@ -161,7 +163,9 @@ fn wait_behind_a_failed_release_survives_server_restart_but_not_permanent_outage
         let mutex = world.locks.mutex("a").lease(LEASE);
         let waiter = world.spawn(async move { mutex.try_acquire_for(20 * SECOND).await.map(|guard| guard.is_some()) });
         world.advance(SECOND);
-        Operation::ALL.into_iter().for_each(|operation| world.faults.fail(operation, outage()));
+        for operation in Operation::ALL {
+            world.faults.fail(operation, outage());
+        }
         drop(guard);
         world.advance(4 * SECOND);
         assert!(!waiter.is_finished(), "{waiting:?}");

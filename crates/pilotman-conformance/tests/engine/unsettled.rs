@@ -105,7 +105,9 @@ fn refusal_from_before_an_outage_is_not_contention() {
     let (world, guard) = world_with_rival("old refusal");
     let call = start(&world, 3 * SECOND);
     world.advance(SECOND);
-    Operation::ALL.into_iter().for_each(|operation| world.faults.fail(operation, outage()));
+    for operation in Operation::ALL {
+        world.faults.fail(operation, outage());
+    }
     world.faults.interrupt(outage());
     world.settle();
     drop(guard);
@@ -116,7 +118,9 @@ fn refusal_from_before_an_outage_is_not_contention() {
 fn lost_hold_stops_counting_once_the_server_is_back() {
     let world = world_with_backend(Faulty::new(MemoryBackend::shared("lost hold")));
     let guard = world.take("a");
-    Operation::ALL.into_iter().for_each(|operation| world.faults.fail(operation, outage()));
+    for operation in Operation::ALL {
+        world.faults.fail(operation, outage());
+    }
     world.advance(LEASE + SECOND);
     drop(guard);
     world.advance(MILLI);

@@ -175,10 +175,12 @@ impl Query {
 
     /// Takes the [`LOCK_OPTIONS`].
     pub fn take_lock_options(&mut self) -> Result<LockOptions> {
-        let mut options = LockOptions::default();
-        options.lease = self.take_duration(LEASE)?;
-        options.retry = self.take_duration(RETRY)?;
-        options.hold_at_most = self.take_duration(HOLD_AT_MOST)?;
+        let mut options = LockOptions {
+            lease: self.take_duration(LEASE)?,
+            retry: self.take_duration(RETRY)?,
+            hold_at_most: self.take_duration(HOLD_AT_MOST)?,
+            ..LockOptions::default()
+        };
         let parse_timeout = |text: &str| parse_duration(text).ok().filter(|timeout| !timeout.is_zero());
         options.operation_timeout =
             self.take_as(OPERATION_TIMEOUT, "a duration above zero, like 10s", parse_timeout)?;

@@ -154,7 +154,7 @@ impl AcquireAll {
                     break;
                 }
                 let Some(miss) = self.try_together(&group).await else {
-                    next = next + group.len();
+                    next += group.len();
                     size = group.len() * 2;
                     continue;
                 };

@@ -101,7 +101,7 @@ fn sleep(
     limit: Option<Duration>,
 ) -> Result<(), Errno> {
     let wait = |word: &std::sync::atomic::AtomicU32, value: u32| {
-        let mut wait = futex::TableWait::new();
+        let mut wait = futex::Wait::new();
         wait.val = value.into();
         wait.uaddr = futex::WaitPtr::new(word.as_ptr().cast());
         wait.flags = WaitFlags::SIZE_U32;

@@ -69,7 +69,7 @@ pub(super) fn size(bytes: u64) -> String {
     let mut unit = 0;
     while value >= 10 * 1024 && unit + 1 < units.len() {
         value = value / 1024;
-        unit = unit + 1;
+        unit += 1;
     }
     format!("{value} {}", units[unit])
 }

@@ -42,7 +42,7 @@ impl Renewals {
 pub(super) async fn renew(quorum: &Arc<Quorum>, holds: &[Arc<QuorumHold>]) -> Vec<Result<Renewal>> {
     let Some(first) = holds.first() else { return Vec::new() };
     let limit = request_limit(&first.attempt);
-    for hold in &holds {
+    for hold in holds {
         hold.count_late_replies();
     }
     let renewals = Arc::new(Renewals {
@@ -130,7 +130,7 @@ async fn renew_on_node(quorum: &Arc<Quorum>, index: usize, renewals: &Arc<Renewa
         match result {
             Ok((found, node_time)) => count_replies(quorum, index, renewals, batch, &found, node_time),
             Err(error) => {
-                for nth in &batch {
+                for nth in batch {
                     renewals.holds[*nth].set_error(index, &error);
                 }
                 tracing::debug!(%error, server = quorum.members[index].label, "a node did not renew");

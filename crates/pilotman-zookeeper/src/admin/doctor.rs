@@ -143,13 +143,14 @@ fn check_member_limits(requested: Duration, limits: Option<SessionLimits>) -> Ve
     let Some(SessionLimits { min, max, tick }) = limits else {
         return vec![Finding::note("bounds", "the member doesn't report its session limits (the command conf)")];
     };
-    let mut findings = vec![match max < requested {
-        true => Finding::problem(
+    let mut findings = vec![if max < requested {
+        Finding::problem(
             "bounds",
             format!("the member shortens a session that moves to it from {requested:?} to {max:?}"),
         )
-        .advice("raise its maxSessionTimeout, or lower session-timeout"),
-        false => Finding::fine("bounds", format!("sessions last from {min:?} to {max:?}")),
+        .advice("raise its maxSessionTimeout, or lower session-timeout")
+    } else {
+        Finding::fine("bounds", format!("sessions last from {min:?} to {max:?}"))
     }];
     if let Some(tick) = tick {
         let gap = SessionDeadline::confirmation_gap(requested);

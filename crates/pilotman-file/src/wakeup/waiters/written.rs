@@ -59,7 +59,7 @@ impl FileTable {
     pub(super) fn take(&self, key: u64) -> bool {
         let (start, bucket) = self.bucket(key);
         let found: Vec<usize> = (0..BUCKET_ENTRIES).filter(|index| bucket[*index] == key).collect();
-        if let Some(index) = &found {
+        for index in &found {
             self.write(start, *index, 0);
         }
         !found.is_empty()

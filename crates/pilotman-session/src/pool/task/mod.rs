@@ -337,7 +337,7 @@ impl<S: Session> Task<S> {
         if let Some(remote_termination) = remote_termination
             && remote_termination.await
         {
-            for (name, id) in &unsettled {
+            for (name, id) in unsettled {
                 guard.environment.events.settled(name, *id);
             }
         }
