@@ -457,7 +457,7 @@ impl<'a> Round<'a> {
                 self.report_late_loss(&reason, outcome.lost);
             }
         }
-        if matches!(self.record, Record::ProcessTree(_)) && result.as_ref().is_ok_and(|outcome| outcome.lost) {
+        if matches!(self.record, Record::Job(_)) && result.as_ref().is_ok_and(|outcome| outcome.lost) {
             self.record_end(Some(Code::Lost.into()), "that the run lost its lock").await;
         }
         if is_last {

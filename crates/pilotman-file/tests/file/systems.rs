@@ -73,7 +73,9 @@ fn holders_are_found_on_a_file_system_with_several_device_numbers() {
         list.lines().any(|line| line.contains("->") && line.contains(&me[3..]) && line.contains(&inode))
     });
     assert!(pollster::block_on(read.backend.force_release(&read.spec.target)).is_err());
-    held.iter().for_each(|held| _ = read.release(held));
+    for held in &held {
+        _ = read.release(held);
+    }
     waiter.join().unwrap();
 
     assert!(mutex.is_free());

@@ -68,7 +68,7 @@ pub(super) fn size(bytes: u64) -> String {
     let mut value = bytes;
     let mut unit = 0;
     while value >= 10 * 1024 && unit + 1 < units.len() {
-        value = value / 1024;
+        value /= 1024;
         unit += 1;
     }
     format!("{value} {}", units[unit])
