@@ -9,24 +9,29 @@ import subprocess
 import sys
 import tempfile
 from collections import defaultdict
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
+
+# A package, as `cargo metadata` describes it.
+Package = dict[str, Any]
 
 LICENCE_FILE = re.compile(r"(un)?licen[cs]e|copying|copyright|notice", re.IGNORECASE)
 RULE = "=" * 80
 
 
-def run(*command):
+def run(*command: str) -> str:
     return subprocess.check_output(command, encoding="utf-8")
 
 
-def dependencies(target, features):
+def dependencies(target: str, features: str) -> Iterator[tuple[Package, list[str]]]:
     """Yields the metadata and the licence names of each crate that is not ours."""
     selection = ["--locked", "--manifest-path", "crates/pilotman-cli/Cargo.toml", "--features", features]
     with tempfile.TemporaryDirectory() as directory:
         # The repository's deny.toml would turn on all features.
         config = Path(directory, "deny.toml")
         config.touch()
-        listing = ["list", "--config", config, "--format", "json", "--layout", "crate"]
+        listing = ["list", "--config", str(config), "--format", "json", "--layout", "crate"]
         crates = json.loads(run("cargo", "deny", *selection, "--exclude-dev", "--target", target, *listing))
     metadata = json.loads(run("cargo", "metadata", *selection, "--format-version", "1"))
     packages = {(package["name"], package["version"]): package for package in metadata["packages"]}
@@ -37,24 +42,24 @@ def dependencies(target, features):
             yield package, crate["licenses"]
 
 
-def own_files(package):
+def own_files(package: Package) -> list[Path]:
     """Returns a crate's licence files, with those of the code that it bundles."""
     paths = sorted(Path(package["manifest_path"]).parent.rglob("*"))
     return [path for path in paths if LICENCE_FILE.match(path.name) and path.suffix != ".rs" and path.is_file()]
 
 
-def standard_files(licences):
+def standard_files(licences: list[str]) -> list[Path]:
     """Returns those standard texts of the licences that come with Rust."""
     directory = Path(run("rustc", "--print", "sysroot").strip(), "share/doc/rust/licenses")
     return [path for path in sorted(directory.iterdir()) if path.stem in licences]
 
 
-def describe(package):
+def describe(package: Package) -> str:
     title = f"{package['name']} {package['version']} ({package['license'] or 'see below'})"
     return "\n    ".join(filter(None, [title, *package["authors"], package["repository"]]))
 
 
-def main(target, features, output):
+def main(target: str, features: str, output: str) -> None:
     crates_by_text = defaultdict(set)
     for package, licences in dependencies(target, features):
         files = own_files(package) or standard_files(licences)

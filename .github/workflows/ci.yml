@@ -62,7 +62,7 @@ jobs:
         run: bash .ci/run compat
       - name: Doctests, examples and the guide
         if: ${{ !cancelled() }}
-        run: bash .ci/run guide
+        run: bash .ci/run guide scripts
 
   other-systems:
     name: Tests on ${{ matrix.os }}
