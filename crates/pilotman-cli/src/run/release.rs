@@ -1,5 +1,6 @@
 //! The last phase, however the round has ended: releases the lock and closes the connection, under one deadline.
-//! For a job with a record, that deadline begins only when a signal arrives or the server has had its time.
+//! For a job with a record, the library first gets time to repeat the record of the end and the release. That deadline
+//! begins afterwards, or at a signal.
 
 use std::pin::pin;
 use std::time::Duration;

@@ -26,8 +26,9 @@ pub(crate) struct Admission {
     requests: Arc<Deadlines>,
     /// For how many operation timeouts a brief call lasts, if it has to wait in line.
     brief_timeouts: u32,
-    /// Whether slots were taken from stalled callers, and no caller has received an answer since. It guards no other
-    /// data: a stale value only moves the next passing over by one alarm.
+    /// Whether slots were taken from *stalled* callers, which were woken but not polled, and no caller has received an
+    /// answer since. It guards no other data: a stale value only shifts by one alarm when slots are next taken from
+    /// them.
     has_passed_over: AtomicBool,
     /// Keeps the callers in line from setting an alarm each.
     is_alarm_set: AtomicBool,

@@ -20,7 +20,8 @@ mod count;
 
 pub(crate) use count::{EndedRequest, SlotCount};
 
-/// A semaphore for a backend's requests. Renewals, releases and the like go first.
+/// A semaphore for a backend's requests. The engine's admission has one for attempts only. In a backend's own, renewals
+/// and releases wait too, but ahead of attempts.
 pub struct Slots(Mutex<State>);
 
 struct State {
@@ -145,8 +146,8 @@ impl Slots {
         }
     }
 
-    /// Reports a request that got no answer. If no other has got one for a `timeout`, ends the waits that are that old:
-    /// they would fail too, but only one group after the other.
+    /// Reports a request that got no answer. If the server has been silent for a `timeout`, this fails all callers that
+    /// have waited that long. Each would otherwise take a slot in turn, and wait out another timeout.
     pub fn turn_away(&self, now: Time, timeout: Duration) {
         let state = lock(&self.0);
         if now.since(state.last_answer.max(state.formed)) >= timeout {

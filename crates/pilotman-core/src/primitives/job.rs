@@ -407,8 +407,9 @@ impl Job {
     /// [`at_least`](Self::at_least) skips the run.
     ///
     /// A job that may have won the lock tries to start for one lease from its first error, because other machines may
-    /// have skipped for it. If it loses the lock before the work begins, it acquires the lock again. It tries just as
-    /// long to record its end. On a backend without leases, that time is 30 s.
+    /// have skipped for it. If it loses the lock before the work begins, it acquires the lock again. After the work, it
+    /// tries for one lease to record the end. If that fails, the run counts as crashed, but this method still returns
+    /// the outcome unless the lock was lost. On a backend without leases, that time is 30 s.
     ///
     /// # Errors
     ///

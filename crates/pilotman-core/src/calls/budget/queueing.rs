@@ -23,7 +23,7 @@ const POOL_MOMENT_DIVISOR: u32 = 20;
 /// How a call waits behind the other work of its process.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Queueing {
-    /// Whether the call keeps a promise, and so goes before new attempts.
+    /// Whether the call goes before new attempts, as renewals and releases do.
     pub(crate) is_urgent: bool,
     /// How long the call waits for a pool that hands out no connection. A call without any patience is *brief*: its
     /// limits count from its start, as those of `try_acquire` do.

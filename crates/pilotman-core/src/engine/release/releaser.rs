@@ -58,7 +58,7 @@ pub(crate) enum Work {
     /// `is_retried` is set at the first failure, when the lock queue stops counting the hold.
     Release { hold: Arc<Hold>, reply: Option<oneshot::Sender<Result<Release>>>, is_retried: bool },
     /// What is left of a lost hold. Its lock queue no longer counts it.
-    CleanUp(Arc<Holding>),
+    RemoveLost(Arc<Holding>),
     /// A cancelled or failed attempt that the backend may have granted.
     Abandon(Attempt),
 }
@@ -74,7 +74,7 @@ impl Cleanup {
     fn operation(&self) -> Operation {
         match self.work {
             Work::Release { .. } => Operation::Release,
-            Work::CleanUp(_) => Operation::CleanUp,
+            Work::RemoveLost(_) => Operation::RemoveLost,
             Work::Abandon(_) => Operation::Abandon,
         }
     }
@@ -83,7 +83,7 @@ impl Cleanup {
     fn begin_request(&self) -> Arc<Holding> {
         match &self.work {
             Work::Release { hold, .. } => hold.begin_release_request().clone(),
-            Work::CleanUp(holding) => holding.clone(),
+            Work::RemoveLost(holding) => holding.clone(),
             Work::Abandon(attempt) => Arc::new(Holding { attempt: attempt.clone(), state: None }),
         }
     }
@@ -104,7 +104,7 @@ impl Cleanup {
                 }
             }
             // A lost hold expires anyway, so `close` and the exit wait only for the first try.
-            Work::CleanUp(_) => self.delay = None,
+            Work::RemoveLost(_) => self.delay = None,
             Work::Abandon(attempt) => lock_queue.name_state.lock().undo_failed(attempt.id, Time::NEVER),
         }
     }
@@ -121,8 +121,8 @@ impl Cleanup {
                     let _ = reply.send(answer);
                 }
             }
-            (Work::CleanUp(holding), Ok(_)) => name_state.record(|state| state.settled(holding.attempt.id)),
-            (Work::CleanUp(_), Err(error)) => tracing::debug!(%error, "a lost hold could not be cleaned up"),
+            (Work::RemoveLost(holding), Ok(_)) => name_state.record(|state| state.settled(holding.attempt.id)),
+            (Work::RemoveLost(_), Err(error)) => tracing::debug!(%error, "a lost hold could not be cleaned up"),
             (Work::Abandon(attempt), Ok(_)) => name_state.record(|state| state.settled(attempt.id)),
             (Work::Abandon(attempt), Err(error)) => {
                 name_state.lock().undo_failed(attempt.id, engine.lapse(attempt));
@@ -173,7 +173,7 @@ impl LockQueue {
     pub(crate) fn clean_up(self: &Arc<Self>, holding: Arc<Holding>) {
         let engine = &self.engine;
         engine.add_stray(&self.name_state, holding.attempt.id, Stray::lapsing(engine.lapse(&holding.attempt)));
-        self.in_background(Work::CleanUp(holding), Some(engine.delay(engine.delay_exit())));
+        self.in_background(Work::RemoveLost(holding), Some(engine.delay(engine.delay_exit())));
     }
 
     pub(crate) fn abandon(self: &Arc<Self>, attempt: Attempt, delays_exit: bool) {
@@ -283,7 +283,7 @@ impl Drop for Flush {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Operation {
     Release,
-    CleanUp,
+    RemoveLost,
     Abandon,
 }
 
@@ -312,7 +312,7 @@ impl Group {
 
     async fn send_with_retries(self, engine: Arc<Engine>, mut cleanups: Vec<Cleanup>) {
         let clock = &engine.clock;
-        let is_clean_up = self.operation == Operation::CleanUp;
+        let is_clean_up = self.operation == Operation::RemoveLost;
         if is_clean_up {
             cleanups.retain_mut(|cleanup| {
                 engine.release_if_local(&cleanup.begin_request()).map(|it| cleanup.complete(it)).is_none()

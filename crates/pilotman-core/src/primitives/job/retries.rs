@@ -19,7 +19,8 @@ pub(super) const END_TIMEOUTS: u32 = 2;
 
 impl Job {
     /// Returns how long the job repeats a request: for as long as its lock would survive the outage, and at `least`
-    /// this long. A program that is shutting down gets only the least, and so does a job for which nobody skips.
+    /// this long. It returns just `least` during a shutdown, or if no other machine would skip its own run because of
+    /// this one.
     fn retry_limit(&self, least: Duration) -> Duration {
         let others_skip = self.has_record() || self.skip_if_held;
         if !others_skip || self.is_interrupted() {
@@ -73,7 +74,8 @@ impl StartRetries {
         self.has_given_up = true;
     }
 
-    /// Returns the pause before the next try, or `None` if `error` is final. Unless it `may_pass`, only a loss isn't.
+    /// Returns the pause before the next try, or `None` if `error` is final. `may_pass` means that the error may be
+    /// temporary. Without that, the job tries again only after a lost lock or during a failover.
     pub(super) async fn pause_after(&mut self, job: &Job, error: &Error, may_pass: bool) -> Option<Duration> {
         if self.has_given_up {
             return None;
