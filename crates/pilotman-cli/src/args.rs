@@ -84,8 +84,8 @@ pub(crate) enum Command {
     Run(Box<Run>),
     /// Run a crontab, each due time on one machine
     ///
-    /// Start it with the same file on every machine. It stays in the foreground. After TERM or Ctrl-C it starts nothing,
-    /// and exits once the running jobs have finished. A second signal is passed on to them.
+    /// Start it with the same file on every machine. It stays in the foreground. After TERM or Ctrl-C it starts
+    /// nothing, and exits once the running jobs have finished. A second signal is passed on to them.
     Cron(Cron),
     /// Run COMMAND while leading the election NAME
     ///
@@ -114,8 +114,8 @@ pub(crate) enum Command {
     Release(Release),
     /// Remove the records and files of locks that are no longer used
     ///
-    /// Held and awaited locks, fences and token counters always stay, and so do the jobs that have a schedule. Any other
-    /// job can run again once its record is pruned, so DURATION must be longer than its period or --at-least.
+    /// Held and awaited locks, fences and token counters always stay, and so do the jobs that have a schedule. Any
+    /// other job can run again once its record is pruned, so DURATION must be longer than its period or --at-least.
     Prune(Prune),
     /// Check that the backend is configured safely, and suggest fixes
     ///

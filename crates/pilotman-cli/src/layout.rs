@@ -8,7 +8,8 @@ pub(crate) fn columns() -> usize {
     size.map_or(usize::MAX, |(width, _)| usize::from(width.0))
 }
 
-/// Formats a message for standard error. A terminal would break its lines in the middle of a word. A log gets them whole.
+/// Formats a message for standard error. A terminal would break its lines in the middle of a word. A log gets them
+/// whole.
 pub(crate) fn message(text: &str) -> String {
     let size = terminal_size::terminal_size_of(std::io::stderr());
     let columns = size.map_or(usize::MAX, |(width, _)| usize::from(width.0));

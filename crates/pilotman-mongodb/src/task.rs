@@ -14,8 +14,8 @@ const SHORTEST_LIFE: Duration = Duration::from_secs(1);
 /// Runs `call` until it returns, or until it is old and nobody waits for it.
 ///
 /// The driver has no socket timeout, so an unanswered call would keep its connection for ever. The driver advises
-/// against dropping its futures. But these calls leave no cursor or transaction behind, and the pool closes a connection
-/// that comes back in the middle of a command.
+/// against dropping its futures. But these calls leave no cursor or transaction behind, and the pool closes a
+/// connection that comes back in the middle of a command.
 pub(crate) async fn in_task<T: Send + 'static>(call: impl Future<Output = Reply<T>> + Send + 'static) -> Reply<T> {
     let (mut caller, answer) = oneshot::channel();
     tokio::spawn(async move {

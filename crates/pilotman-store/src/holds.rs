@@ -62,7 +62,10 @@ impl<S: Store> Lock<S> {
 
     /// Overwrites the record, and never deletes it: a late write of an earlier attempt could create it again.
     pub(crate) async fn release(&self, attempts: &[AttemptId]) -> Result<Vec<Released>> {
-        let is_first_try = attempts.iter().filter(|id| locked(&self.releasing).insert(**id)).count() > 0;
+        let mut is_first_try = false;
+        for id in attempts {
+            is_first_try |= locked(&self.releasing).insert(*id);
+        }
         // When a crowd leaves together, even the first answer takes many round trips.
         if is_first_try && self.may_have_a_crowd() {
             Budget::current().allow_pause(Duration::ZERO);
@@ -72,7 +75,11 @@ impl<S: Store> Lock<S> {
             // After a write with an unknown outcome, a missing hold is no sign of a loss.
             let were_held: Vec<_> =
                 ids.iter().map(|id| draft.record.hold(id).is_some() || draft.follows_failure).collect();
-            write_if(ids.iter().filter(|id| draft.record.remove(id)).count() > 0, were_held)
+            let mut has_removed = false;
+            for id in &ids {
+                has_removed |= draft.record.remove(id);
+            }
+            write_if(has_removed, were_held)
         });
         let were_held = were_held.await?;
         // Only now, so that a hold without a guard never counts as a rival.
@@ -141,7 +148,12 @@ impl<S: Store> Lock<S> {
         if ids.iter().any(|id| locked(&self.writers).contains_key(id)) {
             let mut first_nonce = None;
             let abandoned = self.update(|draft| {
-                let removed = ids.iter().filter(|id| draft.record.remove(&id.to_string())).count();
+                let mut removed = 0_usize;
+                for id in ids {
+                    if draft.record.remove(&id.to_string()) {
+                        removed += 1;
+                    }
+                }
                 tracing::trace!(key = self.key, removed, "abandoning attempts");
                 // Only a read is sure to be as new as the version that the attempt expected.
                 let was_overwritten = draft.is_current

@@ -396,8 +396,11 @@ impl<S: Store> Lock<S> {
             return;
         }
         let mut rivals = record.clone();
-        let writers = locked(&self.writers).clone();
+        // Both copies must be of the same moment.
+        let locked_writers = locked(&self.writers);
+        let writers = locked_writers.clone();
         let releasing = locked(&self.releasing).clone();
+        drop(locked_writers);
         for id in writers.keys().chain(&releasing) {
             rivals.remove(&id.to_string());
         }

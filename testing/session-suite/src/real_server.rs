@@ -1,4 +1,5 @@
-//! Points a conformance suite at a server that the user provides, for the backends whose tests otherwise use a stand-in.
+//! Points a conformance suite at a server that the user provides, for the backends whose tests otherwise use a
+//! stand-in.
 
 use std::any::Any;
 use std::env::{self, VarError};

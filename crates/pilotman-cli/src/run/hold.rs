@@ -79,7 +79,9 @@ impl Hold {
             let waker = Waker::from(Arc::new(Unpark(thread::current())));
             let mut losses: Vec<_> = handles.iter().map(Held::lost).collect();
             // The futures only wake this thread. The check also works if the backend has no means to watch the lock.
-            losses.iter_mut().for_each(|lost| _ = Pin::new(lost).poll(&mut Context::from_waker(&waker)));
+            for lost in &mut losses {
+                _ = Pin::new(lost).poll(&mut Context::from_waker(&waker));
+            }
             loop {
                 match first_loss(handles.iter().map(Held::ensure_held)) {
                     Some(reason) => return reason,

@@ -411,10 +411,11 @@ impl<'a> Round<'a> {
     /// processes that it left behind.
     fn report_late_loss(&mut self, reason: &LossReason, affects_job: bool) {
         let reporter = self.setup.client.reporter;
-        if affects_job && self.setup.plan.args.on_lost == OnLost::Kill {
-            if let Some(warning) = &platform::kill_leftovers(Time::ZERO) {
-                reporter.warn(warning);
-            }
+        if affects_job
+            && self.setup.plan.args.on_lost == OnLost::Kill
+            && let Some(warning) = &platform::kill_leftovers(Time::ZERO)
+        {
+            reporter.warn(warning);
         }
         reporter.report(&Event::Lost { reason, held: now().since(self.acquired) });
         self.is_loss_reported = true;

@@ -108,7 +108,9 @@ impl Query {
     /// Takes `name=value`, and returns whether the URL had it.
     pub fn take_exact(&mut self, name: &str, value: &str) -> bool {
         let position = self.remaining.iter().position(|given| given.0 == name && given.1 == value);
-        position.map(|at| self.remaining.remove(at)).is_some()
+        let Some(position) = position else { return false };
+        self.remaining.remove(position);
+        true
     }
 
     /// Takes an option that can also be set elsewhere in the URL, and fails if it is set in both places. `in_url` is

@@ -220,7 +220,7 @@ impl JobWatchdog {
         if Pin::new(&mut lost).poll(&mut Context::from_waker(&waker)).is_ready() {
             token.cancel();
         }
-        let alarm = (deadline != Time::NEVER).then(|| clock.arm(deadline, waker));
+        let alarm = if deadline == Time::NEVER { None } else { Some(clock.arm(deadline, waker)) };
         Self { token, held: held.clone(), deadline, alarm, _lost: lost }
     }
 

@@ -1,7 +1,7 @@
 //! The time limit of a call to the backend. It applies to one request, and starts again with each answer.
 //!
-//! Several threads may work for one call. Each atomic here is a single time, count or flag that guards no other data, so
-//! all use relaxed ordering. A stale value only lets a timer look again, or end a call that was about to time out.
+//! Several threads may work for one call. Each atomic here is a single time, count or flag that guards no other data,
+//! so all use relaxed ordering. A stale value only lets a timer look again, or end a call that was about to time out.
 
 mod queueing;
 

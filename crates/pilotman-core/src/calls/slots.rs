@@ -166,7 +166,10 @@ impl Slots {
             let old =
                 Rank { can_wait, since: Time::ZERO, number: 0 }..Rank { can_wait, since: latest, number: u64::MAX };
             let ranks: Vec<_> = state.waiting.range(old).map(|(rank, _)| *rank).collect();
-            woken.extend(ranks.iter().filter_map(|rank| state.waiting.remove(rank)));
+            for rank in ranks {
+                let waker = state.waiting.remove(&rank);
+                woken.extend(waker);
+            }
         }
         drop(state);
         wake_all(woken);

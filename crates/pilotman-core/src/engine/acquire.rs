@@ -125,8 +125,9 @@ struct Caller<'a> {
     started: Time,
     /// The right to send the next request.
     slot: Option<AttemptSlot>,
-    /// Whether the first attempt has used up a slot. The caller then gets another without standing in line again.
-    has_used_slot: bool,
+    /// Whether the first attempt had a slot. If it has used that up, the caller gets another without standing in line
+    /// again.
+    had_slot: bool,
 }
 
 /// What the first attempt leaves to the I/O thread. The variants are those of [`FirstAttempt`].
@@ -142,7 +143,7 @@ impl<'a> Caller<'a> {
         engine.check_open()?;
         // Attempt ids must be unguessable, because an id is enough to release its hold.
         engine.random.check().map_err(|error| lock_queue.add_context(error))?;
-        let mut caller = Self { lock_queue, wait, arrival, started: Time::ZERO, slot: None, has_used_slot: false };
+        let mut caller = Self { lock_queue, wait, arrival, started: Time::ZERO, slot: None, had_slot: false };
         if caller.is_timed() {
             caller.started = engine.clock.now();
         }
@@ -248,7 +249,7 @@ impl<'a> Caller<'a> {
     }
 
     fn replace_used_slot(&mut self) {
-        if self.has_used_slot && self.slot.is_none() {
+        if self.had_slot && self.slot.is_none() {
             let now = self.lock_queue.engine.clock.now();
             let since = if self.arrival.is_brief { now } else { self.started };
             self.slot = self.lock_queue.admission().readmit(since, now);
@@ -265,7 +266,7 @@ impl<'a> Caller<'a> {
         QueuedWait::new(self.lock_queue, limit, self.started, reserved_ticket, evidence, self.slot.take())
     }
 
-    /// Starts a call that doesn't wait on the I/O thread, or continues it there after it was `refused`.
+    /// Starts a single attempt on the I/O thread, or continues it there after it was `refused`.
     async fn attempt_on_io_thread(&mut self, refused: Option<Box<SingleAttempt>>) -> Result<Option<Ownership>> {
         let slot = self.slot.take();
         let step = if let Some(refused) = refused {

@@ -18,8 +18,8 @@
 //! 4. [`LockQueue::grant`] creates the hold, and registers it with the [deadlines] and the [renewer].
 //!
 //! If the caller drops its future, [`acquire::attempt::AttemptGuard`] passes the attempt to the [releaser], which
-//! abandons it. Until then it is a *stray* in the name's [contention] state, and [`contention::Contention::judge_refusal`] takes no
-//! refusal for a rival.
+//! abandons it. Until then it is a *stray* in the name's [contention] state, and
+//! [`contention::Contention::judge_refusal`] takes no refusal for a rival.
 //!
 //! # A wait
 //!

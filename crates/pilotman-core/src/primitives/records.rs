@@ -120,7 +120,9 @@ async fn call_with_timeout<T: Send + 'static>(
             ready.await?;
         }
         let call = Call::queueing(&pace, CallKind::Limited, timeout, queueing);
-        call.answer(request).await.inspect(|_| call.measure())
+        let answer = call.answer(request).await?;
+        call.measure();
+        Ok(answer)
     };
     engine.call_backend(timed_request).await
 }

@@ -90,8 +90,8 @@ impl Background {
         }
     }
 
-    /// Runs `work` in a batch after [`BATCH_DELAY`]. If [`MAX_TASKS`] tasks are running by then, the work is dropped, and
-    /// its keys are left to expire.
+    /// Runs `work` in a batch after [`BATCH_DELAY`]. If [`MAX_TASKS`] tasks are running by then, the work is dropped,
+    /// and its keys are left to expire.
     pub(super) fn defer(&self, work: BoxFuture<'static, ()>) {
         let mut deferred = sync::lock(&self.state.deferred);
         deferred.push(work);

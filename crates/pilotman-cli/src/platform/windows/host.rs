@@ -105,7 +105,6 @@ extern "system" fn handle_event(event: u32) -> BOOL {
 fn send(notice: Option<Notice>) {
     // Without a receiver, the process is exiting.
     if let Some(notices) = NOTICES.get() {
-        // The receiver may have left.
         let _ = notices.send(notice);
     }
 }

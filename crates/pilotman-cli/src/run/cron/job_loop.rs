@@ -81,8 +81,8 @@ impl<'a> JobLoop<'a> {
         }
     }
 
-    /// Runs the command of a run whose start is on record, records its end, and releases the lock. Returns `None` if the
-    /// command could not start, as at a limit on processes. That doesn't use up the tick.
+    /// Runs the command of a run whose start is on record, records its end, and releases the lock. Returns `None` if
+    /// the command could not start, as at a limit on processes. That doesn't use up the tick.
     async fn work(&self, guard: Guard, mut run: JobRun, tick: &str) -> Option<JobOutcome<()>> {
         let acquired = now();
         let mut hold = Hold::One(guard);

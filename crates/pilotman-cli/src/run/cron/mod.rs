@@ -1,7 +1,7 @@
 //! `pilotman cron`: runs the jobs of a crontab, each due time on one machine.
 //!
-//! One process, the [`daemon`], has the connections and holds all locks, so the number of jobs doesn't decide the number
-//! of connections. It has a [`job_loop`] for each job, in which the library's scheduler makes the decisions.
+//! One process, the [`daemon`], has the connections and holds all locks, so the number of jobs doesn't decide the
+//! number of connections. It has a [`job_loop`] for each job, in which the library's scheduler makes the decisions.
 //!
 //! For each run, the daemon starts a [`runner`]: the wrapper and the guardian of `pilotman run`, without a backend. The
 //! daemon sends it the hold's deadline over a [`link`]. So a job ends in time even if the daemon is frozen, and at once

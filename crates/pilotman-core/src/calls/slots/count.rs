@@ -53,7 +53,7 @@ impl SlotCount {
         self.answer_time
     }
 
-    /// Learns from a request. Without a line, the slots aren't all in use, so it says nothing about their number.
+    /// Learns from a request. Without a line, nobody lacks a slot, so it says nothing about their number.
     pub(crate) fn note(&mut self, request: EndedRequest, has_line: bool) {
         if request.is_answered {
             self.quickest_answer = self.quickest_answer.min(request.took);

@@ -126,7 +126,7 @@ impl AttemptGuard {
         let engine = &lock_queue.engine;
         let is_brief = caller.as_ref().is_some_and(|caller| caller.is_brief);
         let now = engine.clock.now();
-        let mut slot = slot.or_else(|| lock_queue.admission().try_admit(now, now));
+        let mut slot = if slot.is_some() { slot } else { lock_queue.admission().try_admit(now, now) };
         if slot.is_none() && engine.admission.is_some() {
             let since = caller.as_ref().map_or(now, |caller| caller.since);
             let admitted = Box::pin(lock_queue.admission().admit(since, Wait::No, is_brief));
@@ -135,9 +135,11 @@ impl AttemptGuard {
                 slot = admitted.map_err(|error| error.no_effect(true))?;
             }
         }
-        if let Some(ready) = engine.backend.ready() {
-            let ready = ready.await.inspect_err(|error| lock_queue.admission().report_silence(error));
-            ready.map_err(|error| lock_queue.add_context(error).no_effect(true))?;
+        if let Some(ready) = engine.backend.ready()
+            && let Err(error) = ready.await
+        {
+            lock_queue.admission().report_silence(&error);
+            return Err(lock_queue.add_context(error).no_effect(true));
         }
         if caller.as_ref().map_or_else(|| lock_queue.queue().len() == 0, |caller| caller.answer.is_closed()) {
             // Only an attempt that waits can have sent an earlier request.

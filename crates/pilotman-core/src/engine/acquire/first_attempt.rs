@@ -25,7 +25,7 @@ pub(super) enum FirstAttempt {
     Failed(Error, Option<AttemptGuard>),
 }
 
-/// The caller has made no attempt, and leaves that to the I/O thread.
+/// The caller has no answer, and leaves the attempt to the I/O thread.
 pub(super) const UNDECIDED: FirstAttempt = FirstAttempt::Missed(None, Evidence::Nothing);
 
 impl Caller<'_> {
@@ -81,6 +81,7 @@ impl Caller<'_> {
         let Self { lock_queue, wait, .. } = *self;
         let engine = &*lock_queue.engine;
         self.check_timer_and_io()?;
+        self.had_slot = self.slot.is_some();
         loop {
             if wait != Wait::No && lock_queue.yields_until(&*engine.clock).is_some() {
                 return Ok(UNDECIDED);
@@ -95,7 +96,6 @@ impl Caller<'_> {
                 Wait::No => direct.try_acquire(&attempt),
                 Wait::For(_) | Wait::Forever => direct.begin_wait(&attempt),
             };
-            self.has_used_slot |= self.slot.is_some();
             let _slot = call.occupy(self.slot.take());
             let answer = engine.request(attempt.id, &call, attempt_guard, reply).await;
             call.free_slot(matches!(answer, Answer::Received(_, Ok(Some(_)))));

@@ -108,7 +108,9 @@ impl AcquireTask {
             }
             let round_began = clock.now();
             let since = self.lock_queue.queue().first_waiter().map_or(round_began, |waiter| waiter.since);
-            slot = slot.or_else(|| self.lock_queue.admission().try_admit(since, round_began));
+            if slot.is_none() {
+                slot = self.lock_queue.admission().try_admit(since, round_began);
+            }
             if slot.is_none() && self.lock_queue.engine.admission.is_some() {
                 slot = Box::pin(self.wait_for_slot(since, &mut outage)).await;
                 continue;
@@ -117,12 +119,16 @@ impl AcquireTask {
             // attempt has left at the backend: a hold, a queue entry, or a helper lock taken in order to wait.
             let mut attempt = AttemptGuard::new(&self.lock_queue, true);
             let round = match self.lock_queue.engine.capabilities.waiting {
-                Waiting::Queue => self.enqueue(attempt.get(), slot.take()).await.inspect_err(|error| {
-                    attempt.restart_timeout();
-                    if !error.has_no_effect() {
-                        attempt.begin_request(true);
+                Waiting::Queue => {
+                    let round = self.enqueue(attempt.get(), slot.take()).await;
+                    if let Err(error) = &round {
+                        attempt.restart_timeout();
+                        if !error.has_no_effect() {
+                            attempt.begin_request(true);
+                        }
                     }
-                }),
+                    round
+                }
                 Waiting::Watch | Waiting::Poll => Box::pin(self.watch_or_poll(&mut attempt, slot.take())).await,
             };
             match round {

@@ -1,4 +1,5 @@
-//! The part of a name's [state](super::state) that belongs to one lock: its holds, its wait, and the rivals it has seen.
+//! The part of a name's [state](super::state) that belongs to one lock: its holds, its wait, and the rivals it has
+//! seen.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Releases dropped guards and abandons cancelled attempts in the background. Cleanups that pile up while the I/O thread is
-//! busy are sent as a batch.
+//! Releases dropped guards and abandons cancelled attempts in the background. Cleanups that pile up while the I/O
+//! thread is busy are sent as a batch.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -99,7 +99,6 @@ impl Cleanup {
                 }
                 // The caller may have dropped the release future.
                 if let Some(reply) = reply.take() {
-                    // The receiver may have left.
                     let _ = reply.send(Err(lock_queue.add_context(error)));
                 }
             }
@@ -242,8 +241,8 @@ impl Drop for Gathering {
     }
 }
 
-/// The task that sends the queued cleanups. If it is dropped without running, it drops the cleanups, so that their destructors
-/// still update the lock queues and the count of pending operations.
+/// The task that sends the queued cleanups. If it is dropped without running, it drops the cleanups, so that their
+/// destructors still update the lock queues and the count of pending operations.
 struct Flush {
     engine: Arc<Engine>,
     ran: bool,
@@ -312,10 +311,14 @@ impl Group {
 
     async fn send_with_retries(self, engine: Arc<Engine>, mut cleanups: Vec<Cleanup>) {
         let clock = &engine.clock;
-        let is_clean_up = self.operation == Operation::RemoveLost;
-        if is_clean_up {
+        let is_for_lost = self.operation == Operation::RemoveLost;
+        if is_for_lost {
             cleanups.retain_mut(|cleanup| {
-                engine.release_if_local(&cleanup.begin_request()).map(|it| cleanup.complete(it)).is_none()
+                let holding = cleanup.begin_request();
+                // Only the cleanups for a server remain.
+                let Some(answer) = engine.release_if_local(&holding) else { return true };
+                cleanup.complete(answer);
+                false
             });
         }
         let mut until = clock.now().after(self.retry_period);
@@ -325,7 +328,7 @@ impl Group {
             let mut batches = Batches::new(&engine, CallKind::Cleanup, self.timeout, self.retry_period, unsent);
             while let Some(batch) = batches.next_batch() {
                 let answers = self.send_batch(&engine, &mut batches, &batch).await;
-                if !is_clean_up && answers.iter().any(Result::is_ok) {
+                if !is_for_lost && answers.iter().any(Result::is_ok) {
                     until = clock.now().after(self.retry_period);
                     pause = INITIAL_PAUSE;
                 }
@@ -339,7 +342,7 @@ impl Group {
                     }
                 }
             }
-            if cleanups.is_empty() || is_clean_up && engine.is_closed() {
+            if cleanups.is_empty() || is_for_lost && engine.is_closed() {
                 return;
             }
             Sleep::new(clock.clone(), pause).await;

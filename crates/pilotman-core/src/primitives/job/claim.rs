@@ -27,7 +27,7 @@ const FUTURE_RUN_WARNING: &str =
 ///
 /// The library and the command acquire the lock in their own ways, and leave each decision to this type. A grant goes
 /// to `start`, a refusal to `confirm_refusal`, and any error to `pause_after`. A caller that gives up calls `withdraw`.
-/// A wait that follows a refused attempt goes through `wait`.
+/// A wait that follows a refused attempt goes through `wait`. A job with a tick has these states:
 ///
 /// ```text
 ///            an error that may pass: pause_after
@@ -42,8 +42,10 @@ const FUTURE_RUN_WARNING: &str =
 ///        +-------------------------------------+---------the tick has run----------> skipped
 /// ```
 ///
-/// A claim that is *watching* only reads the record, and one that is *queued* also waits for the lock. A final error
-/// ends the claim in any state, and its start is then withdrawn. From *running* on, a [`JobRun`] takes over.
+/// A claim that is *watching* only reads the record, and one that is *queued* also waits for the lock. An error in any
+/// state leads back to *attempting*. If it is final, it ends the claim, whose start is then withdrawn. The tick is also
+/// *missed* if the wait ends during a watch, or the start would be too late. From *running* on, a [`JobRun`] takes
+/// over.
 #[derive(Debug)]
 pub struct JobClaim {
     job: Job,
