@@ -8,7 +8,7 @@ use crate::history::Mode;
 use crate::workload::Program;
 use crate::world::{World, ms};
 
-/// The capacity of a lock, as `docs/capacity.md` states it: its lease has this many round trips for each process.
+/// The capacity of a lock, as `docs/backends.md` states it: its lease has this many round trips for each process.
 pub(crate) const ROUND_TRIPS_PER_PROCESS: u32 = 8;
 pub(crate) const LONGEST_ROUND_TRIP: Duration = ms(100);
 

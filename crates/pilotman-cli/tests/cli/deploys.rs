@@ -8,15 +8,18 @@ use pilotman_testkit::unique;
 
 use crate::common::*;
 
-const CI_STEPS: &str = include_str!("../../../../docs/ci-steps.md");
-const FREEZE: &str = include_str!("../../../../docs/freeze.md");
+const PAGE: &str = include_str!("../../../../docs/ci-steps.md");
+const CI_STEPS: &str = "# Hold a lock across CI steps\n";
+const FREEZE: &str = "## Freeze deploys\n";
 
 /// Without and with `set -e`.
 const SHELLS: [[&str; 2]; 2] = [["sh", "-c"], ["bash", "-euc"]];
 
-/// Returns the shell blocks of a page.
-fn recipe(page: &str) -> Vec<&str> {
-    page.split("```sh,no_run,tested\n").skip(1).map(|block| block.split_once("```").unwrap().0).collect()
+/// Returns the shell blocks between this heading and the page's next main section.
+fn recipe(heading: &str) -> Vec<&'static str> {
+    let (_, rest) = PAGE.split_once(heading).unwrap();
+    let section = rest.split("\n## ").next().unwrap();
+    section.split("```sh,no_run,tested\n").skip(1).map(|block| block.split_once("```").unwrap().0).collect()
 }
 
 /// A directory with `migrate.sh`, and a table of its own, because the recipes have fixed lock names.
