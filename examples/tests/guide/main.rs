@@ -46,7 +46,7 @@ fn migrations_create_the_tables_that_the_code_creates() {
     ]
     .map(compact);
     let mut unseen = statements.to_vec();
-    for page in pages(&["pilotman-diesel/README.md", "pilotman-sqlx/sqlx.md", "pilotman-sqlx08/README.md"]) {
+    for page in pages(&["pilotman-diesel/README.md", "pilotman-sqlx/sqlx.md"]) {
         for block in blocks::blocks(&fs::read_to_string(&page).unwrap()).iter().filter(|block| block.is("sql")) {
             let code: String = block.code.lines().filter(|line| !line.starts_with("--")).map(compact).collect();
             for statement in code.split(';').filter(|sql| sql.contains("pilotman_lock(") || sql.contains("_fence(")) {

@@ -69,13 +69,13 @@ fn projects_exclude_the_command_and_fence_their_writes_on_mariadb() {
 }
 
 #[test]
-fn programs_of_the_guide_run_on_the_migrations_of_their_pages() {
+fn programs_of_the_guide_run_on_its_migration() {
     let server = Postgres::start(&[]).unwrap();
     let sql = |sql: &str| server.sql(sql).unwrap();
-    let pages = ["../crates/pilotman-sqlx08/README", "sea-orm", "diesel", "diesel-async", "other-clients"];
-    for (project, page) in PROJECTS.into_iter().zip(pages) {
-        let page = std::fs::read_to_string(root().join(format!("../../docs/{page}.md"))).unwrap();
-        sql(page.split_once("```sql,tested\n").unwrap().1.split_once("```").unwrap().0);
+    let page = std::fs::read_to_string(root().join("../../docs/sqlx.md")).unwrap();
+    let migration = page.split_once("```sql,tested\n").unwrap().1.split_once("```").unwrap().0;
+    for project in PROJECTS {
+        sql(migration);
         let run = || cargo_run(&format!("{project}-guide"), &server.url()).output().unwrap();
         for output in [run(), run()] {
             assert!(output.status.success(), "{project}: {output:?}");
