@@ -3,14 +3,17 @@
 //! The source pages keep links that work in the repository.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use anyhow::{Context, Result};
 use clap::Args;
 use serde_json::Value;
 
 use super::site::normalize;
+
+/// Begins a line that links to generated tables. They have a file of their own, because the API docs include them too.
+const LINK_TO_TABLES: &str = "See [the tables of URLs and options](";
 
 #[derive(Args)]
 pub(crate) struct Options {
@@ -30,24 +33,36 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         if let Some(source) = chapter["source_path"].as_str().map(PathBuf::from) {
             page_names.insert(from_root(&source), page_name(&source));
         }
-    });
+        Ok(())
+    })?;
     for_each_chapter(&mut book["items"], &mut |chapter| {
-        let Some(source) = chapter["source_path"].as_str().map(PathBuf::from) else { return };
-        let content = chapter["content"].as_str().unwrap_or_default();
-        chapter["content"] = relink(content, |link| link_in_book(&source, link, &page_names)).into();
+        let Some(source) = chapter["source_path"].as_str().map(PathBuf::from) else { return Ok(()) };
+        let content = include_tables(&source, chapter["content"].as_str().unwrap_or_default())?;
+        chapter["content"] = relink(&content, |link| link_in_book(&source, link, &page_names)).into();
         chapter["path"] = page_name(&source).into();
-    });
+        Ok(())
+    })?;
     serde_json::to_writer(io::stdout().lock(), &book).context("cannot send the book to mdBook")
 }
 
 /// Calls `change` for each chapter, including nested ones.
-fn for_each_chapter(items: &mut Value, change: &mut dyn FnMut(&mut Value)) {
+fn for_each_chapter(items: &mut Value, change: &mut dyn FnMut(&mut Value) -> Result<()>) -> Result<()> {
     for item in items.as_array_mut().into_iter().flatten() {
         if let Some(chapter) = item.get_mut("Chapter") {
-            change(chapter);
-            for_each_chapter(&mut chapter["sub_items"], change);
+            change(chapter)?;
+            for_each_chapter(&mut chapter["sub_items"], change)?;
         }
     }
+    Ok(())
+}
+
+/// Replaces the link to the tables of URLs with those tables, if the page `source` has one.
+fn include_tables(source: &Path, text: &str) -> Result<String> {
+    let Some((before, rest)) = text.split_once(LINK_TO_TABLES) else { return Ok(text.to_owned()) };
+    let (link, after) = rest.split_once(").").context("the link to the tables of URLs must end its sentence")?;
+    let path = crate::workspace::root().join(from_root(&source.with_file_name(link)));
+    let tables = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    Ok(format!("{before}{tables}{after}"))
 }
 
 /// Converts mdBook's path, which is relative to `docs`, to a path from the repository root.
@@ -152,6 +167,16 @@ fn opening_bracket(text: &str) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn tables_of_urls_replace_their_link() {
+        let page = include_str!("../../../crates/pilotman-mysql/mysql.md");
+        let tables = include_str!("../../../crates/pilotman-mysql/src/url.md");
+        let chapter = include_tables(Path::new("../crates/pilotman-mysql/mysql.md"), page).unwrap();
+        assert!(chapter.contains(tables));
+        assert_eq!(chapter.replace(tables, "See [the tables of URLs and options](src/url.md)."), page);
+        assert!(include_tables(Path::new("elsewhere.md"), page).is_err());
+    }
 
     #[test]
     fn links_are_rewritten_for_the_book() {
