@@ -32,6 +32,9 @@ pub(crate) struct Options {
     /// machine.
     #[arg(long)]
     record: bool,
+    /// Measure nothing, and compare the recorded figures with their goals.
+    #[arg(long, exclusive = true)]
+    goals: bool,
 }
 
 /// How many more times `--check` runs a row with a figure past its limit. A regression shows in every run, and a burst
@@ -43,6 +46,10 @@ const COMMAND_ROWS: [&str; 2] = ["command", "run-etcd"];
 const FIXED: &str = "--fixed";
 
 pub(crate) fn run(options: &Options) -> Result<()> {
+    if options.goals {
+        print!("{}", block("goals")?);
+        return Ok(());
+    }
     let (budgets, target) = (read_budgets()?, workspace::metadata()?.target_directory);
     // Both profiles build into `target/release`. The command gets the profile and the features of an installation.
     let build = |profile, package| {
