@@ -25,7 +25,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time limit of a step for which the guarantees state none.
 const STEP_LIMIT: Duration = Duration::from_secs(30);
 
-/// Returns the bounds that `docs/guarantees.md` and `docs/election-rules.md` state.
+/// Returns the bounds that `docs/guarantees.md` and `docs/backends.md` state.
 fn guarantees(backend: &Backend, fault: Fault) -> Guarantees {
     // The operating system may take this long to schedule a process.
     let reaction = Duration::from_millis(250);
