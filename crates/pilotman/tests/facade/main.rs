@@ -5,6 +5,8 @@ mod addresses;
 mod aliases;
 #[cfg(all(target_os = "linux", feature = "redis", feature = "zookeeper"))]
 mod corrected_clock;
+#[cfg(all(target_os = "linux", feature = "zookeeper"))]
+mod driver_logs;
 #[cfg(all(target_os = "linux", feature = "redis"))]
 mod everything;
 #[cfg(all(unix, feature = "redis"))]
