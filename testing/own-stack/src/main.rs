@@ -1,6 +1,6 @@
 //! Uses its own TLS connections beside locks: `own-stack MODE REDIS_URL POSTGRES_URL`.
 //!
-//! The mode says what happens before the program installs its provider: nothing (`install-first`), locks work
+//! The mode says what happens before the program installs its provider: nothing (`install-first`), locks and sqlx work
 //! (`lock-first`), or locks fail with advice (`fail-first`).
 
 use pilotman::{ErrorKind, Locks};
@@ -11,6 +11,14 @@ async fn lock_once(url: &str) -> pilotman::Result<()> {
     locks.mutex("invoice:42").acquire().await?.release().await?;
     locks.close().await;
     Ok(())
+}
+
+async fn assert_redis_panics(url: &str) {
+    eprintln!("own-stack: the following panic of rustls is expected");
+    let client = redis::Client::open(url).expect("the URL is valid");
+    let connecting = tokio::spawn(async move { client.get_multiplexed_async_connection().await });
+    let panic = connecting.await.expect_err("rustls can't choose a provider");
+    assert!(panic.to_string().contains("CryptoProvider"), "{panic}");
 }
 
 #[tokio::main]
@@ -28,6 +36,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             }
             _ => return Err("unknown mode".into()),
         }
+    }
+
+    if mode == "lock-first" {
+        // This build has both providers, and none is installed. sqlx names its own, but redis-rs names none.
+        sqlx::PgConnection::connect(postgres).await?.ping().await?;
+        assert_redis_panics(redis).await;
     }
 
     rustls::crypto::ring::default_provider().install_default().expect("no provider is installed yet");
