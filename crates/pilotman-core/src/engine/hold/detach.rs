@@ -15,7 +15,8 @@ use crate::{Error, LossReason, Primitive, Release, Result};
 
 const LONGEST_LEASE: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
-const WITHOUT_DETACH: &str = "use `run`, or Redis, Kubernetes, S3, or PostgreSQL or MySQL with scope=lease";
+const WITHOUT_DETACH: &str =
+    "use `run`, or Redis, Kubernetes, MongoDB, S3, Azure with locking=etag, or PostgreSQL or MySQL with scope=lease";
 
 /// Releases the long lease unless the caller has received its id.
 struct LeaseGuard {
