@@ -88,7 +88,7 @@ async fn missing_sequence_error_shows_create_statement_and_leaves_no_lock() {
     locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
 }
 
-/// The stand-in has no tables, so a `FenceGate` stands in for the protected resource.
+/// The stand-in can't run the SQL of fenced writes, so a `FenceGate` stands in for the protected resource.
 #[tokio::test]
 async fn write_by_holder_whose_session_ended_is_refused() {
     let database = Database::start();

@@ -248,7 +248,7 @@ impl Resource for Azure {
 }
 
 /// Uses the real server in `PILOTMAN_TEST_MSSQL_URL` (`mssql://user:password@host:port/database`), because the
-/// stand-in has no tables.
+/// stand-in's tables have no transactions.
 #[cfg(feature = "mssql")]
 pub(crate) struct MsSql {
     client: pilotman::mssql::tiberius::Client<tokio_util::compat::Compat<tokio::net::TcpStream>>,
