@@ -31,6 +31,7 @@ pub(crate) const SHARED_FEATURES: &str = "--package=pilotman-features";
 const REST_TESTS: &[&str] = &[
     // These need one of its backends, so the default run doesn't build them.
     "pilotman::facade corrected_clock::",
+    "pilotman::facade driver_logs::",
     "pilotman::facade observers::",
     "pilotman-cli::cli bad_replies::",
     "pilotman-cli::cli elect::candidates_outlast_a_read_only_server",
