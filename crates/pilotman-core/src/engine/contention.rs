@@ -35,6 +35,7 @@ impl SharedNameState {
     }
 
     /// Records an event of a request or a stray.
+    #[inline]
     pub(super) fn record(&self, event: impl FnOnce(&mut NameState)) {
         event(&mut self.lock());
         self.changed.notify_waiters();

@@ -54,6 +54,7 @@ impl SlotCount {
     }
 
     /// Learns from a request. Without a line, nobody lacks a slot, so it says nothing about their number.
+    #[inline]
     pub(crate) fn note(&mut self, request: EndedRequest, has_line: bool) {
         if request.is_answered {
             self.quickest_answer = self.quickest_answer.min(request.took);

@@ -195,6 +195,10 @@ impl NameState {
     /// Records that a request has become a hold or has left nothing, or that a stray is undone.
     pub(crate) fn settled(&mut self, id: AttemptId) {
         self.requests.retain(|request| request.id != id);
+        // A free lock has no strays, and `remove` hashes the id even if the map is empty.
+        if self.strays.is_empty() {
+            return;
+        }
         if let Some(stray) = self.strays.remove(&id) {
             self.by_proof.remove(&(stray.proof, id));
         }
