@@ -84,7 +84,8 @@ impl Documents {
     /// a hold that a crash can undo. A write that matches nothing waits until all earlier ones are in the journal.
     async fn wait_for_journal(&self, key: &str) -> Result<()> {
         let unused = ObjectId::new();
-        let command = self.modification(key, unused, doc! { "update": { "$set": { "version": unused } } });
+        let change = doc! { "update": { "$set": { "version": unused } } };
+        let command = self.modification(Kind::Standalone, key, unused, change);
         match self.send(Kind::Standalone, command).await? {
             Ok(reply) => confirmed(reply).map(drop),
             // A user who may only read has no write to settle.
@@ -93,12 +94,12 @@ impl Documents {
         }
     }
 
-    fn modification(&self, key: &str, version: ObjectId, change: Document) -> Document {
+    fn modification(&self, kind: Kind, key: &str, version: ObjectId, change: Document) -> Document {
         let mut command = doc! {
             "findAndModify": self.collection(),
             "query": { "_id": key, "version": version },
             "fields": { "_id": 0, "written": 1 },
-            "writeConcern": { "w": "majority", "j": true },
+            "writeConcern": write_concern(kind),
         };
         command.extend(change);
         command
@@ -107,7 +108,7 @@ impl Documents {
     /// Changes the document that has this key and this version. Returns `None` if there is none.
     async fn modify(&self, key: &str, version: ObjectId, change: Document) -> Result<Option<Document>> {
         let kind = self.kind().await?;
-        match self.send(kind, self.modification(key, version, change)).await? {
+        match self.send(kind, self.modification(kind, key, version, change)).await? {
             Ok(reply) => match confirmed(reply)?.remove("value") {
                 Some(Bson::Document(changed)) => Ok(Some(changed)),
                 Some(Bson::Null) => Ok(None),
@@ -264,6 +265,15 @@ fn strongest_concern(kind: Kind) -> &'static str {
         Kind::Standalone => LOCAL,
         // With any weaker concern, a primary that has been replaced without noticing it answers from its old state.
         Kind::Replicated => "linearizable",
+    }
+}
+
+/// Returns the concern with which a confirmed write survives a crash.
+fn write_concern(kind: Kind) -> Document {
+    match kind {
+        // With `majority`, the server leaves the wait for the journal to replication, and so doesn't wait at all.
+        Kind::Standalone => doc! { "w": 1, "j": true },
+        Kind::Replicated => doc! { "w": "majority", "j": true },
     }
 }
 

@@ -1,5 +1,6 @@
 //! Tests servers that run without `--replSet`.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use mongodb::bson::doc;
@@ -40,6 +41,27 @@ async fn hold_survives_a_crash_and_needs_only_ordinary_rights() {
     assert_eq!(diagnosis(&rival).await, ["note replication", "fine permissions", "fine conditions"]);
     reconnect(&holder).await;
     guard.finish().await.unwrap();
+}
+
+#[tokio::test]
+async fn grant_waits_for_the_journal() {
+    if is_skipped("mongodb") {
+        return;
+    }
+    let server = Mongod::start(&[]).unwrap();
+    let admin = client(&server.url()).await.database("admin");
+    let pause_journal =
+        |mode: &str| admin.run_command(doc! { "configureFailPoint": "pauseJournalFlusherBeforeFlush", "mode": mode });
+    let locks = open(&server.url());
+    let mutex = locks.mutex("a");
+    mutex.acquire().await.unwrap().finish().await.unwrap();
+
+    pause_journal("alwaysOn").await.unwrap();
+    let mut acquire = pin!(mutex.acquire());
+    let early = tokio::time::timeout(Duration::from_secs(1), &mut acquire).await;
+    assert!(early.is_err(), "a crash would undo this grant");
+    pause_journal("off").await.unwrap();
+    acquire.await.unwrap().finish().await.unwrap();
 }
 
 #[tokio::test]
