@@ -121,7 +121,7 @@ impl Backend {
         const MAX_NAMES: usize = 3;
         let in_names = names.into_iter().filter_map(slips::in_name).take(MAX_NAMES);
         let all = slips::in_url(&self.url).into_iter().chain(in_names);
-        let in_host_list = slips::in_host_list(&self.url).map(|warning| describe(&warning));
+        let in_host_list = pilotman::unstable::hosts_in_path(&self.url).map(|warning| describe(&warning));
         all.map(|slip| format!("{}; {}", slip.what, slip.advice)).chain(in_host_list).collect()
     }
 
@@ -130,7 +130,7 @@ impl Backend {
         slips::in_url(&self.url)
             .into_iter()
             .map(|slip| Finding::warning("url", slip.what).advice(slip.advice))
-            .chain(slips::in_host_list(&self.url))
+            .chain(pilotman::unstable::hosts_in_path(&self.url))
             .collect()
     }
 

@@ -3,8 +3,6 @@
 //!
 //! They are only warnings, because the text may be meant, and must keep selecting the same lock or tick.
 
-use pilotman::backend::Finding;
-
 use super::secret;
 use crate::events::{escape, printable};
 use crate::period::Period;
@@ -48,15 +46,6 @@ pub(super) fn in_url(url: &str) -> Vec<Slip> {
         Some(Slip { what: format!("'{}' in the URL contains {problem}, {CONSEQUENCE}", printable(&part)), advice })
     };
     std::iter::once((address, address, true)).chain(values).filter_map(slip).collect()
-}
-
-/// Returns a warning if a list of hosts goes on inside the name of a database or a service.
-pub(super) fn in_host_list(url: &str) -> Option<Finding> {
-    let address = pilotman::unstable::url_format(url).ok()?.address(url).ok()?;
-    // The other backends take no list, refuse such a path, or have a warning of their own.
-    let schemes = ["mariadb", "mysql", "oracle", "postgres", "redis-sentinel", "rediss-sentinel"];
-    let has_name_after_hosts = schemes.iter().any(|start| address.url.scheme().starts_with(start));
-    address.hosts_in_path().filter(|_| has_name_after_hosts)
 }
 
 /// Returns the slip in a lock's name, if it has one.
