@@ -164,7 +164,7 @@ async fn member_after_the_prefix_is_a_warning_and_keeps_its_keys() {
 fn url_or_password_in_the_prefix_is_refused() {
     for path in ["app,etcd://b/app", "app,etcd://me:hunter2@b/app", "app,me:hunter2@b/app", ",http://b"] {
         let error = Etcd::from_url(&format!("etcd://a/{path}")).unwrap_err();
-        assert_advises(&error, ErrorKind::Misconfigured, "before the prefix");
+        assert_advises(&error, ErrorKind::Misconfigured, "before the path");
         assert!(!format!("{error} {error:?}").contains("hunter2"), "{error:?}");
     }
     for path in ["team@prod", "app:1", "app%3A1@prod", "https%3A//shop"] {

@@ -32,7 +32,9 @@ async fn grant_with_a_lost_reply_is_released() {
 async fn sessions_that_ended_while_idle_are_replaced() {
     let port = mariadb();
     let application = unique("idle");
-    let locks = locks_with(options(port).application_name(&application).tls(TlsMode::Disable));
+    let mut sessions = SessionOptions::default();
+    sessions.max_waiting = 6;
+    let locks = locks_with(options(port).application_name(&application).tls(TlsMode::Disable).sessions(sessions));
     let (other, name, mut admin) = (crate::common::locks(port), unique("idle"), SqlSession::admin(port).await);
     for is_contended in [false, true] {
         // Each wait opens a session, which stays open for a while after the wait has ended.
