@@ -6,9 +6,9 @@ use pilotman_testkit::needs::Program;
 use crate::backends::redis::NO_TOKENS;
 use crate::backends::{azure, etcd, kubernetes, local, mariadb, mongodb, postgres, redis, s3, zookeeper};
 use crate::figure::Figure;
-use crate::service::{self, FAR};
+use crate::network::FAR;
 use crate::workload::Workload::{Contention, Pair, Tasks};
-use crate::{Options, Result, burst, counts, jobs, scale};
+use crate::{Options, Result, burst, counts, distance, jobs, scale, service};
 
 pub(crate) struct Row {
     pub(crate) name: &'static str,
@@ -36,6 +36,11 @@ const ROWS: &[Row] = &[
     row("service-redis-far", REDIS, |o| Box::pin(service::on_redis(o, Some(FAR)))),
     row("service-postgres-near", POSTGRES, |o| Box::pin(service::on_postgres(o, None))),
     row("service-postgres-far", POSTGRES, |o| Box::pin(service::on_postgres(o, Some(FAR)))),
+    row("far-redis", REDIS, |o| Box::pin(distance::far_redis(o))),
+    row("far-postgres", POSTGRES, |o| Box::pin(distance::far_postgres(o))),
+    row("dropped-redis-near", REDIS, |o| Box::pin(distance::dropped_guard(o, None))),
+    row("dropped-redis-far", REDIS, |o| Box::pin(distance::dropped_guard(o, Some(FAR)))),
+    row("by-name-file", None, |o| Box::pin(local::file_by_name(o))),
     row("pair-file", None, |o| Box::pin(local::file(o, Pair))),
     row("pair-os", None, |o| Box::pin(local::os(o, Pair))),
     row("pair-redis", REDIS, |o| Box::pin(redis::compare(o, Pair, 1, ""))),

@@ -3,7 +3,6 @@
 //! The load and the network run on a thread of their own, whose processor time doesn't count as the client's.
 
 mod load;
-mod network;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,17 +16,15 @@ use pilotman::Locks;
 use rslock::LockManager;
 use sqlx::postgres::{PgAdvisoryLock, PgPool, PgPoolOptions};
 use tokio::net::TcpListener;
-use tokio::runtime::{Builder, Handle};
+use tokio::runtime::Handle;
 
 use self::load::{CONNECTIONS, Load, NAMES};
-use self::network::{Delay, Network};
+use crate::network::{self, Delay, Network};
 use crate::backends::{postgres, redis};
 use crate::comparison::Comparison;
 use crate::figure::{Figure, Metric, PILOTMAN, micros, quantile};
 use crate::{Options, Result, usage};
 
-/// The round trip to a server on another machine.
-pub(crate) const FAR: Duration = Duration::from_micros(500);
 const REPLICAS: usize = 2;
 /// How long a request holds its lock, as if it waited for a database.
 const WORK_TIME: Duration = Duration::from_millis(2);
@@ -85,8 +82,7 @@ pub(crate) async fn on_redis(options: Options, round_trip: Option<Duration>) -> 
 pub(crate) async fn on_postgres(options: Options, round_trip: Option<Duration>) -> Result<Vec<Figure>> {
     let mut server = postgres::start()?;
     let mut setup = Setup::new(server.process().id(), round_trip).await?;
-    let url =
-        server.url().replace(&format!(":{}/", server.port()), &format!(":{}/", setup.network.route(server.port())?));
+    let url = postgres::url_at(&server, setup.network.route(server.port())?);
     setup.add(PILOTMAN, async || Ok(Locks::connect(&url).await?)).await?;
     // Twice a replica's requests, so that none waits for a connection that is still releasing its lock.
     let pool = PgPoolOptions::new().max_connections((2 * CONNECTIONS / REPLICAS) as u32);
@@ -105,11 +101,7 @@ struct Setup {
 
 impl Setup {
     async fn new(server: u32, round_trip: Option<Duration>) -> Result<Self> {
-        let runtime = Builder::new_current_thread().enable_io().build()?;
-        let outside = runtime.handle().clone();
-        std::thread::Builder::new()
-            .name("load".into())
-            .spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+        let outside = network::start_thread()?;
         let network = Network::new(&outside, round_trip).await?;
         Ok(Self { outside, network, server, comparison: Comparison::new(METRICS, 9, Duration::from_millis(500)) })
     }

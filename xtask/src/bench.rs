@@ -1,5 +1,6 @@
 //! `cargo xtask bench`: runs the benchmark program, and compares its figures with `budgets.toml`.
 
+mod against;
 mod budgets;
 mod chart;
 mod figures;
@@ -32,6 +33,9 @@ pub(crate) struct Options {
     /// machine.
     #[arg(long)]
     record: bool,
+    /// Compare this tree with another commit, in alternating rounds.
+    #[arg(long, value_name = "COMMIT", conflicts_with_all = ["check", "record"])]
+    against: Option<String>,
     /// Measure nothing, and compare the recorded figures with their goals.
     #[arg(long, exclusive = true)]
     goals: bool,
@@ -44,6 +48,28 @@ const RETRIES: usize = 2;
 const COMMAND_ROWS: [&str; 2] = ["command", "run-etcd"];
 /// Keeps the program from adding rounds until its ratios are precise.
 const FIXED: &str = "--fixed";
+const SHORT: &str = "--short";
+/// How often `--against` runs a row on each commit.
+const AGAINST_ROUNDS: usize = 9;
+
+/// A program that the benchmark needs. Both profiles build into `target/release`.
+struct Program {
+    package: &'static str,
+    profile: &'static str,
+    file: &'static str,
+}
+
+const BENCH: Program = Program { package: "pilotman-bench", profile: "bench", file: "bench" };
+/// It gets the profile and the features of an installation.
+const COMMAND: Program = Program { package: "pilotman-cli", profile: "release", file: "pilotman" };
+
+impl Program {
+    fn build(&self) -> Command {
+        let mut cargo = shell::cargo();
+        cargo.args(["build", "--bins", "--profile", self.profile, "--package", self.package]);
+        cargo
+    }
+}
 
 pub(crate) fn run(options: &Options) -> Result<()> {
     if options.goals {
@@ -51,22 +77,22 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         return Ok(());
     }
     let (budgets, target) = (read_budgets()?, workspace::metadata()?.target_directory);
-    // Both profiles build into `target/release`. The command gets the profile and the features of an installation.
-    let build = |profile, package| {
-        shell::run(shell::cargo().args(["build", "--bins", "--profile", profile, "--package", package]))
-    };
-    build("bench", "pilotman-bench")?;
-    let program = target.join("release/bench");
+    shell::run(&mut BENCH.build())?;
+    let program = target.join("release").join(BENCH.file);
     let names = shell::output(Command::new(&program).arg("--list").args(&options.rows))?;
     if names.lines().any(|name| COMMAND_ROWS.contains(&name)) {
-        build("release", "pilotman-cli")?;
+        shell::run(&mut COMMAND.build())?;
+    }
+    if let Some(revision) = &options.against {
+        let rounds = if options.short { AGAINST_ROUNDS / 3 } else { AGAINST_ROUNDS };
+        return against::compare(revision, &names.lines().collect::<Vec<_>>(), rounds, &budgets, &target);
     }
     if options.rows.is_empty() {
         budgets.check_rows(&names.lines().collect::<Vec<_>>())?;
     }
     let (mut figures, mut failures) = (Figures::of_this_machine()?, Vec::new());
     // The limits leave room for noise, so a mere check needs no extra rounds.
-    let length = if options.short { Some("--short") } else { (options.check && !options.record).then_some(FIXED) };
+    let length = if options.short { Some(SHORT) } else { (options.check && !options.record).then_some(FIXED) };
     for name in names.lines() {
         match measure(&program, name, length) {
             Ok(row) => figures.rows.push(row),

@@ -9,6 +9,7 @@ mod docs;
 mod faults;
 mod fuzz;
 mod guide;
+mod history;
 mod lint;
 mod own_stack;
 mod servers;

@@ -1,6 +1,7 @@
 //! Locks on one machine: `flock`, named-lock, and the command.
 
 use std::fs::File;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use futures_util::FutureExt;
@@ -34,6 +35,15 @@ impl Client for NamedLock {
     }
 }
 
+/// Opens named-lock's lock by its name each time, as pilotman's side does.
+struct ByName(PathBuf);
+
+impl Client for ByName {
+    async fn run(&mut self, work: impl Future<Output = ()> + Send) -> Result<()> {
+        NamedLock::with_path(&self.0)?.run(work).await
+    }
+}
+
 /// A command that takes a lock and runs its own job.
 impl Client for Command {
     async fn run(&mut self, _: impl Future<Output = ()> + Send) -> Result<()> {
@@ -55,6 +65,14 @@ pub(crate) async fn file(options: Options, workload: Workload) -> Result<Vec<Fig
     }
     workload.add(&mut comparison, BARE, bare);
     workload.add(&mut comparison, "named-lock", named);
+    comparison.run(options).await
+}
+
+pub(crate) async fn file_by_name(options: Options) -> Result<Vec<Figure>> {
+    let directory = tempfile::tempdir()?;
+    let path = directory.path();
+    let mut comparison = Pair.compare(&format!("file://{}/locks", path.display())).await?;
+    Pair.add(&mut comparison, "named-lock", vec![ByName(path.join("named"))]);
     comparison.run(options).await
 }
 

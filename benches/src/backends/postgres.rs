@@ -14,6 +14,11 @@ pub(crate) fn start() -> Result<Postgres> {
     Ok(Postgres::start(&["max_connections=200"])?)
 }
 
+/// Returns the server's URL with the port of a relay.
+pub(crate) fn url_at(server: &Postgres, port: u16) -> String {
+    server.url().replace(&format!(":{}/", server.port()), &format!(":{port}/"))
+}
+
 async fn connect(url: &str) -> Result<tokio_postgres::Client> {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
     tokio::spawn(connection);
@@ -32,7 +37,7 @@ impl Client for Bare {
     }
 }
 
-struct Sqlx(PgPool, PgAdvisoryLock);
+pub(crate) struct Sqlx(pub(crate) PgPool, pub(crate) PgAdvisoryLock);
 
 impl Client for Sqlx {
     async fn run(&mut self, work: impl Future<Output = ()> + Send) -> Result<()> {

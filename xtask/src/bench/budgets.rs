@@ -25,7 +25,8 @@ pub(super) struct Budget {
     pub(super) figure: String,
     /// The side that the goal and the limit are multiples of. Without it, they are in the figure's unit.
     pub(super) against: Option<String>,
-    pub(super) goal: f64,
+    /// Without a goal, the limit only guards against a regression.
+    pub(super) goal: Option<f64>,
     /// The limit, if less is better.
     ceiling: Option<f64>,
     /// The limit, if more is better.
@@ -39,7 +40,7 @@ impl Budgets {
             if budget.ceiling.is_some() == budget.floor.is_some() {
                 bail!("{} needs either a ceiling or a floor", budget.figure);
             }
-            if !budget.is_within_limit(budget.goal) {
+            if budget.goal.is_some_and(|goal| !budget.is_within_limit(goal)) {
                 bail!("the goal of {} is past its limit", budget.figure);
             }
         }
@@ -56,7 +57,7 @@ impl Budgets {
             bail!("budgets.toml names the unknown row {}", budget.row());
         }
         if let Some(row) = rows.iter().find(|row| self.iter().all(|budget| budget.row() != **row)) {
-            bail!("the row {row} has no goal in budgets.toml");
+            bail!("the row {row} has no limit in budgets.toml");
         }
         Ok(())
     }
@@ -78,7 +79,7 @@ impl Budget {
     }
 
     pub(super) fn meets_goal(&self, score: f64) -> bool {
-        if self.floor.is_some() { score >= self.goal } else { score <= self.goal }
+        self.goal.is_none_or(|goal| if self.floor.is_some() { score >= goal } else { score <= goal })
     }
 
     fn is_within_limit(&self, score: f64) -> bool {

@@ -117,19 +117,19 @@ fn goal_line(budget: &Budget, row: &Row, shows_values: bool) -> [String; 6] {
         Some(side) => {
             let ratio = figure.ratio(side);
             let text = ratio.map(|(ratio, margin)| format!("{ratio:.2} ± {margin:.2}").replace(" ± 0.00", ""));
-            let goal = format!("{}× {}", budget.goal, side.title());
+            let goal = budget.goal.map(|goal| format!("{goal}× {}", side.title()));
             (ratio.map(|(ratio, _)| ratio), text.unwrap_or_else(|| NOISY.to_owned()), goal)
         }
-        None => (Some(value), figure.quantity(value), figure.quantity(budget.goal)),
+        None => (Some(value), figure.quantity(value), budget.goal.map(|goal| figure.quantity(goal))),
     };
     let sign = if budget.floor.is_some() { '≥' } else { '≤' };
     let missed = if score.is_some_and(|score| !budget.meets_goal(score)) { ", **missed**" } else { "" };
     let [ours, bare, other] = if shows_values { values(figure) } else { Default::default() };
-    [label(budget), ours, bare, other, result, format!("{sign}{goal}{missed}")]
+    [label(budget), ours, bare, other, result, goal.map(|goal| format!("{sign}{goal}{missed}")).unwrap_or_default()]
 }
 
 /// Leaves out the columns that are empty.
-fn table<const N: usize>(header: [&str; N], lines: &[[String; N]]) -> String {
+pub(super) fn table<const N: usize>(header: [&str; N], lines: &[[String; N]]) -> String {
     let columns: Vec<_> = (0..N).filter(|&column| lines.iter().any(|line| !line[column].is_empty())).collect();
     let format = |cells: [&str; N]| {
         format!("| {} |\n", columns.iter().map(|&column| cells[column]).collect::<Vec<_>>().join(" | "))

@@ -2,11 +2,10 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 use anyhow::{Context, Result};
 
-use crate::{shell, workspace};
+use crate::history;
 
 /// A version that has users.
 pub(super) struct Release {
@@ -35,25 +34,11 @@ impl Release {
     pub(super) fn with_source(&self, directory: &Path, build: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
         let source = directory.join(format!("source-{}", self.version));
         remove(&source)?;
-        self.check_out(directory, &source).with_context(|| {
+        history::check_out(self.commit, directory, &source).with_context(|| {
             format!("cannot check out {}; if this is a shallow clone, run `git fetch --unshallow`", self.commit)
         })?;
         build(&source.join("Cargo.toml"))?;
         remove(&source)
-    }
-
-    /// Uses a temporary git index in `directory`, so that the repository's own work tree and index don't change.
-    fn check_out(&self, directory: &Path, source: &Path) -> Result<()> {
-        fs::create_dir_all(directory).with_context(|| format!("cannot create {}", directory.display()))?;
-        let index = directory.join("index");
-        let git = || {
-            let mut git = Command::new("git");
-            git.current_dir(workspace::root()).env("GIT_INDEX_FILE", &index);
-            git
-        };
-        shell::run(git().args(["read-tree", self.commit]))?;
-        shell::run(git().args(["checkout-index", "--all"]).arg(format!("--prefix={}/", source.display())))?;
-        fs::remove_file(&index).context("cannot remove the temporary git index")
     }
 }
 
@@ -68,6 +53,7 @@ pub(super) fn remove(directory: &Path) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::workspace;
 
     #[test]
     fn contributing_lists_every_release() {

@@ -10,22 +10,32 @@ use rustix::time::{
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::Handle;
+use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::Result;
 
+/// The round trip to a server on another machine.
+pub(crate) const FAR: Duration = Duration::from_micros(500);
 const PINGS: usize = 301;
+
+/// Starts a thread for what is outside the measured program, and returns its runtime.
+pub(crate) fn start_thread() -> Result<Handle> {
+    let runtime = Builder::new_current_thread().enable_io().build()?;
+    let handle = runtime.handle().clone();
+    std::thread::Builder::new().name("load".into()).spawn(move || runtime.block_on(std::future::pending::<()>()))?;
+    Ok(handle)
+}
 
 /// A fixed delay that is finer than tokio's timer, which has steps of 1 ms. All its waits share one kernel timer.
 #[derive(Clone)]
-pub(super) struct Delay {
+pub(crate) struct Delay {
     time: Duration,
     waits: mpsc::UnboundedSender<(Instant, oneshot::Sender<()>)>,
 }
 
 impl Delay {
-    pub(super) fn start(runtime: &Handle, time: Duration) -> Result<Self> {
+    pub(crate) fn start(runtime: &Handle, time: Duration) -> Result<Self> {
         let _context = runtime.enter();
         let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
         #[allow(deprecated, reason = "it is sound for an `OwnedFd`, and its replacement is unsafe")]
@@ -42,7 +52,7 @@ impl Delay {
     }
 
     /// Starts the delay now. The future waits for its end.
-    pub(super) fn pass(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub(crate) fn pass(&self) -> impl Future<Output = ()> + Send + use<> {
         let (waiter, end) = oneshot::channel();
         self.waits.send((Instant::now() + self.time, waiter)).expect("the timer's task is running");
         async { end.await.expect("the timer's task is running") }
@@ -59,7 +69,7 @@ async fn sleep_until(timer: &AsyncFd<OwnedFd>, end: Instant) -> Result<()> {
     Ok(())
 }
 
-pub(super) struct Network {
+pub(crate) struct Network {
     runtime: Handle,
     /// `None` if clients connect directly.
     delay: Option<Delay>,
@@ -67,7 +77,7 @@ pub(super) struct Network {
 
 impl Network {
     /// Creates a network with this round trip, or plain loopback.
-    pub(super) async fn new(runtime: &Handle, round_trip: Option<Duration>) -> Result<Self> {
+    pub(crate) async fn new(runtime: &Handle, round_trip: Option<Duration>) -> Result<Self> {
         let mut network = Self { runtime: runtime.clone(), delay: None };
         if let Some(time) = round_trip {
             let mut delay = Delay::start(runtime, time)?;
@@ -80,7 +90,7 @@ impl Network {
     }
 
     /// Returns the port at which clients reach a server through this network.
-    pub(super) fn route(&self, server: u16) -> Result<u16> {
+    pub(crate) fn route(&self, server: u16) -> Result<u16> {
         let Some(delay) = self.delay.clone() else { return Ok(server) };
         let listener = std::net::TcpListener::bind("127.0.0.1:0")?;
         listener.set_nonblocking(true)?;
@@ -96,7 +106,7 @@ impl Network {
     }
 
     /// Measures the median round trip to an echo server, without load.
-    pub(super) async fn round_trip(&self) -> Result<Duration> {
+    pub(crate) async fn round_trip(&self) -> Result<Duration> {
         let echo = std::net::TcpListener::bind("127.0.0.1:0")?;
         let mut stream = TcpStream::connect(("127.0.0.1", self.route(echo.local_addr()?.port())?)).await?;
         std::thread::spawn(move || echo.accept().and_then(|(stream, _)| io::copy(&mut &stream, &mut &stream)));
