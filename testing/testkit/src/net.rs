@@ -19,18 +19,24 @@ const MAX_RECENT_PORTS: usize = 2000;
 ///
 /// Fails if no port can be bound.
 pub fn free_ports(count: usize) -> io::Result<Vec<u16>> {
+    (0..count).map(|_| Ok(listen_on_new_port()?.local_addr()?.port())).collect()
+}
+
+/// Listens on a port that no server or proxy of this process has had recently.
+pub(crate) fn listen_on_new_port() -> io::Result<TcpListener> {
     let mut recent = RECENT_PORTS.lock().unwrap_or_else(PoisonError::into_inner);
-    // Keep all sockets open until the last port is found, so that the system offers no port twice.
-    let (mut listeners, mut ports) = (Vec::new(), Vec::new());
-    while ports.len() < count {
+    loop {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-        ports.extend(Some(listener.local_addr()?.port()).filter(|port| !recent.contains(port)));
-        listeners.push(listener);
+        let port = listener.local_addr()?.port();
+        if recent.contains(&port) {
+            continue;
+        }
+        if recent.len() == MAX_RECENT_PORTS {
+            recent.remove(0);
+        }
+        recent.push(port);
+        return Ok(listener);
     }
-    recent.extend(&ports);
-    let excess = recent.len().saturating_sub(MAX_RECENT_PORTS);
-    recent.drain(..excess);
-    Ok(ports)
 }
 
 /// Returns whether something accepts connections on this port on 127.0.0.1.
@@ -57,6 +63,12 @@ mod tests {
     fn recent_ports_are_not_handed_out_again() {
         let ports: HashSet<_> = (0..1000).map(|_| free_ports(1).unwrap()[0]).collect();
         assert_eq!(ports.len(), 1000);
+    }
+
+    #[test]
+    fn port_of_a_proxy_is_not_handed_out_again() {
+        let proxy = crate::proxy::Proxy::in_front_of(1).unwrap();
+        assert!(RECENT_PORTS.lock().unwrap().contains(&proxy.port()));
     }
 
     #[test]

@@ -132,7 +132,8 @@ impl Proxy {
     }
 
     fn spawn(target: SocketAddr, new_rewriter: impl Fn() -> Option<Rewriter> + Send + 'static) -> io::Result<Self> {
-        let listener = listen(0)?;
+        let listener = crate::net::listen_on_new_port()?;
+        listener.set_nonblocking(true)?;
         let port = listener.local_addr()?.port();
         let state = Arc::new(State { listener: Mutex::new(Some(listener)), ..State::default() });
         let shared = state.clone();

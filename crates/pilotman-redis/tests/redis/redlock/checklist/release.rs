@@ -7,7 +7,7 @@ use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Flow;
 
 use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, ms, within};
-use crate::redlock::quorum::{FAST_LIMIT, TestNodes, scripts_run};
+use crate::redlock::quorum::{FAST_LIMIT, TestNodes, checked, scripts_run};
 
 const LEASE: Duration = Duration::from_secs(2);
 
@@ -43,6 +43,8 @@ async fn release_of_an_expired_lock_reports_it_without_retries() {
     let proxies = quorum.proxies();
     let (ours, others) = (proxies.ready().await, quorum.ready().await);
     let guard = ours.mutex("m").lease(LEASE).acquire().await.unwrap();
+    // A release is rightly repeated on a node that hasn't answered the acquire.
+    quorum.granted_by_all(&guard).await;
     for proxy in &proxies.0 {
         proxy.requests(Flow::Hold);
     }
@@ -52,7 +54,7 @@ async fn release_of_an_expired_lock_reports_it_without_retries() {
         proxy.pass().unwrap();
     }
     // Neither the requests that the proxies held back nor the successor's follow-up renewals may count as retries.
-    ours.check().await.unwrap();
+    checked(ours.clone()).await;
     quorum.granted_by_all(&next).await;
     quorum.held_on("m", 3).await;
     let before: Vec<_> = quorum.0.iter().map(scripts_run).collect();
