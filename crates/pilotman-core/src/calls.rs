@@ -7,3 +7,4 @@ pub(crate) mod admission;
 pub(crate) mod budget;
 pub(crate) mod deadlines;
 pub(crate) mod slots;
+pub(crate) mod timetable;

@@ -38,18 +38,21 @@ impl Time {
 
     /// The time from `earlier` to this one; zero if `earlier` is later.
     #[must_use]
+    #[inline]
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
     /// Adds a duration, saturating at [`Time::NEVER`].
     #[must_use]
+    #[inline]
     pub fn after(self, by: Duration) -> Self {
         Self(self.0.saturating_add(u64::try_from(by.as_nanos()).unwrap_or(u64::MAX)))
     }
 
     /// Subtracts a duration, saturating at [`Time::ZERO`]. [`Time::NEVER`] stays unchanged.
     #[must_use]
+    #[inline]
     pub fn before(self, by: Duration) -> Self {
         if self == Self::NEVER {
             return self;

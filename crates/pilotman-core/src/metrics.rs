@@ -7,9 +7,8 @@
 
 use std::time::Duration;
 
-use crate::backend::Spec;
 use crate::clock::{Clock, Time};
-use crate::{ErrorKind, Result};
+use crate::{ErrorKind, Result, Target};
 
 /// Records the metrics of one lock. Every metric gets the two fields as labels.
 #[derive(Clone, Copy)]
@@ -37,8 +36,8 @@ impl Stopwatch {
 }
 
 impl LockMetrics {
-    pub(crate) fn new(backend: &'static str, spec: &Spec) -> Self {
-        Self { backend, primitive: spec.target.primitive.as_str() }
+    pub(crate) fn new(backend: &'static str, target: &Target) -> Self {
+        Self { backend, primitive: target.primitive.as_str() }
     }
 }
 
@@ -49,6 +48,11 @@ pub(crate) struct MeasuredAcquire {
 }
 
 impl MeasuredAcquire {
+    /// Counts nothing, because the call's next step tracks it again.
+    pub(crate) fn goes_on(self) {
+        std::mem::forget(self);
+    }
+
     pub(crate) fn ended_with<T>(&mut self, answer: &Result<Option<T>>) {
         self.outcome = match answer {
             Ok(Some(_)) => "acquired",

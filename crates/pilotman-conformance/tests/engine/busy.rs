@@ -236,6 +236,45 @@ fn runtime_that_is_behind_starts_few_attempts() {
     assert!(attempts(&world) <= 3 * SLOTS, "{} attempts", attempts(&world));
 }
 
+/// Callers that admit each other could otherwise keep their runtime from ever polling the earlier ones.
+#[test]
+fn admission_slows_down_while_many_earlier_callers_go_unpolled() {
+    for (unpolled, served) in [(1, CROWD), (10, 2 * SLOTS)] {
+        let world = world_with_inline_calls();
+        world.faults.delay(Operation::Release, MILLI);
+        let mut releases: Vec<_> =
+            (0..unpolled).map(|nth| Box::pin(world.take(&format!("e{nth}")).release())).collect();
+        for release in &mut releases {
+            assert!(release.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        }
+        delay_attempts(&world, 410 * MILLI);
+        let tasks = crowd(&world, CROWD, acquire);
+
+        // After these first attempts, the server could serve the whole line in a few milliseconds.
+        delay_attempts(&world, MILLI);
+        world.advance(430 * MILLI);
+        assert_eq!(finished(&tasks), served);
+
+        drop(releases);
+        world.advance(20 * MILLI);
+        assert_eq!(finished(&tasks), CROWD);
+    }
+}
+
+#[test]
+fn wait_that_ends_in_line_is_contended_if_the_lock_was_held_meanwhile() {
+    let world = world_with_inline_calls();
+    let guard = world.run(acquire(world.locks.mutex("held"))).unwrap();
+    delay_attempts(&world, ANSWER_TIME);
+    let _tasks = crowd(&world, CROWD, acquire);
+    let mutex = world.locks.mutex("held");
+    let wait = world.spawn(async move { mutex.try_acquire_for(SECOND).await });
+    world.advance(ANSWER_TIME);
+    drop(guard);
+    world.advance(ANSWER_TIME);
+    assert!(world.run(wait).unwrap().unwrap().is_none());
+}
+
 #[test]
 fn close_ends_the_waits_in_line() {
     for world in worlds() {

@@ -11,13 +11,15 @@ use std::task::{Wake, Waker};
 use std::time::Duration;
 
 use super::budget::MAX_TIMEOUTS;
-use super::deadlines::Deadlines;
+use super::deadlines::{Deadlines, Timed};
 use super::slots::{EndedRequest, SlotCount, Slots};
 use crate::Capabilities;
 use crate::clock::{Clock, Time};
 
-/// How long a caller whose future isn't polled can keep others waiting.
+/// How long callers whose futures aren't polled can keep the line from moving.
 const STALL_INTERVAL: Duration = Duration::from_millis(20);
+/// So many callers that go unpolled for long show that their runtime is behind. A few may just be parked in a `select!`.
+const MANY_STALLED: usize = 8;
 
 pub(crate) struct Admission {
     pub(crate) slots: Slots,
@@ -80,27 +82,39 @@ impl Admission {
             self.clock.arm(self.clock.now().after(STALL_INTERVAL), Waker::from(self.clone()));
         }
     }
+
+    /// Passes over the callers that have been woken but not polled. Their task may itself be waiting in this line, as
+    /// when a loop over a buffered stream of acquires takes another lock.
+    fn pass_over(&self, stalled: &[Arc<dyn Timed>]) {
+        // If the next callers stall too, their runtime is behind, and further grants would only expire unused.
+        if !self.has_passed_over.load(Ordering::Relaxed) {
+            let mut has_freed = false;
+            for request in stalled {
+                has_freed |= request.free_slot();
+            }
+            self.has_passed_over.store(has_freed, Ordering::Relaxed);
+        }
+        self.slots.offer_again();
+    }
 }
 
-/// While the line stands still, passes over the callers that have been woken but not polled. Their task may
-/// itself be waiting in this line, as when a loop over a buffered stream of acquires takes another lock.
+/// The alarm, which looks for stalled callers while there is a line or the offers are paced.
 impl Wake for Admission {
     fn wake(self: Arc<Self>) {
+        let stalled = self.requests.stalled();
         // On a runtime that is merely busy, more offers would only add to its load.
         if !self.slots.has_moved() {
-            // If the next callers stall too, their runtime is behind, and further grants would only expire unused.
-            if !self.has_passed_over.load(Ordering::Relaxed) {
-                let mut has_freed = false;
-                for request in &self.requests.stalled() {
-                    has_freed |= request.free_slot();
-                }
-                self.has_passed_over.store(has_freed, Ordering::Relaxed);
-            }
-            self.slots.offer_again();
+            self.pass_over(&stalled);
         }
+        // A runtime prefers the tasks that its own threads wake. So callers that pass their slots on to each other can
+        // starve the holders, whose releases then pile up. While earlier callers go unpolled, only this alarm makes
+        // offers. It runs on another thread, so those whom it wakes get in line behind the starved tasks.
+        let now = self.clock.now();
+        let is_paced = stalled.iter().filter(|request| request.is_slow(now)).count() >= MANY_STALLED;
+        self.slots.pace(is_paced);
         // Clear the flag before looking at the line, so that a new caller either sets the alarm or is seen here.
         self.is_alarm_set.store(false, Ordering::SeqCst);
-        if self.slots.has_line() {
+        if is_paced || self.slots.has_line() {
             self.set_alarm();
         }
     }

@@ -28,6 +28,8 @@ pub(crate) const MAX_TIMEOUTS: u32 = 16;
 const SILENT_ROUND_TRIPS: u32 = 4;
 /// After its own requests have timed out, a backend gets a sixteenth of the timeout to return the answers that it has.
 const GRACE_DIVISOR: u32 = 16;
+/// A call is slow after an eighth of its timeout, which leaves time to react before it fails.
+const SLOW_DIVISOR: u32 = 8;
 /// The estimate of the round trip rises by a quarter of the difference, so that one stall doesn't inflate it.
 const RISE_DIVISOR: u64 = 4;
 
@@ -270,8 +272,18 @@ impl Call {
         self.restarted.get() > time.max(self.began)
     }
 
+    /// Returns whether the call has taken much longer than a round trip.
+    pub(crate) fn is_slow(&self, now: Time) -> bool {
+        now.since(self.began) > self.pace.round_trip() + self.timeout / SLOW_DIVISOR
+    }
+
     pub(crate) fn deadline(&self) -> Time {
-        self.timeout_ends(self.restarted.get().max(self.began)).min(self.latest_end())
+        self.silence_end().min(self.latest_end())
+    }
+
+    /// Returns when the call times out if no further answer arrives.
+    fn silence_end(&self) -> Time {
+        self.timeout_ends(self.restarted.get().max(self.began))
     }
 
     /// No answer extends the call beyond this time.
@@ -292,7 +304,7 @@ impl Call {
 
     /// Returns when to drop a call that doesn't use [`Self::run`].
     pub(crate) fn expiry(&self) -> Time {
-        self.deadline().after(self.grace()).min(self.latest_end())
+        self.silence_end().after(self.grace()).min(self.latest_end())
     }
 
     /// Updates the engine's round trip. Call it when the server has answered; only the first time counts.

@@ -1,10 +1,10 @@
 //! Enforces the deadlines of leases, and of requests whose futures are no longer polled. Expiry runs on the clock's own
 //! thread and never blocks, so no renewal, runtime or caller can delay the report of a loss.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Wake, Waker};
 
+use super::timetable::Timetable;
 use crate::attempt_id::AttemptId;
 use crate::clock::{Clock, Time};
 use crate::sync::lock;
@@ -22,6 +22,11 @@ pub(crate) trait Timed: Send + Sync {
         false
     }
 
+    /// Returns whether this is a request that has taken much longer than it should.
+    fn is_slow(&self, _now: Time) -> bool {
+        false
+    }
+
     /// Lets another attempt go, because this one's caller is slow to take its reply. Returns whether it had a slot.
     fn free_slot(&self) -> bool {
         false
@@ -36,50 +41,43 @@ pub(crate) struct Deadlines {
 
 struct Entries {
     /// Ordered by the last known deadline.
-    by_time: BTreeMap<(Time, AttemptId), Weak<dyn Timed>>,
-    by_id: foldhash::HashMap<AttemptId, Time>,
+    timetable: Timetable<Weak<dyn Timed>>,
     /// The time of the earliest alarm that is set, or `Time::NEVER` if there is none.
     alarm_time: Time,
 }
 
 impl Deadlines {
     pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
-        let entries = Entries { by_time: BTreeMap::new(), by_id: Default::default(), alarm_time: Time::NEVER };
+        let entries = Entries { timetable: Timetable::new(), alarm_time: Time::NEVER };
         Arc::new(Self { clock, entries: Mutex::new(entries) })
     }
 
     pub(crate) fn watch(self: &Arc<Self>, id: AttemptId, timed: Weak<dyn Timed>, deadline: Time) {
         let next_alarm = {
             let mut entries = lock(&self.entries);
-            entries.by_time.insert((deadline, id), timed);
-            entries.by_id.insert(id, deadline);
-            entries.claim_next_alarm()
+            entries.timetable.insert(id, deadline, timed);
+            entries.claim_alarm(deadline)
         };
         self.arm(next_alarm);
     }
 
     pub(crate) fn forget(&self, id: AttemptId) {
-        let mut entries = lock(&self.entries);
-        if let Some(at) = entries.by_id.remove(&id) {
-            entries.by_time.remove(&(at, id));
-        }
+        lock(&self.entries).timetable.remove(id);
     }
 
     /// Calls `expire` on every entry now.
     pub(crate) fn expire_all(&self) {
-        let by_time = {
-            let mut entries = lock(&self.entries);
-            entries.by_id.clear();
-            std::mem::take(&mut entries.by_time)
-        };
-        by_time.into_values().filter_map(|timed| timed.upgrade()).for_each(Timed::expire);
+        let all = lock(&self.entries).timetable.take_until(Time::NEVER);
+        all.into_iter().filter_map(|(_, _, timed)| timed.upgrade()).for_each(Timed::expire);
     }
 
-    /// Returns the requests that have been woken, but not polled since.
+    /// Returns the requests that have been woken, but not polled since, in a repeatable order.
     pub(crate) fn stalled(&self) -> Vec<Arc<dyn Timed>> {
-        let mut all: Vec<_> = lock(&self.entries).by_time.values().filter_map(Weak::upgrade).collect();
-        all.retain(|timed| timed.is_stalled());
-        all
+        let mut all: Vec<_> =
+            lock(&self.entries).timetable.values().filter_map(|(id, timed)| Some((id, timed.upgrade()?))).collect();
+        all.retain(|(_, timed)| timed.is_stalled());
+        all.sort_unstable_by_key(|(id, _)| *id);
+        all.into_iter().map(|(_, timed)| timed).collect()
     }
 
     fn arm(self: &Arc<Self>, at: Option<Time>) {
@@ -90,14 +88,14 @@ impl Deadlines {
 }
 
 impl Entries {
-    /// Records and returns the time for which the caller must set a new alarm. Returns `None` if there are no
-    /// deadlines, or if the current alarm is early enough.
-    fn claim_next_alarm(&mut self) -> Option<Time> {
-        let ((first, _), _) = self.by_time.first_key_value()?;
-        (*first < self.alarm_time).then(|| {
-            self.alarm_time = *first;
-            *first
-        })
+    /// Records and returns the time for which the caller must set a new alarm. Returns `None` if the current alarm is
+    /// early enough for this deadline.
+    fn claim_alarm(&mut self, deadline: Time) -> Option<Time> {
+        if deadline >= self.alarm_time {
+            return None;
+        }
+        self.alarm_time = deadline;
+        Some(deadline)
     }
 }
 
@@ -112,22 +110,17 @@ impl Wake for Deadlines {
                 return;
             }
             entries.alarm_time = Time::NEVER;
-            while let Some((&(at, id), _)) = entries.by_time.first_key_value() {
-                if at > now {
-                    break;
-                }
-                let Some((_, weak)) = entries.by_time.pop_first() else { break };
-                entries.by_id.remove(&id);
+            for (id, _, weak) in entries.timetable.take_until(now) {
                 let Some(timed) = weak.upgrade() else { continue };
                 let deadline = timed.deadline();
                 if deadline > now {
-                    entries.by_time.insert((deadline, id), weak);
-                    entries.by_id.insert(id, deadline);
+                    entries.timetable.insert(id, deadline, weak);
                 } else {
                     due.push(timed);
                 }
             }
-            entries.claim_next_alarm()
+            let earliest = entries.timetable.earliest();
+            entries.claim_alarm(earliest)
         };
         self.arm(next_alarm);
         for timed in due {

@@ -31,6 +31,8 @@ struct State {
     offered: usize,
     /// Whether such a waiter has been polled since [`Slots::has_moved`].
     has_moved: bool,
+    /// Whether only the admission's alarm makes offers.
+    is_paced: bool,
     waiting: BTreeMap<Rank, Waker>,
     next_number: u64,
     /// When a slot's request was last answered.
@@ -63,8 +65,14 @@ impl State {
     }
 }
 
-/// Offers the free slots to the first waiters.
-fn offer(mut state: MutexGuard<'_, State>) {
+/// Offers the free slots to the first waiters, unless the offers are paced.
+fn offer(state: MutexGuard<'_, State>) {
+    if !state.is_paced {
+        offer_now(state);
+    }
+}
+
+fn offer_now(mut state: MutexGuard<'_, State>) {
     let mut woken = Vec::new();
     while state.has_room()
         && let Some((_, waker)) = state.waiting.pop_first()
@@ -88,6 +96,7 @@ impl Slots {
             used: 0,
             offered: 0,
             has_moved: false,
+            is_paced: false,
             waiting: BTreeMap::new(),
             next_number: 0,
             last_answer: Time::ZERO,
@@ -184,7 +193,14 @@ impl Slots {
     pub(crate) fn offer_again(&self) {
         let mut state = lock(&self.0);
         state.offered = 0;
-        offer(state);
+        offer_now(state);
+    }
+
+    /// Offers the free slots. With `is_paced`, those that become free later wait for the next call.
+    pub(crate) fn pace(&self, is_paced: bool) {
+        let mut state = lock(&self.0);
+        state.is_paced = is_paced;
+        offer_now(state);
     }
 
     pub(crate) fn has_line(&self) -> bool {
@@ -340,6 +356,19 @@ mod tests {
         assert_eq!((poll(&mut second), poll(&mut late)), (Poll::Ready(true), Poll::Pending));
         slots.release(None, None);
         assert_eq!((poll(&mut third), poll(&mut late)), (Poll::Pending, Poll::Ready(true)));
+    }
+
+    #[test]
+    fn paced_slots_are_offered_only_at_the_next_pace() {
+        let slots = full();
+        let [mut first, mut second] = [1, 2].map(|since| waiter(&slots, false, since));
+        slots.pace(true);
+        slots.release(None, None);
+        assert_eq!(poll(&mut first), Poll::Pending);
+        slots.pace(false);
+        assert_eq!(poll(&mut first), Poll::Ready(true));
+        slots.release(None, None);
+        assert_eq!(poll(&mut second), Poll::Ready(true));
     }
 
     #[test]

@@ -21,6 +21,7 @@ use first_attempt::{FirstAttempt, UNDECIDED};
 use queued_wait::QueuedWait;
 use single_attempt::SingleAttempt;
 use time_limit::{Evidence, TimeLimit};
+use turn::Turn;
 
 pub(super) mod admit;
 pub(super) mod attempt;
@@ -29,6 +30,7 @@ mod queued_wait;
 pub(super) mod single_attempt;
 pub(super) mod task;
 pub(super) mod time_limit;
+pub(super) mod turn;
 
 /// How long an acquire waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,10 +63,16 @@ pub(crate) struct Arrival {
 }
 
 impl LockQueue {
-    /// Acquires the lock. Returns `None` if it was still taken when the wait ended.
-    pub(crate) async fn acquire(self: &Arc<Self>, wait: Wait, arrival: Arrival) -> Result<Option<Ownership>> {
+    /// Acquires the lock. Returns `None` if it was still taken when the wait ended. A caller that has a `turn` has
+    /// stood in line already.
+    pub(crate) async fn acquire(
+        self: &Arc<Self>,
+        wait: Wait,
+        arrival: Arrival,
+        turn: Option<Box<Turn>>,
+    ) -> Result<Option<Ownership>> {
         let mut call = self.metrics.call();
-        let answer = acquire(self, wait, arrival).await;
+        let answer = acquire(self, wait, arrival, turn).await;
         if let Err(error) = &answer
             && wait == Wait::No
             && !arrival.is_brief
@@ -77,15 +85,23 @@ impl LockQueue {
 }
 
 /// The steps that a free lock doesn't need are boxed. That keeps this future small, which is moved several times.
-async fn acquire(lock_queue: &Arc<LockQueue>, wait: Wait, arrival: Arrival) -> Result<Option<Ownership>> {
+async fn acquire(
+    lock_queue: &Arc<LockQueue>,
+    wait: Wait,
+    arrival: Arrival,
+    turn: Option<Box<Turn>>,
+) -> Result<Option<Ownership>> {
     let mut caller = Caller::new(lock_queue, wait, arrival)?;
 
     // Admitted: the caller takes a slot for its request, and stands in line if none is free.
-    if !caller.try_admit()? {
-        caller.slot = match Box::pin(lock_queue.admission().admit(caller.started, wait, arrival.is_brief)).await {
-            Err(_) if caller.is_timed_out_by_rival() => return Ok(None),
-            admitted => admitted?,
-        };
+    let admitted = match turn {
+        Some(turn) => caller.leave_line(turn.since, turn.admitted),
+        None if caller.try_admit()? => Ok(()),
+        None => Box::pin(caller.stand_in_line()).await,
+    };
+    match admitted {
+        Err(_) if caller.is_timed_out_by_rival() => return Ok(None),
+        admitted => admitted?,
     }
 
     // Uncontended: the caller makes one attempt itself, unless another task of this process is ahead.
@@ -179,6 +195,22 @@ impl<'a> Caller<'a> {
         }
         self.check_timer_and_io()?;
         Ok(false)
+    }
+
+    async fn stand_in_line(&mut self) -> Result<()> {
+        let admitted = self.lock_queue.admission().admit(self.started, self.wait, self.arrival.is_brief).await;
+        self.leave_line(self.started, admitted)
+    }
+
+    fn leave_line(&mut self, since: Time, admitted: Result<Option<AttemptSlot>>) -> Result<()> {
+        self.started = since;
+        self.slot = admitted?;
+        if let Some(slot) = &self.slot
+            && let Some(cause) = self.lock_queue.admission().check_time_left(slot, self.started, self.wait)?
+        {
+            self.lock_queue.contention().note_failure(cause);
+        }
+        Ok(())
     }
 
     /// Returns whether a wait has reached its timeout, and the lock was taken in that time.

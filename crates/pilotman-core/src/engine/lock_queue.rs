@@ -72,7 +72,7 @@ impl LockQueue {
     pub(super) fn new(spec: Arc<Spec>, name_state: Arc<SharedNameState>, engine: &Arc<Engine>) -> Self {
         let place = name_state.lock().open(spec.target.primitive);
         Self {
-            metrics: LockMetrics::new(engine.kind, &spec),
+            metrics: LockMetrics::new(engine.kind, &spec.target),
             queue: Mutex::new(Queue::new(spec.target.primitive.limit(), engine.capabilities.waiting == Waiting::Queue)),
             spec,
             name_state,
@@ -154,7 +154,7 @@ impl LockQueue {
 
     /// Adds the names of the lock and the backend to an error.
     pub(super) fn add_context(&self, error: Error) -> Error {
-        error.with_lock(self.spec.target.name.as_str()).with_backend(self.engine.kind)
+        self.engine.add_context(&self.spec.target.name, error)
     }
 
     /// Returns how long an attempt waits for the program's pool: until the first waiter's timeout, or for a lease.

@@ -9,7 +9,8 @@
 //!
 //! # An acquire
 //!
-//! 1. [`Engine::lock_queue`] looks up the lock's queue in the [registry].
+//! 1. [`Engine::lock_queue`] looks up the lock's queue in the [registry], or prepares the lock. If there is a line, a
+//!    caller that waits [stands in it](acquire::turn) first.
 //! 2. [`LockQueue::acquire`] takes a slot from the [admission], and reserves the right to ask the backend if no other
 //!    task is ahead ([`queue::Queue::reserve`]).
 //! 3. The caller makes one attempt, on the route that the [adapter] chooses: a system call (`attempt_locally`), a
@@ -201,26 +202,44 @@ impl Engine {
     }
 
     /// Returns the lock queue for this target and these options, creating it if necessary.
-    pub(crate) fn lock_queue(self: &Arc<Self>, target: Target, mut options: LockOptions) -> Result<Arc<LockQueue>> {
-        options.operation_timeout = options
-            .operation_timeout
-            .or(self.operation_timeout)
-            .or_else(|| self.capabilities.timeout_for(options.lease));
-        let key = (target, options);
+    pub(crate) fn lock_queue(self: &Arc<Self>, target: Target, options: LockOptions) -> Result<Arc<LockQueue>> {
+        let key = (target, self.with_default_timeout(options));
         if let Some(lock_queue) = self.registry.get(self, &key) {
             return Ok(lock_queue);
         }
         let (target, options) = key;
-        let add_context = |error: Error| error.with_lock(target.name.as_str()).with_backend(self.kind);
+        self.check_support(&target, &options)?;
+        let prepared =
+            self.backend.prepare(&target, &options).map_err(|error| self.add_context(&target.name, error))?;
+        let lease = self.lease_for(&options);
+        Ok(self.registry.insert(self, &Arc::new(Spec { target, options, lease, prepared })))
+    }
+
+    fn with_default_timeout(&self, mut options: LockOptions) -> LockOptions {
+        options.operation_timeout = options
+            .operation_timeout
+            .or(self.operation_timeout)
+            .or_else(|| self.capabilities.timeout_for(options.lease));
+        options
+    }
+
+    fn lease_for(&self, options: &LockOptions) -> Option<Duration> {
+        self.capabilities.lease.and_then(|bounds| options.lease.or(bounds.default))
+    }
+
+    /// Fails if the backend has no such lock, or can't follow its options.
+    fn check_support(&self, target: &Target, options: &LockOptions) -> Result<()> {
         if !self.capabilities.supports(target.primitive)
             && let Some(error) = self.backend.unsupported(target.primitive)
         {
-            return Err(add_context(error));
+            return Err(self.add_context(&target.name, error));
         }
-        self.capabilities.check(&target, &options).map_err(add_context)?;
-        let prepared = self.backend.prepare(&target, &options).map_err(add_context)?;
-        let lease = self.capabilities.lease.and_then(|bounds| options.lease.or(bounds.default));
-        Ok(self.registry.insert(self, &Arc::new(Spec { target, options, lease, prepared })))
+        self.capabilities.check(target, options).map_err(|error| self.add_context(&target.name, error))
+    }
+
+    /// Adds the names of the lock and the backend to an error.
+    fn add_context(&self, name: &Name, error: Error) -> Error {
+        error.with_lock(name.as_str()).with_backend(self.kind)
     }
 
     /// Fails with `Closed` if this process is a forked child.

@@ -242,7 +242,7 @@ impl AcquireAll {
         let mut answers: Vec<_> = group.iter().map(|_| None).collect();
         {
             let arrival = Arrival { is_brief: self.wait == Wait::No, is_admitted: true };
-            let attempt = async |lock: &Lock| lock.lock_queue()?.acquire(Wait::No, arrival).await;
+            let attempt = async |lock: &Lock| lock.lock_queue()?.acquire(Wait::No, arrival, None).await;
             let mut attempts: Vec<_> = group.iter().map(|index| Box::pin(attempt(&self.locks[*index]))).collect();
             let all = poll_fn(|cx| {
                 for (attempt, answer) in attempts.iter_mut().zip(&mut answers).filter(|(_, answer)| answer.is_none()) {

@@ -183,12 +183,20 @@ impl Lock {
 
     /// Implements all acquire methods. Returns `None` if the lock is taken.
     pub(crate) async fn acquire_ownership(&self, wait: Wait) -> Result<Option<Ownership>> {
-        self.lock_queue()?.acquire(wait, Arrival { is_brief: wait == Wait::No, is_admitted: false }).await
+        // A single attempt needs its lock queue at once, because that may show a holder without any request.
+        let turn = if wait != Wait::No && self.lock_queue.get().is_none() && self.engine.has_line() {
+            let target = self.target()?;
+            Some(Box::pin(self.engine.wait_for_turn(target, &self.options, wait)).await?)
+        } else {
+            None
+        };
+        self.lock_queue()?.acquire(wait, Arrival { is_brief: wait == Wait::No, is_admitted: false }, turn).await
     }
 
     /// Makes one attempt. Unlike [`Self::try_acquire`], it waits its turn behind the other work of this process.
     pub(super) async fn attempt_in_turn(&self) -> Result<Option<Guard>> {
-        Ok(self.lock_queue()?.acquire(Wait::No, Arrival { is_brief: false, is_admitted: false }).await?.map(Guard))
+        let arrival = Arrival { is_brief: false, is_admitted: false };
+        Ok(self.lock_queue()?.acquire(Wait::No, arrival, None).await?.map(Guard))
     }
 
     pub(crate) fn timed_out(&self, limit: Option<Duration>) -> Error {

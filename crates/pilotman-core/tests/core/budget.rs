@@ -2,7 +2,7 @@
 
 mod all;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::Waker;
 use std::time::Duration;
@@ -51,6 +51,8 @@ struct Server {
     reports: bool,
     batch_size: Option<usize>,
     pipelines_attempts: bool,
+    bounds_attempts: bool,
+    prepared: AtomicUsize,
     /// If present, attempts take turns on this connection.
     connection: Option<tokio::sync::Mutex<()>>,
     min_poll_interval: Option<Duration>,
@@ -89,6 +91,7 @@ impl Backend for Slow {
         capabilities.waiting = Waiting::Poll;
         capabilities.batch_size = self.1.batch_size;
         capabilities.pipelines_attempts = self.1.pipelines_attempts;
+        capabilities.bounds_attempts = self.1.bounds_attempts;
         capabilities.min_poll_interval = self.1.min_poll_interval;
         capabilities.yield_pause = self.1.yield_pause;
         capabilities
@@ -100,6 +103,7 @@ impl Backend for Slow {
     }
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
+        self.1.prepared.fetch_add(1, Ordering::SeqCst);
         self.0.prepare(target, options)
     }
 
@@ -192,6 +196,28 @@ async fn option_raises_the_timeout() {
     assert_eq!(server.environment.lock().unwrap().as_ref().unwrap().operation_timeout(), 4 * SECOND);
     let guard = locks.with_options(LockOptions::default()).mutex("a").try_acquire().await.unwrap().unwrap();
     guard.release().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_is_prepared_once_its_caller_is_admitted() {
+    const SLOTS: usize = 64;
+    let server = Server { round_trip: SECOND / 10, bounds_attempts: true, ..Server::default() };
+    let (locks, server) = open(server, LockOptions::default());
+    let mut crowd = tokio::task::JoinSet::new();
+    for name in names(300) {
+        let mutex = locks.mutex(name);
+        crowd.spawn(async move { mutex.acquire().await.unwrap() });
+    }
+    sleep(SECOND / 20).await;
+    // The first caller without a slot has found no line yet.
+    assert_eq!(server.prepared.load(Ordering::SeqCst), SLOTS + 1);
+
+    let start = Instant::now();
+    let error = locks.with_options(timeout(Duration::ZERO)).mutex("bad").acquire().await.unwrap_err();
+    assert_eq!((error.kind(), start.elapsed()), (ErrorKind::Misconfigured, Duration::ZERO));
+
+    crowd.join_all().await;
+    assert_eq!(server.prepared.load(Ordering::SeqCst), 300);
 }
 
 #[tokio::test(start_paused = true)]

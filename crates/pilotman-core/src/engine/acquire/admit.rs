@@ -6,31 +6,42 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use crate::backend::operation_timeout;
 use crate::calls::admission::{Admission, AttemptSlot};
 use crate::calls::budget::{Latest, MAX_TIMEOUTS};
 use crate::clock::Time;
-use crate::engine::{LockQueue, Wait, closed_during_wait};
+use crate::engine::{Engine, LockQueue, Wait, closed_during_wait};
 use crate::select::until;
-use crate::{Error, Result};
+use crate::{Error, LockOptions, Name, Result};
 
 /// The admission, as the callers of one lock use it. On a backend without a server, there is none, and nobody gets or
 /// needs a slot.
 #[derive(Clone, Copy)]
 pub(crate) struct LockAdmission<'a> {
-    lock_queue: &'a LockQueue,
+    engine: &'a Engine,
+    name: &'a Name,
+    timeout: Duration,
+    retries_unreachable: bool,
 }
 
 impl<'a> LockAdmission<'a> {
     pub(crate) fn of(lock_queue: &'a LockQueue) -> Self {
-        Self { lock_queue }
+        let LockQueue { engine, spec, .. } = lock_queue;
+        Self {
+            engine,
+            name: &spec.target.name,
+            timeout: spec.operation_timeout(),
+            retries_unreachable: spec.options.retry_unreachable,
+        }
+    }
+
+    pub(super) fn unprepared(engine: &'a Engine, name: &'a Name, options: &LockOptions) -> Self {
+        let timeout = operation_timeout(options.operation_timeout, engine.lease_for(options));
+        Self { engine, name, timeout, retries_unreachable: options.retry_unreachable }
     }
 
     fn shared(self) -> Option<&'a Arc<Admission>> {
-        self.lock_queue.engine.admission.as_ref()
-    }
-
-    fn timeout(self) -> Duration {
-        self.lock_queue.spec.operation_timeout()
+        self.engine.admission.as_ref()
     }
 
     /// Takes a slot if one is free and nobody waits.
@@ -39,14 +50,14 @@ impl<'a> LockAdmission<'a> {
         if !admission.slots.try_take() {
             return None;
         }
-        Some(AttemptSlot::new(admission, since, now, self.timeout()))
+        Some(AttemptSlot::new(admission, since, now, self.timeout))
     }
 
     /// Returns a slot for a caller that has had one, and goes on with another request. It doesn't stand in line twice.
     pub(crate) fn readmit(self, since: Time, now: Time) -> Option<AttemptSlot> {
         let admission = self.shared()?;
         admission.slots.overbook();
-        Some(AttemptSlot::new(admission, since, now, self.timeout()))
+        Some(AttemptSlot::new(admission, since, now, self.timeout))
     }
 
     /// Waits for a slot, on behalf of a caller that arrived at `since`. Returns `None` if the backend needs none.
@@ -55,17 +66,17 @@ impl<'a> LockAdmission<'a> {
     /// until their timeout, or until an earlier attempt [finds the server silent](Self::report_silence).
     pub(crate) async fn admit(self, since: Time, wait: Wait, is_brief: bool) -> Result<Option<AttemptSlot>> {
         let Some(admission) = self.shared() else { return Ok(None) };
-        let engine = &*self.lock_queue.engine;
+        let engine = self.engine;
         // Connecting has a time limit of its own, so a brief call's limit counts from its end.
         let connecting = Latest::default();
         let deadline = || match wait {
             Wait::For(limit) => since.after(limit),
             _ if is_brief => {
                 if engine.backend.ready().is_some() {
-                    let latest = since.after(self.timeout().saturating_mul(MAX_TIMEOUTS));
+                    let latest = since.after(self.timeout.saturating_mul(MAX_TIMEOUTS));
                     connecting.advance(engine.clock.now().min(latest));
                 }
-                admission.brief_deadline(since.max(connecting.get()), self.timeout())
+                admission.brief_deadline(since.max(connecting.get()), self.timeout)
             }
             Wait::No | Wait::Forever => Time::NEVER,
         };
@@ -81,41 +92,43 @@ impl<'a> LockAdmission<'a> {
             });
             match until(&engine.clock, deadline, is_admitted).await {
                 Some(true) => {
-                    break AttemptSlot::new(admission, since.max(connecting.get()), engine.clock.now(), self.timeout());
+                    break AttemptSlot::new(admission, since.max(connecting.get()), engine.clock.now(), self.timeout);
                 }
-                _ if engine.is_closed() => return Err(self.lock_queue.add_context(closed_during_wait())),
+                _ if engine.is_closed() => return Err(self.engine.add_context(self.name, closed_during_wait())),
                 // The caller was turned away because the server is silent, but has asked to keep trying.
-                Some(false) if wait != Wait::No && self.lock_queue.spec.options.retry_unreachable => {}
+                Some(false) if wait != Wait::No && self.retries_unreachable => {}
                 Some(false) | None => return Err(self.line_error(admission, since)),
             }
         };
         engine.check_open()?;
-        if is_brief && slot.follows_silence(self.timeout()) {
+        if is_brief && slot.follows_silence(self.timeout) {
             return Err(self.line_error(admission, since));
         }
-        if let Wait::For(limit) = wait
-            && slot.admitted.since(since) > limit / 2
-        {
-            // The line has taken most of the wait, so it is the cause if the wait ends without an answer.
-            let error = self.line_error(admission, since);
-            if slot.is_too_late(since, limit) {
-                return Err(error);
-            }
-            self.lock_queue.contention().note_failure(error);
-        }
         Ok(Some(slot))
+    }
+
+    /// If the line has taken most of a wait, it is the cause if that wait ends without an answer. Returns that cause.
+    /// Fails with it if the answer would come too late.
+    pub(super) fn check_time_left(self, slot: &AttemptSlot, since: Time, wait: Wait) -> Result<Option<Error>> {
+        let Some(admission) = self.shared() else { return Ok(None) };
+        let Wait::For(limit) = wait else { return Ok(None) };
+        if slot.admitted.since(since) <= limit / 2 {
+            return Ok(None);
+        }
+        let error = self.line_error(admission, since);
+        if slot.is_too_late(since, limit) { Err(error) } else { Ok(Some(error)) }
     }
 
     /// Returns the error for a wait since `since` that has run out of time, if this process has a bottleneck.
     pub(crate) fn bottleneck(self, since: Time) -> Option<Error> {
         let admission = self.shared()?;
-        let has_bottleneck = admission.slots.has_line() || self.lock_queue.engine.pace.is_waiting_for_pool();
+        let has_bottleneck = admission.slots.has_line() || self.engine.pace.is_waiting_for_pool();
         has_bottleneck.then(|| self.line_error(admission, since))
     }
 
     fn line_error(self, admission: &Admission, since: Time) -> Error {
-        let error = self.lock_queue.engine.pace.queue_error(since, admission.slots.last_answer(), self.timeout());
-        self.lock_queue.add_context(error)
+        let error = self.engine.pace.queue_error(since, admission.slots.last_answer(), self.timeout);
+        self.engine.add_context(self.name, error)
     }
 
     /// Reports an attempt that has failed for its callers. Those in line share its fate if the server is silent.
@@ -123,7 +136,7 @@ impl<'a> LockAdmission<'a> {
         if let Some(admission) = self.shared()
             && error.is_outage()
         {
-            admission.slots.turn_away(self.lock_queue.engine.clock.now(), self.timeout());
+            admission.slots.turn_away(self.engine.clock.now(), self.timeout);
         }
     }
 }

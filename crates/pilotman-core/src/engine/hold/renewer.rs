@@ -10,8 +10,9 @@ use tokio::sync::Notify;
 use tracing::Instrument;
 
 use crate::Result;
-use crate::backend::{AttemptId, Renewal};
+use crate::backend::Renewal;
 use crate::calls::budget::CallKind;
+use crate::calls::timetable::Timetable;
 use crate::clock::{Sleep, Time};
 use crate::engine::route::batches::Batches;
 use crate::engine::{Engine, Hold};
@@ -36,9 +37,7 @@ pub(crate) struct Renewer {
 }
 
 struct Schedule {
-    holds: BTreeMap<(Time, AttemptId), Weak<Hold>>,
-    /// The time at which each hold is due. It is needed to look up the hold in `holds`.
-    times: foldhash::HashMap<AttemptId, Time>,
+    holds: Timetable<Weak<Hold>>,
     /// When the loop wakes next.
     asleep_until: Time,
 }
@@ -47,7 +46,7 @@ impl Renewer {
     pub(crate) fn new(engine: Weak<Engine>) -> Arc<Self> {
         Arc::new(Self {
             engine,
-            due: Mutex::new(Schedule { holds: BTreeMap::new(), times: Default::default(), asleep_until: Time::ZERO }),
+            due: Mutex::new(Schedule { holds: Timetable::new(), asleep_until: Time::ZERO }),
             wake_loop: Notify::new(),
             running: AtomicBool::new(false),
             ended: AtomicBool::new(false),
@@ -58,10 +57,7 @@ impl Renewer {
     pub(crate) fn schedule(self: &Arc<Self>, hold: &Arc<Hold>, at: Time) {
         {
             let mut due = lock(&self.due);
-            if let Some(scheduled_at) = due.times.insert(hold.id(), at) {
-                due.holds.remove(&(scheduled_at, hold.id()));
-            }
-            due.holds.insert((at, hold.id()), Arc::downgrade(hold));
+            due.holds.insert(hold.id(), at, Arc::downgrade(hold));
             if at < due.asleep_until {
                 self.wake_loop.notify_one();
             }
@@ -85,23 +81,19 @@ impl Renewer {
     /// Makes all renewals due now, earliest deadline first.
     pub(crate) fn renew_all_now(&self, now: Time) {
         let mut due = lock(&self.due);
-        let mut holds: Vec<_> = std::mem::take(&mut due.holds).into_iter().collect();
+        let mut holds = due.holds.take_until(Time::NEVER);
         let deadline = |hold: &Weak<Hold>| hold.upgrade().map_or(Time::NEVER, |hold| hold.lease.deadline());
-        holds.sort_by_cached_key(|(_, hold)| deadline(hold));
-        for (rank, ((scheduled_at, id), hold)) in holds.into_iter().enumerate() {
+        holds.sort_by_cached_key(|(_, _, hold)| deadline(hold));
+        for (rank, (id, scheduled_at, hold)) in holds.into_iter().enumerate() {
             // Nanosecond offsets preserve the order.
             let at = scheduled_at.min(now.after(Duration::from_nanos(rank as u64)));
-            due.times.insert(id, at);
-            due.holds.insert((at, id), hold);
+            due.holds.insert(id, at, hold);
         }
         self.wake_loop.notify_one();
     }
 
     pub(crate) fn forget(&self, hold: &Hold) {
-        let mut due = lock(&self.due);
-        if let Some(at) = due.times.remove(&hold.id()) {
-            due.holds.remove(&(at, hold.id()));
-        }
+        lock(&self.due).holds.remove(hold.id());
     }
 
     async fn renew_due_and_sleep(&self, clock: &Arc<dyn crate::clock::Clock>) {
@@ -124,29 +116,27 @@ impl Renewer {
         let mut batches: BTreeMap<Duration, Vec<Arc<Hold>>> = BTreeMap::new();
         let mut due = lock(&self.due);
         let mut taken = Vec::new();
-        let is_any_due = due.holds.first_key_value().is_some_and(|((at, _), _)| *at <= now);
-        if is_any_due {
-            for (&(at, id), weak) in &due.holds {
+        if due.holds.earliest() <= now {
+            for (&(at, id), weak) in due.holds.in_order() {
                 let Some(hold) = weak.upgrade() else {
-                    taken.push((at, id));
+                    taken.push(id);
                     continue;
                 };
                 let Some(lease) = hold.lock_queue().spec.lease else { continue };
                 if at > now.after(lease / 30) || taken.len() >= MAX_BATCH_SIZE {
                     break;
                 }
-                taken.push((at, id));
+                taken.push(id);
                 if hold.lease.is_live() {
                     batches.entry(lease).or_default().push(hold);
                 }
             }
         }
         let is_full = taken.len() >= MAX_BATCH_SIZE;
-        for (at, id) in taken {
-            due.holds.remove(&(at, id));
-            due.times.remove(&id);
+        for id in taken {
+            due.holds.remove(id);
         }
-        let next = due.holds.first_key_value().map_or(Time::NEVER, |((at, _), _)| *at);
+        let next = due.holds.earliest();
         let next = if is_full { next.max(now.after(BATCH_INTERVAL)) } else { next };
         due.asleep_until = next;
         (batches, next)

@@ -96,13 +96,10 @@ impl Engine {
 
 impl<C> DirectRequest<C> {
     fn begin_poll(&self, waker: &Waker) {
-        let is_known = lock(&self.task).as_ref().is_some_and(|task| task.will_wake(waker));
-        if !is_known {
-            // Wakers run arbitrary code, so never clone or drop one under the mutex.
-            let waker = waker.clone();
-            let replaced = lock(&self.task).replace(waker);
-            drop(replaced);
-        }
+        // Wakers run arbitrary code, so never clone or drop one under the mutex.
+        let waker = waker.clone();
+        let replaced = lock(&self.task).replace(waker);
+        drop(replaced);
         self.is_woken.store(false, Ordering::Release);
     }
 
@@ -163,6 +160,10 @@ impl<C: Send> Timed for DirectRequest<C> {
 
     fn is_stalled(&self) -> bool {
         self.is_woken.load(Ordering::Acquire)
+    }
+
+    fn is_slow(&self, now: Time) -> bool {
+        self.call.is_slow(now)
     }
 
     fn free_slot(&self) -> bool {
