@@ -58,11 +58,10 @@ impl KeyFormat {
     /// The key of the lock itself.
     pub(crate) fn lock(&self, name: &str) -> String {
         let Self { prefix, suffix } = self;
-        match [name, suffix].concat() {
-            // Escape a name that would otherwise collide with internal keys.
-            rest if rest.starts_with(INTERNAL) => format!("{prefix}{INTERNAL}name:{rest}"),
-            rest => [prefix, rest.as_str()].concat(),
-        }
+        let key = [prefix, name, suffix].concat();
+        let rest = &key[prefix.len()..];
+        // Escape a name that would otherwise collide with internal keys.
+        if rest.starts_with(INTERNAL) { format!("{prefix}{INTERNAL}name:{rest}") } else { key }
     }
 
     /// Returns the text before the placeholder.
@@ -227,19 +226,17 @@ impl Keys {
     fn on_quorum(self, format: &KeyFormat) -> Self {
         let keys = self;
         let internal = format.internal_prefix();
-        let kind_and_name = |key: &str| {
-            key.strip_prefix(&internal).and_then(|key| key.split_once(':')).map_or("", |(_, rest)| rest).to_owned()
-        };
-        let rest = kind_and_name(&keys.queue);
+        let kind_and_name =
+            keys.queue.strip_prefix(&internal).and_then(|key| key.strip_prefix("queue:")).unwrap_or_default();
         let details = match keys.details.strip_prefix(&internal).and_then(|key| key.strip_prefix("free:")) {
-            Some(tagged) => format!("{internal}quorum:free:{tagged}"),
+            Some(tagged) => [&internal, "quorum:free:", tagged].concat(),
             None => keys.details,
         };
         Self {
             details,
-            queue: format!("{internal}quorum:queue:{rest}"),
-            waiters: format!("{internal}quorum:waiters:{rest}"),
-            counter: format!("{internal}quorum:token:{rest}"),
+            queue: [&internal, "quorum:queue:", kind_and_name].concat(),
+            waiters: [&internal, "quorum:waiters:", kind_and_name].concat(),
+            counter: [&internal, "quorum:token:", kind_and_name].concat(),
             ..keys
         }
     }

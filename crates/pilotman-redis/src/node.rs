@@ -297,6 +297,11 @@ impl Node {
         if let Some(live) = self.current() {
             return Ok(live);
         }
+        // Boxed, because every request's future would contain it.
+        Box::pin(self.next_connection()).await
+    }
+
+    async fn next_connection(self: &Arc<Self>) -> Result<Arc<Live>> {
         let mut outcome = self.start_connecting()?;
         loop {
             if let Some(result) = outcome.borrow_and_update().clone() {
@@ -412,7 +417,7 @@ impl Node {
     /// Sends a plain command.
     pub(crate) async fn command(self: &Arc<Self>, cmd: &Cmd) -> Result<Value> {
         let live = self.live().await?;
-        match self.send(&live, 0, cmd).await {
+        match Box::pin(self.send(&live, 0, cmd)).await {
             Ok(value) => Ok(value),
             Err(error) => {
                 if failure::is_broken(&error) {

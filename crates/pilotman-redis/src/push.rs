@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 
+use arrayvec::ArrayString;
 use pilotman_core::backend::AttemptId;
 use redis::{PushInfo, PushKind, Value};
 use tokio::sync::Notify;
@@ -109,21 +110,36 @@ impl Pushes {
 pub(crate) const ID_PREFIX: &str = "pm:";
 pub(crate) const QUORUM_ID_PREFIX: &str = "pq:";
 
+/// The name under which a hold is stored. It has room for a mode, a prefix and the attempt's id.
+pub(crate) type HoldId = ArrayString<40>;
+
+/// Returns the name of a hold on a lock that can have several holders.
+pub(crate) fn with_mode(mode: char, id: &HoldId) -> HoldId {
+    let mut text = HoldId::new();
+    text.push(mode);
+    text.push(':');
+    text.push_str(id);
+    text
+}
+
 /// Formats an attempt id for the scripts.
-pub(crate) fn format_id(id: AttemptId) -> String {
+pub(crate) fn format_id(id: AttemptId) -> HoldId {
     with_prefix(ID_PREFIX, id)
 }
 
 /// Formats an attempt id for the quorum scripts. Single-node clients treat it as another program's id.
-pub(crate) fn format_quorum_id(id: AttemptId) -> String {
+pub(crate) fn format_quorum_id(id: AttemptId) -> HoldId {
     with_prefix(QUORUM_ID_PREFIX, id)
 }
 
 /// Equals `format!("{prefix}{id}")`, which would be a twentieth of the work of a request.
-fn with_prefix(prefix: &str, id: AttemptId) -> String {
+fn with_prefix(prefix: &str, id: AttemptId) -> HoldId {
     let digit = |nibble: u8| nibble + if nibble < 10 { b'0' } else { b'a' - 10 };
     let digits = id.0.to_be_bytes().map(|byte| [digit(byte >> 4), digit(byte & 15)]);
-    [prefix, str::from_utf8(digits.as_flattened()).expect("hex digits are ASCII")].concat()
+    let mut text = HoldId::new();
+    text.push_str(prefix);
+    text.push_str(str::from_utf8(digits.as_flattened()).expect("hex digits are ASCII"));
+    text
 }
 
 /// Parses an attempt id from a script.
@@ -179,7 +195,7 @@ mod tests {
     proptest! {
         #[test]
         fn ids_have_32_hex_digits(bits in any::<u128>(), shift in 0..128u32) {
-            prop_assert_eq!(format_id(AttemptId(bits >> shift)), format!("pm:{:032x}", bits >> shift));
+            prop_assert_eq!(format_id(AttemptId(bits >> shift)).to_string(), format!("pm:{:032x}", bits >> shift));
         }
 
         #[test]

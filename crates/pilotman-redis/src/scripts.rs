@@ -1,7 +1,8 @@
 //! The atomic server-side scripts. Each is a `.lua` file in `scripts/`, with its helper code prepended.
 
-use std::ops::Deref;
 use std::sync::{LazyLock, OnceLock};
+
+use arrayvec::ArrayVec;
 
 /// One script and the hash by which a server knows it.
 #[derive(Debug)]
@@ -75,35 +76,7 @@ impl Script {
 }
 
 /// Up to `N` keys or arguments of a script, without an allocation.
-pub(crate) struct ScriptWords<'a, const N: usize> {
-    words: [&'a str; N],
-    len: usize,
-}
-
-impl<'a, const N: usize> Extend<&'a str> for ScriptWords<'a, N> {
-    fn extend<I: IntoIterator<Item = &'a str>>(&mut self, words: I) {
-        for word in words {
-            self.words[self.len] = word;
-            self.len += 1;
-        }
-    }
-}
-
-impl<'a, const N: usize> FromIterator<&'a str> for ScriptWords<'a, N> {
-    fn from_iter<I: IntoIterator<Item = &'a str>>(words: I) -> Self {
-        let mut all = Self { words: [""; N], len: 0 };
-        all.extend(words);
-        all
-    }
-}
-
-impl<'a, const N: usize> Deref for ScriptWords<'a, N> {
-    type Target = [&'a str];
-
-    fn deref(&self) -> &Self::Target {
-        &self.words[..self.len]
-    }
-}
+pub(crate) type ScriptWords<'a, const N: usize> = ArrayVec<&'a str, N>;
 
 /// Formats the value of a mutex for display.
 pub(crate) const SHOWN: &str = include_str!("scripts/shown.lua");

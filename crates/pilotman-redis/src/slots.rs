@@ -27,7 +27,7 @@ pub(crate) fn tagged(key: &str) -> String {
     match hashed_part(key) {
         // An inner brace would end the tag early, so use a substitute tag with the same slot.
         part if part.contains('}') => format!("{{{}}}:{key}", tag(slot(key))),
-        part if part.len() == key.len() => format!("{{{key}}}"),
+        part if part.len() == key.len() => ["{", key, "}"].concat(),
         part => format!("{{{part}}}:{key}"),
     }
 }

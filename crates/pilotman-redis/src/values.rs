@@ -2,11 +2,22 @@
 
 use std::time::Duration;
 
+use arrayvec::ArrayString;
 use redis::Value;
 
 /// Returns the duration in whole milliseconds, but at least 1.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).max(1)
+}
+
+/// The digits of a `u64`.
+pub(crate) type Decimal = ArrayString<20>;
+
+/// Equals `number.to_string()`, without an allocation.
+pub(crate) fn decimal(number: u64) -> Decimal {
+    let mut digits = Decimal::new();
+    digits.push_str(itoa::Buffer::new().format(number));
+    digits
 }
 
 /// Parses an integer reply or a decimal string.

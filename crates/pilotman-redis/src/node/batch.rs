@@ -26,14 +26,46 @@ pub(super) struct Batch {
     pub(super) script: &'static BatchScript,
     /// The number of keys and arguments in one request.
     columns: usize,
-    /// The keys and arguments, request by request. A shared one is empty in all but the first request.
-    bytes: Vec<u8>,
-    /// Where each key or argument starts in `bytes`, and where the last ends.
-    bounds: Vec<usize>,
+    /// The keys and arguments that all requests share.
+    shared: Columns,
+    /// The others, request by request.
+    own: Columns,
     /// The checksums of the locks' keys. A collision only makes a batch smaller.
     locks: Vec<u16>,
     /// Each request's number, and its caller.
     pub(super) callers: Vec<(usize, ReplySender)>,
+}
+
+/// Some of the keys and arguments of one or more calls, in one buffer.
+struct Columns {
+    /// Their positions in a call.
+    positions: Vec<usize>,
+    bytes: Vec<u8>,
+    /// Where each word starts in `bytes`, and where the last ends.
+    bounds: Vec<usize>,
+}
+
+impl Columns {
+    fn new(positions: Vec<usize>, expected_calls: usize) -> Self {
+        const TYPICAL_WORD_BYTES: usize = 48;
+        let words = expected_calls * positions.len();
+        let mut bounds = Vec::with_capacity(words + 1);
+        bounds.push(0);
+        Self { positions, bytes: Vec::with_capacity(words * TYPICAL_WORD_BYTES), bounds }
+    }
+
+    fn push(&mut self, call: &ScriptCall<'_>) {
+        for position in &self.positions {
+            self.bytes.extend_from_slice(call.word(*position));
+            self.bounds.push(self.bytes.len());
+        }
+    }
+
+    /// Returns a request's word at the `nth` of the positions.
+    fn word(&self, request: usize, nth: usize) -> &[u8] {
+        let index = request * self.positions.len() + nth;
+        &self.bytes[self.bounds[index]..self.bounds[index + 1]]
+    }
 }
 
 /// Adds a request to the last batch that it may join, or to a new one.
@@ -46,42 +78,36 @@ pub(super) fn add(queue: &mut Vec<BatchPart>, script: &'static BatchScript, call
     if let Some(batch) = joinable.find(|batch| batch.accepts(script, call)) {
         return batch.push(lock, call, reply);
     }
-    let mut batch = Batch::new(script, call.words().count());
+    let mut batch = Batch::new(script, call);
     batch.push(lock, call, reply);
     queue.push(BatchPart::Batch(batch));
 }
 
 impl Batch {
-    fn new(script: &'static BatchScript, columns: usize) -> Self {
+    /// Creates an empty batch for requests like this one.
+    fn new(script: &'static BatchScript, call: &ScriptCall<'_>) -> Self {
         /// The requests in a typical batch.
         const ROOM: usize = 16;
-        let mut bounds = Vec::with_capacity(ROOM * columns + 1);
-        bounds.push(0);
+        let columns = call.columns();
+        let (shared, own) = (0..columns).partition(|column| script.is_shared(*column));
+        let mut shared = Columns::new(shared, 1);
+        shared.push(call);
         let locks = Vec::with_capacity(ROOM);
         let callers = Vec::with_capacity(ROOM);
-        Self { script, columns, bytes: Vec::with_capacity(ROOM * 256), bounds, locks, callers }
-    }
-
-    fn word(&self, request: usize, column: usize) -> &[u8] {
-        let index = request * self.columns + column;
-        &self.bytes[self.bounds[index]..self.bounds[index + 1]]
+        Self { script, columns, shared, own: Columns::new(own, ROOM), locks, callers }
     }
 
     fn accepts(&self, script: &BatchScript, call: &ScriptCall<'_>) -> bool {
+        let is_same = |(nth, position): (usize, &usize)| call.word(*position) == self.shared.word(0, nth);
         std::ptr::eq(script, self.script)
             && self.locks.len() < MAX_REQUESTS
-            && call.words().count() == self.columns
-            && call.words().enumerate().all(|(column, word)| !script.is_shared(column) || word == self.word(0, column))
+            && call.columns() == self.columns
+            && self.shared.positions.iter().enumerate().all(is_same)
     }
 
     fn push(&mut self, lock: u16, call: &ScriptCall<'_>, reply: ReplySender) {
         let request = self.locks.len();
-        for (column, word) in call.words().enumerate() {
-            if request == 0 || !self.script.is_shared(column) {
-                self.bytes.extend_from_slice(word);
-            }
-            self.bounds.push(self.bytes.len());
-        }
+        self.own.push(call);
         self.locks.push(lock);
         self.callers.push((request, reply));
     }
@@ -90,14 +116,17 @@ impl Batch {
     /// request, that is also the order of its own script.
     pub(super) fn command(&self, name: &str, script: &str) -> Cmd {
         let values_in = |column| if self.script.is_shared(column) { 1 } else { self.callers.len() };
-        let mut cmd = Cmd::with_capacity(self.bounds.len() + 3, self.bytes.len() + 64);
+        let words = self.shared.bounds.len() + self.own.bounds.len();
+        let mut cmd = Cmd::with_capacity(words + 3, self.shared.bytes.len() + self.own.bytes.len() + 64);
         cmd.arg(name).arg(script).arg((0..self.script.key_count).map(values_in).sum::<usize>());
+        let mut shared_so_far = 0;
         for column in 0..self.columns {
             if self.script.is_shared(column) {
-                cmd.arg(self.word(0, column));
+                cmd.arg(self.shared.word(0, shared_so_far));
+                shared_so_far += 1;
             } else {
                 for (request, _) in &self.callers {
-                    cmd.arg(self.word(*request, column));
+                    cmd.arg(self.own.word(*request, column - shared_so_far));
                 }
             }
         }
@@ -131,7 +160,7 @@ mod tests {
         let text = |entry: &BatchPart| match entry {
             BatchPart::Command(..) => "?".to_owned(),
             BatchPart::Batch(batch) => {
-                (0..batch.locks.len()).map(|n| String::from_utf8_lossy(batch.word(n, 5))).collect()
+                (0..batch.locks.len()).map(|n| String::from_utf8_lossy(batch.own.word(n, 4))).collect()
             }
         };
         queued(requests).iter().map(text).collect::<Vec<_>>().join(" ")

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pilotman_core::Result;
 use pilotman_core::backend::{Attempt, Budget, before_timeout};
+use pilotman_core::clock::Time;
 use redis::{Cmd, RedisResult, Value};
 
 use super::unanswered::AcquireGuard;
@@ -29,9 +30,14 @@ impl<'a> ScriptCall<'a> {
         Self { script, slot, keys, arguments }
     }
 
-    /// Returns the keys and then the arguments.
-    pub(super) fn words(&self) -> impl Iterator<Item = &[u8]> {
-        self.keys.iter().chain(self.arguments).map(|word| word.as_bytes())
+    /// Returns the number of keys and arguments.
+    pub(super) fn columns(&self) -> usize {
+        self.keys.len() + self.arguments.len()
+    }
+
+    /// Returns a key or an argument. The keys come first.
+    pub(super) fn word(&self, column: usize) -> &[u8] {
+        self.keys.get(column).unwrap_or_else(|| &self.arguments[column - self.keys.len()]).as_bytes()
     }
 
     fn command(&self, name: &str, script: &str, live: &Live) -> Cmd {
@@ -46,25 +52,27 @@ pub(crate) struct Answer {
     pub(crate) value: Value,
     /// Whether this was a retry, which may have seen the effects of the first request.
     pub(crate) repeated: bool,
+    /// When the caller took the reply.
+    pub(crate) received: Time,
     /// The connection that delivered the reply.
     pub(crate) live: Arc<Live>,
 }
 
 impl Node {
     /// Runs a script that grants the caller no lock.
-    pub(crate) fn run<'a>(
-        self: &'a Arc<Self>,
-        script: &'a Script,
+    pub(crate) async fn run(
+        self: &Arc<Self>,
+        script: &Script,
         slot: u16,
-        keys: &'a [&'a str],
-        arguments: &'a [&'a str],
-    ) -> impl Future<Output = Result<Answer>> {
-        self.call(ScriptCall::new(script, slot, keys, arguments), None)
+        keys: &[&str],
+        arguments: &[&str],
+    ) -> Result<Answer> {
+        self.call(&ScriptCall::new(script, slot, keys, arguments), None).await
     }
 
     /// Runs a script, which may grant a lock to `acquirer`. A repeatable script is retried once if the connection
     /// breaks.
-    pub(crate) async fn call(self: &Arc<Self>, call: ScriptCall<'_>, acquirer: Option<&Attempt>) -> Result<Answer> {
+    pub(crate) async fn call(self: &Arc<Self>, call: &ScriptCall<'_>, acquirer: Option<&Attempt>) -> Result<Answer> {
         let script = self.variant_of(call.script);
         let mut repeated = false;
         let mut retries_left = 1;
@@ -75,19 +83,20 @@ impl Node {
             let live =
                 self.live().await.map_err(|error| if repeated { error.may_have_taken_effect() } else { error })?;
             let guard = AcquireGuard::new(self, &live, acquirer);
-            let mut result = self.send_by_hash(&live, &script.hash, &call).await;
+            let mut result = self.send_by_hash(&live, &script.hash, call).await;
             if let Err(error) = &result
                 && failure::code(error) == Some("NOSCRIPT")
             {
                 tracing::debug!(script = script.name, server = live.server, "loading a script");
-                result = Box::pin(self.send(&live, call.slot, &call.command("EVAL", &script.body, &live))).await;
+                result = Box::pin(self.send_alone(&live, "EVAL", &script.body, call)).await;
             }
             guard.end(&result);
             let error = match result {
                 Ok(value) => {
                     Budget::current().restart();
-                    self.check_if_due(&live);
-                    return Ok(Answer { value, repeated, live });
+                    let received = self.now();
+                    self.check_if_due(&live, received);
+                    return Ok(Answer { value, repeated, received, live });
                 }
                 Err(error) => error,
             };
@@ -105,7 +114,7 @@ impl Node {
                     // The driver may have repeated a request that had run.
                     return Err(failure::failed(error).may_have_taken_effect());
                 }
-                tokio::time::sleep(RETRY_PAUSE).await;
+                Box::pin(tokio::time::sleep(RETRY_PAUSE)).await;
                 continue;
             }
             let broken = failure::is_broken(&error);
@@ -135,7 +144,18 @@ impl Node {
                 }
             }
         }
-        self.send(live, call.slot, &call.command("EVALSHA", hash, live)).await
+        Box::pin(self.send_alone(live, "EVALSHA", hash, call)).await
+    }
+
+    /// Callers box this future. It contains the driver's, which is large, and which a request in a batch doesn't need.
+    async fn send_alone(
+        self: &Arc<Self>,
+        live: &Arc<Live>,
+        command: &str,
+        script: &str,
+        call: &ScriptCall<'_>,
+    ) -> RedisResult<Value> {
+        self.send(live, call.slot, &call.command(command, script, live)).await
     }
 
     /// Returns the form of a script that this node runs.

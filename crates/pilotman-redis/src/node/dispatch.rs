@@ -44,8 +44,7 @@ impl Dispatcher {
         if !self.batcher.is_empty() {
             return self.batcher.send(cmd.clone()).await;
         }
-        // Boxed, because the driver's future is large, and every request's future would contain it.
-        Box::pin(exchange(&self.connection, cmd)).await
+        exchange(&self.connection, cmd).await
     }
 
     /// Sends a pipeline. It can overtake queued requests, so it must be the first request of its attempt.

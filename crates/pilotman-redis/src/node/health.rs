@@ -195,11 +195,10 @@ impl Node {
     }
 
     /// Starts a health check if one is due.
-    pub(super) fn check_if_due(self: &Arc<Self>, live: &Arc<Live>) {
+    pub(super) fn check_if_due(self: &Arc<Self>, live: &Arc<Live>, now: Time) {
         if matches!(live.conn, Conn::Cluster(_)) {
             return;
         }
-        let now = self.now();
         let last_check = live.last_check.load(Ordering::Relaxed);
         if now < Time::from_nanos(last_check).after(CHECK_INTERVAL)
             || live
@@ -271,14 +270,19 @@ impl Node {
     }
 
     /// Compares a server's clock with ours. `parts` is the reply to a `TIME` request sent at `sent`.
-    pub(crate) fn read_clock(&self, server: &str, parts: &[Value], sent: Time) {
+    fn read_clock(&self, server: &str, parts: &[Value], sent: Time) {
         let number = |at: usize| match parts.get(at)? {
             Value::BulkString(digits) => std::str::from_utf8(digits).ok()?.parse::<i64>().ok().map(i128::from),
             Value::Int(number) => Some(i128::from(*number)),
             _ => None,
         };
         let (Some(seconds), Some(micros)) = (number(0), number(1)) else { return };
-        let now = Reading { server_micros: seconds * 1_000_000 + micros, sent, received: self.now() };
+        self.compare_clock(server, seconds * 1_000_000 + micros, sent, self.now());
+    }
+
+    /// Reports a step of the server's clock, given its time between `sent` and `received`.
+    pub(crate) fn compare_clock(&self, server: &str, server_micros: i128, sent: Time, received: Time) {
+        let now = Reading { server_micros, sent, received };
         let step = {
             let mut history = lock(&self.health.0);
             let is_current_server = history.server == server;

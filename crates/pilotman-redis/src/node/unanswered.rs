@@ -7,10 +7,10 @@
 //! A cluster's driver and a program's connection also reconnect by themselves. They do so only after a connection has
 //! ended, and that is taken as the end of its requests.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use foldhash::HashMap;
 use pilotman_core::backend::{Attempt, AttemptId};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
@@ -99,7 +99,7 @@ impl Drop for AcquireGuard<'_> {
 
 impl Node {
     /// Runs the release of an attempt. Fails if one of its acquires may still arrive.
-    pub(crate) async fn release(self: &Arc<Self>, id: AttemptId, call: ScriptCall<'_>) -> Result<Answer> {
+    pub(crate) async fn release(self: &Arc<Self>, id: AttemptId, call: &ScriptCall<'_>) -> Result<Answer> {
         let answer = self.call(call, None).await?;
         if let Some(entry) = self.unanswered.get(id) {
             if entry.generation != answer.live.generation && self.now() < entry.expiry {

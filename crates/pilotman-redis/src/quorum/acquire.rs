@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::stream::FuturesUnordered;
 use pilotman_core::backend::{Attempt, Grant, Outcome};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, ErrorKind, Result};
@@ -91,7 +90,7 @@ impl<'a> QuorumAcquire<'a> {
             attempt,
             lock: attempt.spec.prepared(),
             nodes: quorum.members.iter().map(|_| NodeState::new(now)).collect(),
-            pending: FuturesUnordered::new(),
+            pending: PendingReplies::default(),
             ticket: None,
             grant_lease: lease,
             limit: request_limit(attempt),
@@ -186,7 +185,7 @@ impl<'a> QuorumAcquire<'a> {
         // This polls the pending requests with a no-op waker, which also keeps later replies from waking the caller.
         hold.count_late_replies();
         self.lock.set_refusal(None);
-        follow_up::schedule(self.quorum, &hold);
+        follow_up::schedule(self.quorum, &hold, now);
         Ok(Some(Grant {
             token: (token > 0).then_some(token),
             valid_from: Some(from),

@@ -72,7 +72,7 @@ async fn fill(quorum: &Arc<Quorum>, hold: &QuorumHold, index: usize, request_num
             ];
             let keys = lock.script_keys(index);
             let call = ScriptCall::new(&lock.scripts().fill, lock.keys[index].slot, &keys, &arguments);
-            let answer = node.call(call, Some(attempt)).await?;
+            let answer = node.call(&call, Some(attempt)).await?;
             let lacks_membership =
                 matches!(&answer.value, Value::Array(parts) if parts.first() == Some(&Value::Int(-1)));
             if !lacks_membership {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use pilotman_core::backend::Renewal;
+use pilotman_core::clock::Time;
 
 use super::background::BATCH_DELAY;
 use super::hold::{NewHold, QuorumHold};
@@ -16,8 +17,8 @@ use super::renew;
 const MAX_ROUNDS: u8 = 3;
 
 /// Schedules a follow-up, which only runs if the hold still exists after [`BATCH_DELAY`].
-pub(super) fn schedule(quorum: &Arc<Quorum>, hold: &Arc<QuorumHold>) {
-    schedule_all(quorum, [NewHold { hold: Arc::downgrade(hold), since: quorum.now(), rounds: 0 }]);
+pub(super) fn schedule(quorum: &Arc<Quorum>, hold: &Arc<QuorumHold>, since: Time) {
+    schedule_all(quorum, [NewHold { hold: Arc::downgrade(hold), since, rounds: 0 }]);
 }
 
 fn schedule_all(quorum: &Arc<Quorum>, holds: impl IntoIterator<Item = NewHold>) {

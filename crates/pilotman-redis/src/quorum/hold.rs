@@ -3,10 +3,10 @@
 //! A *round* is one renewal on all nodes. A *fill* copies the hold to a node that lacks it. A node *yields* a grant by
 //! passing it to an earlier waiter. An attempt offers to yield its grants while the votes are split.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::{Context, Poll, Waker};
 
+use foldhash::HashMap;
 use futures_util::StreamExt;
 use pilotman_core::backend::{Attempt, AttemptId, Events};
 use pilotman_core::clock::Time;

@@ -3,19 +3,19 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures_util::stream::FuturesUnordered;
-use pilotman_core::backend::{Attempt, AttemptId, BoxFuture, before_timeout};
+use pilotman_core::backend::{Attempt, AttemptId, before_timeout};
 use pilotman_core::clock::Time;
 use pilotman_core::{Primitive, Result, Target, Votes};
 use redis::Value;
 
+use super::in_flight::InFlight;
 use super::member::Member;
 use super::scripts::{Layout, Scripts};
 use crate::common::free_turns::LockTurns;
 use crate::common::kind::{HolderKind, Kind};
 use crate::keys::Keys;
 use crate::lease::DEFAULT_LEASE;
-use crate::push::format_quorum_id;
+use crate::push::{HoldId, format_quorum_id, with_mode};
 use crate::scripts::ScriptWords;
 use crate::values::number;
 use crate::{dotnet, sync};
@@ -47,7 +47,7 @@ pub(super) struct QuorumLock {
 }
 
 /// The acquire requests in flight.
-pub(super) type PendingReplies = FuturesUnordered<BoxFuture<'static, NodeReply>>;
+pub(super) type PendingReplies = InFlight<NodeReply>;
 
 /// The result of one acquire request.
 pub(super) struct NodeReply {
@@ -151,11 +151,14 @@ impl QuorumLock {
     /// Returns the keys that the scripts take on a node. The list has room for one more, which a release may add.
     pub(super) fn script_keys(&self, index: usize) -> ScriptWords<'_, 8> {
         let Keys { lock, queue, waiters, counter, membership, details, .. } = &*self.keys[index];
-        [lock, queue, waiters, counter, membership, details]
-            .into_iter()
-            .chain(self.writers.get(index))
-            .map(String::as_str)
-            .collect()
+        let mut keys = ScriptWords::new();
+        for key in [lock, queue, waiters, counter, membership, details] {
+            keys.push(key.as_str());
+        }
+        if let Some(writer) = self.writers.get(index) {
+            keys.push(writer);
+        }
+        keys
     }
 
     /// Returns the keys that the renewal script takes on a node.
@@ -165,10 +168,10 @@ impl QuorumLock {
     }
 
     /// Returns the name of a hold on the nodes.
-    pub(super) fn hold_id(&self, id: AttemptId) -> String {
+    pub(super) fn hold_id(&self, id: AttemptId) -> HoldId {
         match self.kind {
             Kind::Mutex => format_quorum_id(id),
-            Kind::Shared { mode, .. } => format!("{mode}:{}", format_quorum_id(id)),
+            Kind::Shared { mode, .. } => with_mode(mode, &format_quorum_id(id)),
         }
     }
 

@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use pilotman_core::Error;
 use pilotman_core::clock::Time;
-use redis::Value;
 
 use super::status::NodeStatus;
-use crate::node::{Live, Node};
+use crate::node::{Answer, Live, Node};
 use crate::sync;
 
 /// How long a clock reading or check stays valid. Both expire because the clock can be stepped (jump) later.
@@ -125,20 +124,19 @@ impl Member {
 
     /// Records the node's time from the reply to a request sent at `sent`. Of the recent readings, the one with the
     /// shortest round trip is kept.
-    pub(super) fn record_clock_reading(&self, live: &Live, micros: u64, sent: Time) {
+    pub(super) fn record_clock_reading(&self, answer: &Answer, micros: u64, sent: Time) {
         // The servers of a cluster have different clocks.
         if self.node.spec.is_clustered() {
             return;
         }
-        let now = self.node.now();
+        let now = answer.received;
         let round_trip = now.since(sent);
         let mut state = self.state();
         if state.clock.is_none_or(|best| round_trip <= best.round_trip || now.since(best.at) > CLOCK_VALIDITY) {
             state.clock = Some(Reading { micros, at: sent.after(round_trip / 2), round_trip });
         }
         drop(state);
-        let time = [micros / 1_000_000, micros % 1_000_000].map(|part| Value::Int(part as i64));
-        self.node.read_clock(&live.server, &time, sent);
+        self.node.compare_clock(&answer.live.server, micros.into(), sent, now);
     }
 
     /// Discards the reading after a step of the clock.
@@ -148,7 +146,7 @@ impl Member {
 
     /// Returns the node's time in microseconds since the epoch, and its margin of error.
     pub(super) fn clock(&self, now: Time) -> Option<(i128, Duration)> {
-        let reading = self.state().clock.filter(|reading| now.since(reading.at) <= CLOCK_VALIDITY)?;
+        let reading = self.state().clock.filter(|reading| now <= reading.at.after(CLOCK_VALIDITY))?;
         Some((i128::from(reading.micros) + now.since(reading.at).as_micros() as i128, reading.round_trip / 2))
     }
 
@@ -220,7 +218,7 @@ impl Member {
     }
 
     fn has_checked_clock(&self, state: &State, now: Time) -> bool {
-        self.node.spec.is_clustered() || state.clock_checked_at.is_some_and(|at| now.since(at) <= CLOCK_VALIDITY)
+        self.node.spec.is_clustered() || state.clock_checked_at.is_some_and(|at| now <= at.after(CLOCK_VALIDITY))
     }
 
     pub(super) fn set_clock_checked(&self, now: Time) {

@@ -16,13 +16,14 @@
 // - `hold`: the nodes that count for a hold
 // - `lock`: keys and quorum size of a lock, and the replies of the nodes
 // - `member`: what this process knows about one node
-// - `background`, `scripts`, `options`, `status`
+// - `background`, `in_flight`, `scripts`, `options`, `status`
 mod acquire;
 mod backend;
 mod background;
 mod fill;
 mod follow_up;
 mod hold;
+mod in_flight;
 mod inspect;
 mod lock;
 mod member;

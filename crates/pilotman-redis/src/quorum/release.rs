@@ -7,7 +7,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use pilotman_core::backend::{Attempt, Released};
 use pilotman_core::clock::Sleep;
@@ -15,12 +14,15 @@ use pilotman_core::{LossReason, Result, Vote};
 use redis::Value;
 
 use super::hold::QuorumHold;
+use super::in_flight::InFlight;
 use super::lock::{NodeSet, QuorumLock, bit, lease, request_limit};
 use super::nodes::{Quorum, no_quorum};
 use crate::common::timeout::within;
 use crate::failure::{not_released, unexpected_reply};
 use crate::node::ScriptCall;
+use crate::push::HoldId;
 use crate::scripts::ScriptWords;
+use crate::values::{Decimal, decimal};
 
 /// The pause after a failed release. It doubles up to [`MAX_RETRY_PAUSE`].
 const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(50);
@@ -32,13 +34,13 @@ const SLOW_NODE_GRACE: Duration = Duration::from_millis(50);
 struct QuorumRelease {
     quorum: Arc<Quorum>,
     attempt: Attempt,
-    hold_id: String,
+    hold_id: HoldId,
     /// The nodes that may have a queue entry.
     queued: NodeSet,
     /// Whether to only wake the next waiter instead of handing the lock off.
     leaves_free: bool,
     /// The proposed token of the next holder.
-    proposal: String,
+    proposal: Decimal,
 }
 
 /// Returns whether a retry can't change this result.
@@ -54,7 +56,7 @@ impl QuorumRelease {
             hold_id: attempt.spec.prepared::<QuorumLock>().hold_id(attempt.id),
             queued,
             leaves_free: quorum.should_skip_hand_off(),
-            proposal: quorum.median_time().to_string(),
+            proposal: decimal(quorum.median_time()),
         })
     }
 
@@ -79,7 +81,7 @@ impl QuorumRelease {
         let mut keys = lock.script_keys(index);
         keys.extend(release_marker.as_deref());
         let call = ScriptCall::new(&lock.scripts().release, lock.keys[index].slot, &keys, &arguments);
-        let answer = node.release(id, call).await?;
+        let answer = node.release(id, &call).await?;
         match answer.value {
             Value::Int(1) => Ok(true),
             // The hold was not found. If the request was resent, its first copy may have released the hold, so count
@@ -134,11 +136,11 @@ pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Op
     let needed = attempt.spec.prepared::<QuorumLock>().needed;
     let limit = request_limit(attempt);
     let release = QuorumRelease::new(quorum, attempt, queued);
-    let send = |index| {
+    let mut pending = InFlight::default();
+    for index in 0..quorum.members.len() {
         let release = release.clone();
-        async move { (index, release.send(index).await) }
-    };
-    let mut pending: FuturesUnordered<_> = (0..quorum.members.len()).map(send).collect();
+        pending.push(Box::pin(async move { (index, release.send(index).await) }));
+    }
     let mut held_count = 0;
     let mut reply_count = 0;
     // The nodes that replied that they don't have the hold.

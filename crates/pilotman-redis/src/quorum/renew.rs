@@ -17,6 +17,7 @@ use super::scripts::Layout;
 use super::{fill, release};
 use crate::common::timeout::within;
 use crate::failure::unexpected_reply;
+use crate::push::HoldId;
 use crate::sync;
 use crate::values::millis;
 
@@ -159,7 +160,7 @@ async fn renew_batch(
         hold_ids.push(lock.hold_id(attempt.id));
         keys.extend(lock.renewal_keys(index));
     }
-    let arguments: Vec<&str> = std::iter::once(lease.as_str()).chain(hold_ids.iter().map(String::as_str)).collect();
+    let arguments: Vec<&str> = std::iter::once(lease.as_str()).chain(hold_ids.iter().map(HoldId::as_str)).collect();
     let slot = first.spec.prepared::<QuorumLock>().keys[index].slot;
     let sent = quorum.now();
     let live = quorum.connect(index).await?;
@@ -170,7 +171,7 @@ async fn renew_batch(
         return Err(unexpected_reply("a renewal", &answer.value));
     }
     let micros = node_micros(&parts[0], &parts[1]).ok_or_else(|| unexpected_reply("a renewal", &answer.value))?;
-    quorum.members[index].record_clock_reading(&answer.live, micros, sent);
+    quorum.members[index].record_clock_reading(&answer, micros, sent);
     node.confirm(&answer.live).await?;
     let found = parts[2..].iter().map(|found| if *found == Value::Int(1) { Found::Held } else { Found::Gone });
     Ok((found.collect(), micros / 1000))

@@ -17,14 +17,15 @@ use crate::common::kind::HolderKind;
 use crate::common::timeout::within;
 use crate::failure::{not_a_lock, unexpected_reply};
 use crate::node::ScriptCall;
+use crate::push::HoldId;
 use crate::scripts::ScriptWords;
-use crate::values::millis;
+use crate::values::{Decimal, decimal, millis};
 
 /// The state shared by all requests of one attempt.
 pub(super) struct Requests {
     quorum: Arc<Quorum>,
     attempt: Attempt,
-    hold_id: String,
+    hold_id: HoldId,
     /// Whether the caller tries only once, and doesn't wait for the lock.
     is_single: bool,
     is_stopped: AtomicBool,
@@ -38,8 +39,8 @@ pub(super) struct Broadcast {
     started: Time,
     /// The proposed token; 0 if the attempt needs no token.
     proposal: u64,
-    proposal_text: String,
-    lease: String,
+    proposal_text: Decimal,
+    lease: Decimal,
 }
 
 /// Asks a node to queue the attempt if it can't grant the lock.
@@ -67,8 +68,8 @@ impl Requests {
 
     /// Prepares the next request.
     pub(super) fn prepare(self: &Arc<Self>, started: Time, lease: Duration, proposal: u64) -> Arc<Broadcast> {
-        let proposal_text = proposal.to_string();
-        let lease = millis(lease).to_string();
+        let proposal_text = decimal(proposal);
+        let lease = decimal(millis(lease));
         Arc::new(Broadcast { requests: self.clone(), started, proposal, proposal_text, lease })
     }
 
@@ -138,7 +139,7 @@ impl Broadcast {
             queue_arguments.extend([ticket, number, yields_until].map(|number| number.to_string()));
         }
         let prefix = member.record_prefix();
-        let arguments: ScriptWords<'_, 12> = [
+        let mut arguments = ScriptWords::<12>::from_iter([
             &*prefix,
             &self.proposal_text,
             hold_id,
@@ -146,12 +147,12 @@ impl Broadcast {
             &self.lease,
             node.publish_command(),
             &lock.permits,
-        ]
-        .into_iter()
-        .chain(queue_arguments.iter().map(String::as_str))
-        // The marker of an attempt that doesn't wait; see `scripts/quorum/acquire.lua`.
-        .chain((*is_single && !attempt.spec.options.will_wait).then_some(""))
-        .collect();
+        ]);
+        arguments.extend(queue_arguments.iter().map(String::as_str));
+        if *is_single && !attempt.spec.options.will_wait {
+            // The marker of an attempt that doesn't wait; see `scripts/quorum/acquire.lua`.
+            arguments.push("");
+        }
         if is_stopped.load(Ordering::Acquire) {
             return Err(Error::unavailable("the attempt ended before the node was ready").no_effect(true));
         }
@@ -159,7 +160,7 @@ impl Broadcast {
         let sent = quorum.now();
         let script_keys = lock.script_keys(index);
         let call = ScriptCall::new(&lock.scripts().acquire, keys.slot, &script_keys, &arguments);
-        let answer = node.call(call, Some(attempt)).await?;
+        let answer = node.call(&call, Some(attempt)).await?;
         let (reply, micros) =
             parse_reply(&answer.value, self.proposal).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;
         match reply {
@@ -168,7 +169,7 @@ impl Broadcast {
                 return Err(not_a_lock(&keys.lock).no_effect(entry.is_none()));
             }
             Reply::Granted { is_quarantined, .. } | Reply::Contended { is_quarantined, .. } => {
-                member.record_clock_reading(&answer.live, micros, sent);
+                member.record_clock_reading(&answer, micros, sent);
                 if !is_quarantined {
                     quorum.set_voting(index);
                 }

@@ -23,6 +23,7 @@ use crate::common::timeout::{with_admin_timeout, within};
 use crate::failure::{not_released, unexpected_reply};
 use crate::node::Node;
 use crate::options::RedisNode;
+use crate::push::HoldId;
 use crate::scripts::{self, Script};
 use crate::values::millis;
 use crate::{doctor, dotnet, lease, process};
@@ -103,7 +104,7 @@ impl RedisBackend {
     /// `work` is a reference, because each wrapper that took it by value would hold several copies of a large future.
     async fn with_response_timeout<T>(&self, work: Pin<&mut (impl Future<Output = Result<T>> + Send)>) -> Result<T> {
         match self.node.spec.response_timeout {
-            Some(limit) if self.node.is_connected() => within(&self.node, limit, work).await,
+            Some(limit) if self.node.is_connected() => Box::pin(within(&self.node, limit, work)).await,
             _ => work.await,
         }
     }
@@ -164,7 +165,7 @@ impl RedisBackend {
         let Some((_, first)) = holds.first() else { return Ok(Vec::new()) };
         let lease = millis(first.attempt.spec.lease.unwrap_or(Self::DEFAULT_LEASE)).to_string();
         let members: Vec<_> = holds.iter().map(|(_, hold)| lock_of(&hold.attempt).member(hold.attempt.id)).collect();
-        let arguments: Vec<&str> = std::iter::once(lease.as_str()).chain(members.iter().map(String::as_str)).collect();
+        let arguments: Vec<&str> = std::iter::once(lease.as_str()).chain(members.iter().map(HoldId::as_str)).collect();
         let mut keys = Vec::with_capacity(2 * holds.len());
         for (_, hold) in holds {
             let lock = lock_of(&hold.attempt);

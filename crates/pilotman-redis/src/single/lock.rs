@@ -3,7 +3,6 @@
 //! A *single attempt* doesn't wait for the lock. A *free turn* is a period in which `leave-free` suspends hand-offs, so
 //! that programs that poll can get a mutex.
 
-use std::borrow::Cow;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -19,9 +18,9 @@ use crate::keys::Keys;
 use crate::lease::{MIN_INITIAL_LEASE, initial_lease};
 use crate::node::{Answer, Live, Node, ScriptCall};
 use crate::options::RedisNode;
-use crate::push::format_id;
+use crate::push::{HoldId, format_id, with_mode};
 use crate::scripts::{self, Script, ScriptWords};
-use crate::values::{millis, number};
+use crate::values::{decimal, millis, number};
 
 static DETACH: LazyLock<Script> =
     LazyLock::new(|| Script::new("mutex_detach", &[include_str!("../scripts/mutex_detach.lua")]));
@@ -94,14 +93,14 @@ impl RedisLock {
 
     /// Runs a script on the keys of this lock.
     pub(crate) async fn run(&self, node: &Arc<Node>, script: &Script, arguments: &[&str]) -> Result<Answer> {
-        node.call(ScriptCall::new(script, self.keys.slot, &self.script_keys(), arguments), None).await
+        node.call(&ScriptCall::new(script, self.keys.slot, &self.script_keys(), arguments), None).await
     }
 
     /// Returns the name under which a hold is stored.
-    pub(crate) fn member(&self, id: AttemptId) -> String {
+    pub(crate) fn member(&self, id: AttemptId) -> HoldId {
         match self.kind {
             Kind::Mutex => format_id(id),
-            Kind::Shared { mode, .. } => format!("{mode}:{}", format_id(id)),
+            Kind::Shared { mode, .. } => with_mode(mode, &format_id(id)),
         }
     }
 
@@ -194,14 +193,14 @@ impl RedisLock {
         mode: AcquireMode<'_>,
     ) -> Result<(Reply, Arc<Live>)> {
         let member = self.member(attempt.id);
-        let lease = millis(attempt.spec.lease.unwrap_or(MIN_INITIAL_LEASE)).to_string();
+        let lease = decimal(millis(attempt.spec.lease.unwrap_or(MIN_INITIAL_LEASE)));
         let (entry, initial_lease) = match mode {
             AcquireMode::Queued(queued) => (queued.entry.as_str(), millis(queued.initial_lease).to_string()),
             AcquireMode::Once | AcquireMode::First => ("", String::new()),
         };
         let permits = match self.kind {
-            Kind::Mutex => Cow::Borrowed(""),
-            Kind::Shared { permits, .. } => Cow::Owned(permits.to_string()),
+            Kind::Mutex => String::new(),
+            Kind::Shared { permits, .. } => permits.to_string(),
         };
         let mutex = if self.needs_token { &scripts::MUTEX_ACQUIRE } else { &scripts::MUTEX_ACQUIRE_NO_TOKEN };
         let script = self.script(mutex, &scripts::SHARED_ACQUIRE, &dotnet::ACQUIRE);
@@ -215,7 +214,7 @@ impl RedisLock {
             (Kind::Shared { .. }, _) => &arguments[..],
         };
         let answer =
-            node.call(ScriptCall::new(script, self.keys.slot, &self.script_keys(), arguments), Some(attempt)).await?;
+            node.call(&ScriptCall::new(script, self.keys.slot, &self.script_keys(), arguments), Some(attempt)).await?;
         let reply = parse_reply(&answer.value).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;
         match &reply {
             // If the request joined the queue, it had an effect, and the caller must remove the entry.
@@ -223,7 +222,7 @@ impl RedisLock {
                 return Err(not_a_lock(&self.keys.lock).no_effect(!matches!(mode, AcquireMode::Queued(_))));
             }
             Reply::Contended { holder: HolderKind::Nobody, left: Some(free), .. } | Reply::Granted { free, .. } => {
-                self.turns.set_free(node.now(), *free);
+                self.turns.set_free(answer.received, *free);
             }
             Reply::Contended { holder, .. } if *holder == HolderKind::OtherClient || holder.is_foreign() => {
                 node.environment()?.events.contended_by_rival(&attempt.spec.target.name, attempt.id);
@@ -234,8 +233,13 @@ impl RedisLock {
     }
 
     /// Releases the hold of an attempt and leaves the queue. Returns whether the hold existed.
-    pub(crate) async fn release(&self, node: &Arc<Node>, id: AttemptId, queued: Option<&QueueEntry>) -> Result<bool> {
-        self.release_with_marker(node, id, queued, id).await
+    pub(crate) fn release(
+        &self,
+        node: &Arc<Node>,
+        id: AttemptId,
+        queued: Option<&QueueEntry>,
+    ) -> impl Future<Output = Result<bool>> {
+        self.release_with_marker(node, id, queued, id)
     }
 
     /// In a cluster, a second request with the same `marker` counts as the driver's repeat of the first.
@@ -250,14 +254,14 @@ impl RedisLock {
         let entry = queued.map_or("", |queued| queued.entry.as_str());
         let script = self.script(&scripts::MUTEX_RELEASE, &scripts::SHARED_RELEASE, &dotnet::RELEASE);
         let mut arguments = ScriptWords::<6>::from_iter([member.as_str(), node.publish_command()]);
-        let mut turns = self.turns.arguments().peekable();
-        if queued.is_some() || turns.peek().is_some() {
-            arguments.extend([entry]);
+        if queued.is_some() || self.turns.arguments().next().is_some() {
+            arguments.push(entry);
         }
-        arguments.extend(turns);
+        arguments.extend(self.turns.arguments());
         let release_marker = (node.spec.is_clustered() && queued.is_none()).then(|| self.keys.released(marker));
-        let keys: ScriptWords<'_, 6> = self.script_keys().into_iter().chain(release_marker.as_deref()).collect();
-        let answer = node.release(id, ScriptCall::new(script, self.keys.slot, &keys, &arguments)).await?;
+        let mut keys = ScriptWords::<6>::from_iter(self.script_keys());
+        keys.extend(release_marker.as_deref());
+        let answer = node.release(id, &ScriptCall::new(script, self.keys.slot, &keys, &arguments)).await?;
         match answer.value {
             Value::Int(1) => Ok(true),
             // The hold didn't exist. But if this was a retry, the first request may have released it.
@@ -301,7 +305,9 @@ impl RedisLock {
 fn parse_reply(value: &Value) -> Option<Reply> {
     let parts = match value {
         Value::Array(parts) => parts,
-        Value::BulkString(_) => return Some(Reply::Granted { token: number(value)?, free: Duration::ZERO }),
+        Value::BulkString(_) | Value::Int(_) => {
+            return Some(Reply::Granted { token: number(value)?, free: Duration::ZERO });
+        }
         _ => return None,
     };
     if let [token, free] = &parts[..] {

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use arrayvec::ArrayVec;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use pilotman_core::Result;
@@ -13,6 +14,7 @@ use pilotman_core::Result;
 use super::Quorum;
 use super::membership::Action;
 use crate::common::timeout::within;
+use crate::quorum::lock::NodeSet;
 use crate::quorum::member::Member;
 
 impl Quorum {
@@ -99,7 +101,8 @@ impl Quorum {
     /// whatever their own clocks show.
     pub(in crate::quorum) fn median_time(&self) -> u64 {
         let now = self.now();
-        let mut clocks: Vec<_> = self.members.iter().filter_map(|member| Some(member.clock(now)?.0)).collect();
+        let mut clocks = ArrayVec::<_, { NodeSet::BITS as usize }>::new();
+        clocks.extend(self.members.iter().filter_map(|member| Some(member.clock(now)?.0)));
         clocks.sort_unstable();
         let median = clocks.get(clocks.len().saturating_sub(1) / 2).copied();
         let local =

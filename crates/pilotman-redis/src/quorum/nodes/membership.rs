@@ -219,7 +219,7 @@ impl Quorum {
                 return None;
             };
             member.set_record(&self.set, text(run_id)?, text(deviation)?.parse().ok());
-            member.record_clock_reading(&answer.live, node_micros(seconds, micros)?, sent);
+            member.record_clock_reading(&answer, node_micros(seconds, micros)?, sent);
             Some((
                 text(status)?,
                 Duration::from_millis(number(quarantine)?),
