@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
 
-use crate::figure::{Figure, Metric};
+use crate::figure::{Figure, Metric, SETTLED, USABLE};
 use crate::{Options, Result};
 
 /// Fewer values have no 95 % confidence interval.
 const MIN_SETTLED_ROUNDS: usize = 6;
-/// A comparison that doesn't settle stops after this many times its usual rounds.
-const MAX_ROUNDS_FACTOR: usize = 5;
+/// After this many times its usual rounds, a comparison makes do with [`USABLE`] figures.
+const SETTLING_FACTOR: usize = 5;
+/// After this many times, it gives up.
+const MAX_ROUNDS_FACTOR: usize = 30;
 
 /// How many rounds a comparison runs.
 #[derive(Debug, Clone, Copy, Default)]
@@ -19,7 +21,7 @@ pub(crate) enum Length {
     Short,
     /// The usual rounds.
     Fixed,
-    /// The usual rounds, and then more until every figure [is settled](Figure::is_settled).
+    /// The usual rounds, and then more until every figure is [`SETTLED`].
     #[default]
     UntilSettled,
 }
@@ -71,7 +73,8 @@ impl Comparison {
             Length::UntilSettled => (self.rounds.max(MIN_SETTLED_ROUNDS), self.rounds * MAX_ROUNDS_FACTOR),
         };
         for round in 0..most {
-            if round >= least && self.figures(&results).iter().all(Figure::is_settled) {
+            let precision = if round < self.rounds * SETTLING_FACTOR { SETTLED } else { USABLE };
+            if round >= least && self.figures(&results).iter().all(|figure| figure.has(precision)) {
                 break;
             }
             for turn in 0..self.sides.len() {
@@ -117,7 +120,8 @@ mod tests {
         assert_eq!(rounds(Length::UntilSettled, |_| 2.0).await, 9);
         let disturbed_at_first = rounds(Length::UntilSettled, |round| if round <= 4 { 5.0 } else { 2.0 }).await;
         assert!((10..20).contains(&disturbed_at_first), "{disturbed_at_first}");
-        assert_eq!(rounds(Length::UntilSettled, |round| [1.0, 3.0][round % 2]).await, 45);
+        assert_eq!(rounds(Length::UntilSettled, |round| [1.0, 1.1][round % 2]).await, 45);
+        assert_eq!(rounds(Length::UntilSettled, |round| [1.0, 3.0][round % 2]).await, 270);
         assert_eq!((rounds(Length::Fixed, noisy).await, rounds(Length::Short, noisy).await), (9, 3));
     }
 }

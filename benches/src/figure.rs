@@ -7,10 +7,18 @@ use serde_json::{Value, json};
 pub(crate) const PILOTMAN: &str = "pilotman";
 pub(crate) const BARE: &str = "bare";
 
-/// The share of a ratio that its margin may have when the rounds stop.
-const SETTLED_MARGIN: f64 = 0.05;
-/// The share by which a ratio may then differ from the quotient of the two medians, which readers see.
-const SETTLED_DISAGREEMENT: f64 = 0.03;
+/// How far a ratio may be off, as shares of it.
+#[derive(Clone, Copy)]
+pub(crate) struct Precision {
+    margin: f64,
+    /// The difference from the quotient of the two medians, which readers see.
+    disagreement: f64,
+}
+
+/// What the rounds aim at.
+pub(crate) const SETTLED: Precision = Precision { margin: 0.05, disagreement: 0.03 };
+/// A little better than what the pages call too noisy to compare.
+pub(crate) const USABLE: Precision = Precision { margin: 0.14, disagreement: 0.04 };
 
 /// A quantity's name and unit.
 pub(crate) type Metric = (&'static str, &'static str);
@@ -51,12 +59,12 @@ impl Figure {
     }
 
     /// Returns whether every ratio is precise, and agrees with the medians of its two sides.
-    pub(crate) fn is_settled(&self) -> bool {
+    pub(crate) fn has(&self, precision: Precision) -> bool {
         let Some(ours) = self.sides.iter().find(|side| side.name == PILOTMAN) else { return true };
         self.sides.iter().all(|side| {
             side.ratio.is_none_or(|(ratio, margin)| {
-                margin <= SETTLED_MARGIN * ratio
-                    && (ours.value / side.value - ratio).abs() <= SETTLED_DISAGREEMENT * ratio
+                margin <= precision.margin * ratio
+                    && (ours.value / side.value - ratio).abs() <= precision.disagreement * ratio
             })
         })
     }
@@ -138,7 +146,7 @@ mod tests {
         // The machine has two speeds. In all rounds but one the sides are equal, and that one separates the medians.
         let (ours, bare): (Vec<_>, Vec<_>) = (repeat(&[(55.0, 15), (66.0, 16)]), repeat(&[(55.0, 16), (66.0, 15)]));
         assert_eq!(figure(ours.clone(), bare.clone()).sides[1].ratio, Some((1.0, 0.0)));
-        assert!(!figure(ours.clone(), bare).is_settled());
-        assert!(figure(ours.clone(), ours).is_settled());
+        assert!(!figure(ours.clone(), bare).has(SETTLED));
+        assert!(figure(ours.clone(), ours).has(SETTLED));
     }
 }

@@ -19,10 +19,10 @@ use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 
 use self::load::{CONNECTIONS, Load, NAMES};
-use crate::network::{self, Delay, Network};
 use crate::backends::{postgres, redis};
 use crate::comparison::Comparison;
 use crate::figure::{Figure, Metric, PILOTMAN, micros, quantile};
+use crate::network::{self, Delay, Network};
 use crate::{Options, Result, usage};
 
 const REPLICAS: usize = 2;

@@ -15,6 +15,8 @@ const HEADLINES: &[Choice] = &[
     ("service-postgres-far rate", "sqlx", "Requests of a web service, PostgreSQL 0.5 ms away"),
     ("service-redis-far rate", "rslock", "Requests of a web service, Redis 0.5 ms away"),
     ("service-redis-near rate", "rslock", "Requests of a web service, Redis on the same machine"),
+    ("dropped-redis-far time", "rslock", "Time to lock and drop the guard, Redis 0.5 ms away"),
+    ("far-redis time", "rslock", "Time to lock and unlock, Redis 0.5 ms away"),
     ("pair-redis time", "rslock", "Time to lock and unlock, Redis on the same machine"),
     ("command time", "flock", "Time to run an empty command under a file lock"),
 ];
@@ -25,7 +27,10 @@ const ONLY_IN_CHART: &[Choice] = &[
     ("burst-redis-warm memory", "rslock", "Memory for a burst of 50 000 Redis locks"),
     ("burst-redis-warm time", "rslock", "Time for a burst of 50 000 Redis locks"),
     ("pair-postgres time", "sqlx", "Time to lock and unlock, PostgreSQL on the same machine"),
-    ("pair-file time", "named-lock", "Time to lock and unlock a file"),
+    ("pair-file time", "named-lock", "Time to lock and unlock a file that named-lock keeps open"),
+    ("by-name-file time", "named-lock", "Time to lock and unlock a file by its name"),
+    ("far-postgres time", "sqlx", "Time to lock and unlock, PostgreSQL 0.5 ms away"),
+    ("tasks-quorum-tokens rate", "rslock", "Locks taken by 64 tasks on a Redis quorum"),
     ("contention-postgres hand-off", "sqlx", "Time to pass a PostgreSQL lock to the next waiter"),
     ("run-etcd time", "etcdctl", "Time to run an empty command under an etcd lock"),
 ];
