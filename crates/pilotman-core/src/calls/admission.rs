@@ -18,8 +18,10 @@ use crate::clock::{Clock, Time};
 
 /// How long callers whose futures aren't polled can keep the line from moving.
 const STALL_INTERVAL: Duration = Duration::from_millis(20);
-/// So many callers that go unpolled for long show that their runtime is behind. A few may just be parked in a `select!`.
-const MANY_STALLED: usize = 8;
+/// A caller is *starved* once it has gone unpolled for this many intervals. A runtime that keeps up is much quicker.
+const STARVED_INTERVALS: u32 = 5;
+/// So many starved callers show that their runtime is behind. A few may just be parked in a `select!`.
+const MANY_STARVED: usize = 8;
 
 pub(crate) struct Admission {
     pub(crate) slots: Slots,
@@ -109,8 +111,13 @@ impl Wake for Admission {
         // A runtime prefers the tasks that its own threads wake. So callers that pass their slots on to each other can
         // starve the holders, whose releases then pile up. While earlier callers go unpolled, only this alarm makes
         // offers. It runs on another thread, so those whom it wakes get in line behind the starved tasks.
-        let now = self.clock.now();
-        let is_paced = stalled.iter().filter(|request| request.is_slow(now)).count() >= MANY_STALLED;
+        let mut starved = 0;
+        for request in &stalled {
+            if request.note_stall() >= STARVED_INTERVALS {
+                starved += 1;
+            }
+        }
+        let is_paced = starved >= MANY_STARVED;
         self.slots.pace(is_paced);
         // Clear the flag before looking at the line, so that a new caller either sets the alarm or is seen here.
         self.is_alarm_set.store(false, Ordering::SeqCst);

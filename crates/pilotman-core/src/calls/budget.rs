@@ -28,8 +28,6 @@ pub(crate) const MAX_TIMEOUTS: u32 = 16;
 const SILENT_ROUND_TRIPS: u32 = 4;
 /// After its own requests have timed out, a backend gets a sixteenth of the timeout to return the answers that it has.
 const GRACE_DIVISOR: u32 = 16;
-/// A call is slow after an eighth of its timeout, which leaves time to react before it fails.
-const SLOW_DIVISOR: u32 = 8;
 /// The estimate of the round trip rises by a quarter of the difference, so that one stall doesn't inflate it.
 const RISE_DIVISOR: u64 = 4;
 
@@ -270,11 +268,6 @@ impl Call {
     /// Returns whether the backend has reported an answer after `time`.
     pub(crate) fn is_answered_since(&self, time: Time) -> bool {
         self.restarted.get() > time.max(self.began)
-    }
-
-    /// Returns whether the call has taken much longer than a round trip.
-    pub(crate) fn is_slow(&self, now: Time) -> bool {
-        now.since(self.began) > self.pace.round_trip() + self.timeout / SLOW_DIVISOR
     }
 
     pub(crate) fn deadline(&self) -> Time {

@@ -22,9 +22,9 @@ pub(crate) trait Timed: Send + Sync {
         false
     }
 
-    /// Returns whether this is a request that has taken much longer than it should.
-    fn is_slow(&self, _now: Time) -> bool {
-        false
+    /// Notes that this request was found stalled. Returns how often that has happened since its last poll.
+    fn note_stall(&self) -> u32 {
+        0
     }
 
     /// Lets another attempt go, because this one's caller is slow to take its reply. Returns whether it had a slot.

@@ -5,7 +5,7 @@
 //! callers.
 
 use std::future::{pending, poll_fn};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 
@@ -40,6 +40,8 @@ struct DirectRequest<C> {
     has_reply: AtomicBool,
     /// Whether the request expired between a wakeup and the next poll.
     is_polled_late: AtomicBool,
+    /// See [`Timed::note_stall`]. It guards no other data.
+    stalls: AtomicU32,
 }
 
 /// Stores the cleanup guard: a value whose destructor cleans up after the request if the reply is never received.
@@ -68,6 +70,7 @@ impl Engine {
             is_woken: AtomicBool::new(false),
             has_reply: AtomicBool::new(false),
             is_polled_late: AtomicBool::new(false),
+            stalls: AtomicU32::new(0),
         });
         let timed: Weak<DirectRequest<C>> = Arc::downgrade(&request);
         self.request_deadlines.watch(id, timed, call.expiry());
@@ -100,6 +103,7 @@ impl<C> DirectRequest<C> {
         let waker = waker.clone();
         let replaced = lock(&self.task).replace(waker);
         drop(replaced);
+        self.stalls.store(0, Ordering::Relaxed);
         self.is_woken.store(false, Ordering::Release);
     }
 
@@ -162,8 +166,8 @@ impl<C: Send> Timed for DirectRequest<C> {
         self.is_woken.load(Ordering::Acquire)
     }
 
-    fn is_slow(&self, now: Time) -> bool {
-        self.call.is_slow(now)
+    fn note_stall(&self) -> u32 {
+        self.stalls.fetch_add(1, Ordering::Relaxed) + 1
     }
 
     fn free_slot(&self) -> bool {
