@@ -454,7 +454,7 @@ mod tests {
     #[test]
     fn ended_hold_does_not_resume_its_acquire_requests() {
         let hold = hold(&[0, 1], 3);
-        let late = PendingReplies::new();
+        let mut late = PendingReplies::default();
         late.push(Box::pin(async { panic!("the request was resumed") }));
         *hold.late.lock().unwrap() = Some(late);
         hold.end();
