@@ -305,9 +305,7 @@ impl RedisLock {
 fn parse_reply(value: &Value) -> Option<Reply> {
     let parts = match value {
         Value::Array(parts) => parts,
-        Value::BulkString(_) | Value::Int(_) => {
-            return Some(Reply::Granted { token: number(value)?, free: Duration::ZERO });
-        }
+        Value::BulkString(_) => return Some(Reply::Granted { token: number(value)?, free: Duration::ZERO }),
         _ => return None,
     };
     if let [token, free] = &parts[..] {
