@@ -114,6 +114,7 @@ impl Node {
                     // The driver may have repeated a request that had run.
                     return Err(failure::failed(error).may_have_taken_effect());
                 }
+                // Boxed, because every request's future would contain it.
                 Box::pin(tokio::time::sleep(RETRY_PAUSE)).await;
                 continue;
             }

@@ -104,6 +104,7 @@ impl RedisBackend {
     /// `work` is a reference, because each wrapper that took it by value would hold several copies of a large future.
     async fn with_response_timeout<T>(&self, work: Pin<&mut (impl Future<Output = Result<T>> + Send)>) -> Result<T> {
         match self.node.spec.response_timeout {
+            // Boxed, so that requests without this timeout stay small.
             Some(limit) if self.node.is_connected() => Box::pin(within(&self.node, limit, work)).await,
             _ => work.await,
         }
