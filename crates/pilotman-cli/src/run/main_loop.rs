@@ -54,14 +54,18 @@ impl MainLoop {
     }
 
     /// Drops `work` and returns `None` if it isn't ready by `deadline`. Work that is ready wins, even if it is late.
-    pub(super) async fn within<T>(&self, deadline: Time, work: impl Future<Output = T>) -> Option<T> {
-        let mut work = pin!(work);
-        poll_fn(|context| match work.as_mut().poll(context) {
-            Poll::Ready(done) => Poll::Ready(Some(done)),
-            Poll::Pending if now() >= deadline => Poll::Ready(None),
-            Poll::Pending => self.sleep_until(deadline),
-        })
-        .await
+    pub(super) fn within<T>(&self, deadline: Time, work: impl Future<Output = T>) -> impl Future<Output = Option<T>> {
+        // Each async function that passes `work` on needs room for a copy. Without the box, that adds up to so much
+        // stack that its page faults slow a short run down.
+        let mut work = Box::pin(work);
+        async move {
+            poll_fn(|context| match work.as_mut().poll(context) {
+                Poll::Ready(done) => Poll::Ready(Some(done)),
+                Poll::Pending if now() >= deadline => Poll::Ready(None),
+                Poll::Pending => self.sleep_until(deadline),
+            })
+            .await
+        }
     }
 
     pub(super) async fn sleep(&self, until: Time) {
