@@ -231,6 +231,39 @@ async fn metrics_add_up_on_a_remote_backend() {
 }
 
 #[tokio::test]
+async fn call_that_is_cancelled_in_line_or_after_it_is_counted_once() {
+    const SLOTS: usize = 64;
+    const CANCELLED: &str = "pilotman_attempts_total{backend=scripted,outcome=cancelled,primitive=upgradeable_read}";
+    let sums = Sums::get();
+    let cancelled = || sums.sum(CANCELLED) as usize;
+    let (backend, script) = Scripted::bounded();
+    script.hang();
+    let locks = Locks::new(backend);
+    let mut calls = Vec::new();
+    for name in 0..SLOTS + 3 {
+        let lock = locks.lock(name.to_string(), Primitive::UpgradeableRead);
+        let mut call = Box::pin(async move { lock.acquire().await });
+        assert!(poll_once(call.as_mut()).is_pending());
+        calls.push(call);
+    }
+    assert_eq!(script.prepare_calls(), SLOTS + 1, "the last two callers should have found a line");
+
+    drop(calls.pop());
+    assert_eq!(cancelled(), 1);
+
+    let mut last = calls.pop().unwrap();
+    drop(calls);
+    eventually("the last caller should be admitted", async || {
+        assert!(poll_once(last.as_mut()).is_pending());
+        script.prepare_calls() == SLOTS + 2
+    })
+    .await;
+    assert_eq!(cancelled(), SLOTS + 2);
+    drop(last);
+    assert_eq!(cancelled(), SLOTS + 3);
+}
+
+#[tokio::test]
 async fn loss_that_only_the_release_detects_is_counted() {
     let sums = Sums::get();
     let (backend, script) = Scripted::remote();

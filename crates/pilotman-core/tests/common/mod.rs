@@ -155,18 +155,25 @@ pub(crate) struct Scripted {
     inner: MemoryBackend,
     is_local: bool,
     waiting: Waiting,
+    bounds_attempts: bool,
     script: Arc<Script>,
 }
 
 impl Scripted {
     fn new(inner: MemoryBackend, is_local: bool) -> (Self, Arc<Script>) {
         let script = Arc::new(Script::default());
-        (Self { inner, is_local, waiting: Waiting::Queue, script: script.clone() }, script)
+        (Self { inner, is_local, waiting: Waiting::Queue, bounds_attempts: false, script: script.clone() }, script)
     }
 
     /// A backend whose operations run on the I/O thread.
     pub(crate) fn remote() -> (Self, Arc<Script>) {
         Self::new(MemoryBackend::new(), false)
+    }
+
+    /// A remote backend whose callers stand in line when too many attempts are in flight.
+    pub(crate) fn bounded() -> (Self, Arc<Script>) {
+        let (backend, script) = Self::remote();
+        (Self { bounds_attempts: true, ..backend }, script)
     }
 
     /// A remote backend in a shared namespace.
@@ -193,6 +200,7 @@ impl Backend for Scripted {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.inner.capabilities();
         capabilities.waiting = self.waiting;
+        capabilities.bounds_attempts = self.bounds_attempts;
         capabilities
     }
 
