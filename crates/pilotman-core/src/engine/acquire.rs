@@ -17,20 +17,20 @@ use crate::engine::route::adapter::{Route, catch_panic};
 use crate::select::within;
 use crate::{Error, ErrorKind, Result, Verdict};
 use attempt::AttemptGuard;
+use early_admission::EarlyAdmission;
 use first_attempt::{FirstAttempt, UNDECIDED};
 use queued_wait::QueuedWait;
 use single_attempt::SingleAttempt;
 use time_limit::{Evidence, TimeLimit};
-use turn::Turn;
 
 pub(super) mod admit;
 pub(super) mod attempt;
+pub(super) mod early_admission;
 mod first_attempt;
 mod queued_wait;
 pub(super) mod single_attempt;
 pub(super) mod task;
 pub(super) mod time_limit;
-pub(super) mod turn;
 
 /// How long an acquire waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,21 +58,21 @@ impl From<Duration> for Wait {
 pub(crate) struct Arrival {
     /// Whether the call is *brief*: a single attempt whose time limit includes its waits inside the process.
     pub(crate) is_brief: bool,
-    /// Whether the caller has already waited for its turn, with another lock.
+    /// Whether the caller has already stood in line, with another lock.
     pub(crate) is_admitted: bool,
 }
 
 impl LockQueue {
-    /// Acquires the lock. Returns `None` if it was still taken when the wait ended. A caller that has a `turn` has
-    /// stood in line already.
+    /// Acquires the lock. Returns `None` if it was still taken when the wait ended. A caller with an `early`
+    /// admission has stood in line already.
     pub(crate) async fn acquire(
         self: &Arc<Self>,
         wait: Wait,
         arrival: Arrival,
-        turn: Option<Box<Turn>>,
+        early: Option<Box<EarlyAdmission>>,
     ) -> Result<Option<Ownership>> {
         let mut call = self.metrics.call();
-        let answer = acquire(self, wait, arrival, turn).await;
+        let answer = acquire(self, wait, arrival, early).await;
         if let Err(error) = &answer
             && wait == Wait::No
             && !arrival.is_brief
@@ -89,13 +89,13 @@ async fn acquire(
     lock_queue: &Arc<LockQueue>,
     wait: Wait,
     arrival: Arrival,
-    turn: Option<Box<Turn>>,
+    early: Option<Box<EarlyAdmission>>,
 ) -> Result<Option<Ownership>> {
     let mut caller = Caller::new(lock_queue, wait, arrival)?;
 
     // Admitted: the caller takes a slot for its request, and stands in line if none is free.
-    let admitted = match turn {
-        Some(turn) => caller.leave_line(turn.since, turn.admitted),
+    let admitted = match early {
+        Some(early) => caller.leave_line(early.since, early.admitted),
         None if caller.try_admit()? => Ok(()),
         None => Box::pin(caller.stand_in_line()).await,
     };

@@ -10,7 +10,7 @@
 //! # An acquire
 //!
 //! 1. [`Engine::lock_queue`] looks up the lock's queue in the [registry], or prepares the lock. If there is a line, a
-//!    caller that waits [stands in it](acquire::turn) first.
+//!    caller that waits [stands in it](acquire::early_admission) first.
 //! 2. [`LockQueue::acquire`] takes a slot from the [admission], and reserves the right to ask the backend if no other
 //!    task is ahead ([`queue::Queue::reserve`]).
 //! 3. The caller makes one attempt, on the route that the [adapter] chooses: a system call (`attempt_locally`), a

@@ -184,13 +184,13 @@ impl Lock {
     /// Implements all acquire methods. Returns `None` if the lock is taken.
     pub(crate) async fn acquire_ownership(&self, wait: Wait) -> Result<Option<Ownership>> {
         // A single attempt needs its lock queue at once, because that may show a holder without any request.
-        let turn = if wait != Wait::No && self.lock_queue.get().is_none() && self.engine.has_line() {
+        let early = if wait != Wait::No && self.lock_queue.get().is_none() && self.engine.has_line() {
             let target = self.target()?;
-            Some(Box::pin(self.engine.wait_for_turn(target, &self.options, wait)).await?)
+            Some(Box::pin(self.engine.admit_early(target, &self.options, wait)).await?)
         } else {
             None
         };
-        self.lock_queue()?.acquire(wait, Arrival { is_brief: wait == Wait::No, is_admitted: false }, turn).await
+        self.lock_queue()?.acquire(wait, Arrival { is_brief: wait == Wait::No, is_admitted: false }, early).await
     }
 
     /// Makes one attempt. Unlike [`Self::try_acquire`], it waits its turn behind the other work of this process.

@@ -12,7 +12,7 @@ use crate::metrics::LockMetrics;
 use crate::{LockOptions, Result, Target};
 
 /// How such a wait in line has ended.
-pub(crate) struct Turn {
+pub(crate) struct EarlyAdmission {
     /// When the call began.
     pub(super) since: Time,
     pub(super) admitted: Result<Option<AttemptSlot>>,
@@ -27,12 +27,12 @@ impl Engine {
     }
 
     /// Waits in line for a lock that is not prepared. Fails at once if the backend's capabilities rule it out.
-    pub(crate) async fn wait_for_turn(
+    pub(crate) async fn admit_early(
         self: &Arc<Self>,
         target: &Target,
         options: &LockOptions,
         wait: Wait,
-    ) -> Result<Box<Turn>> {
+    ) -> Result<Box<EarlyAdmission>> {
         let options = self.with_default_timeout(options.clone());
         self.check_support(target, &options)?;
         let admission = LockAdmission::unprepared(self, &target.name, &options);
@@ -41,6 +41,6 @@ impl Engine {
         let since = self.clock.now();
         let admitted = admission.admit(since, wait, false).await;
         call.goes_on();
-        Ok(Box::new(Turn { since, admitted, _lock_queue }))
+        Ok(Box::new(EarlyAdmission { since, admitted, _lock_queue }))
     }
 }
