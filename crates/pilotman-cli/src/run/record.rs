@@ -15,6 +15,8 @@ use crate::platform::now;
 
 /// How long a write may take without a word. That leaves time to repeat one request that got no answer.
 const QUIET_TIME: Duration = Duration::from_secs(3);
+/// A distant server gets these on top. The write may have to log in on a new connection, and to create its table.
+const QUIET_ROUND_TRIPS: u32 = 12;
 
 /// What the backend has on record while the command runs.
 #[derive(Debug, Default)]
@@ -56,7 +58,8 @@ pub(super) fn job_without_tick(plan: &Plan, locks: &Locks) -> Job {
 /// Awaits a write, which the library may repeat for a whole lease. Says `what` it records if that takes long.
 pub(super) async fn explain_delay<T>(client: &Client<'_>, what: &str, write: impl Future<Output = T>) -> T {
     let mut write = pin!(write);
-    if let Some(done) = client.main_loop.within(now().after(QUIET_TIME), write.as_mut()).await {
+    let quiet_time = QUIET_TIME + client.locks.round_trip() * QUIET_ROUND_TRIPS;
+    if let Some(done) = client.main_loop.within(now().after(quiet_time), write.as_mut()).await {
         return done;
     }
     client.reporter.warn(&format!("waiting for the backend to record {what}"));
