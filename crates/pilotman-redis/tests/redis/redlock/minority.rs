@@ -156,7 +156,8 @@ struct RenewalErrorLog;
 
 impl Subscriber for RenewalErrorLog {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        *metadata.level() == Level::WARN
+        // Only the first failure is a warning.
+        [Level::WARN, Level::DEBUG].contains(metadata.level())
     }
 
     fn event(&self, event: &Event<'_>) {
