@@ -299,7 +299,7 @@ impl<S: Store> Lock<S> {
                     backoff = Backoff::default();
                     false_conflicts = if is_unchanged { false_conflicts + 1 } else { 0 };
                     let has_yielded = turn.take_if(|_| matches!(kind, Change::Attempt | Change::Wait)).is_some();
-                    self.back_off(races, traffic.pause).await;
+                    self.back_off(races, traffic.pause_of_others).await;
                     if has_yielded {
                         turn = self.take_turn(kind).await.map_err(Error::may_have_taken_effect)?;
                     }

@@ -63,6 +63,8 @@ impl Round {
 pub(crate) struct Traffic {
     round: Option<Round>,
     pub(crate) pause: Duration,
+    /// The pause that the other processes leave at least. They know this one's round trip only from its entries.
+    pub(crate) pause_of_others: Duration,
     /// The longest write time of the holders that haven't renewed for half a lease. They are dead, or keep losing races.
     overdue: Option<Duration>,
     is_round_over: bool,
@@ -84,8 +86,11 @@ impl Traffic {
         // A renewal may have to wait for the rest of a round, and for the pause.
         let spare_time = lease / 6;
         let farthest = holds().chain(&record.queue).filter_map(|entry| entry.write_ms).max().unwrap_or_default();
-        let pause = Duration::from_millis(farthest.into()).max(round_trip) * ROUND_TRIPS_PER_PAUSE;
-        let pause = pause.clamp(SHORTEST_PAUSE, LONGEST_PAUSE).max(S::TURN).min(spare_time);
+        let pause_for = |round_trip: Duration| {
+            (round_trip * ROUND_TRIPS_PER_PAUSE).clamp(SHORTEST_PAUSE, LONGEST_PAUSE).max(S::TURN).min(spare_time)
+        };
+        let pause_of_others = pause_for(Duration::from_millis(farthest.into()));
+        let pause = pause_for(round_trip).max(pause_of_others);
         let is_overdue = |hold: &&Entry| {
             hold.expires.since(now) < hold.lease() / 2
                 || hold.age(store_time).is_some_and(|age| age > hold.lease() / 2 + S::CLOCK_RESOLUTION)
@@ -108,7 +113,7 @@ impl Traffic {
         };
         let round = record.round;
         let is_round_over = record.round.is_some_and(is_over);
-        Self { round, pause, overdue, is_round_over, now, store_time }
+        Self { round, pause, pause_of_others, overdue, is_round_over, now, store_time }
     }
 
     pub(crate) fn round_number(&self) -> Option<u32> {

@@ -3,6 +3,8 @@
 mod clocks;
 mod memory;
 mod retries;
+mod rounds;
+mod simulated;
 mod throughput;
 mod waiters;
 

@@ -1,0 +1,111 @@
+//! Processes that share a lock table, on simulated time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pilotman_core::clock::{Clock, ManualClock, Sleep, Time};
+use pilotman_core::random::{Random, SeededRandom};
+use pilotman_core::{Locks, Name, Result};
+use pilotman_store::{Family, Put, PutOutcome, Snapshot, Store, StoreBackend};
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::Notify;
+
+use crate::memory::{Memory, Server};
+
+pub(crate) const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// A table, and a runtime whose clock moves only while all its tasks wait.
+pub(crate) struct Simulation {
+    pub(crate) clock: Arc<ManualClock>,
+    pub(crate) runtime: Runtime,
+    memory: Memory,
+    seeds: SeededRandom,
+    idle: Arc<Notify>,
+}
+
+impl Simulation {
+    pub(crate) fn new(seed: u64) -> Self {
+        let idle = Arc::new(Notify::new());
+        let on_idle = idle.clone();
+        let runtime = Builder::new_current_thread().on_thread_park(move || on_idle.notify_one()).build().unwrap();
+        Self { clock: ManualClock::new(), runtime, memory: Memory::default(), seeds: SeededRandom::new(seed), idle }
+    }
+
+    pub(crate) fn random(&self) -> SeededRandom {
+        SeededRandom::new(self.seeds.next())
+    }
+
+    /// Returns the client of a new process, whose requests spend `round_trip` on the network.
+    pub(crate) fn process(&self, round_trip: Duration) -> Locks {
+        let table = Table { memory: self.memory.clone(), clock: self.clock.clone(), random: self.random(), round_trip };
+        Locks::builder(StoreBackend::new(table))
+            .clock(self.clock.clone())
+            .random(Arc::new(self.random()))
+            .runtime(self.runtime.handle().clone())
+            .build()
+    }
+
+    /// Runs the tasks until the clock has moved on by `time`.
+    pub(crate) fn run_for(&self, time: Duration) {
+        let clock = &self.clock;
+        let end = clock.now().after(time);
+        self.runtime.block_on(async {
+            while clock.now() < end {
+                self.idle.notified().await;
+                clock.advance(clock.next_alarm().expect("a task sleeps").since(clock.now()));
+            }
+        });
+    }
+}
+
+/// Has the timing of a lock table in a database.
+#[derive(Debug)]
+struct Table {
+    memory: Memory,
+    clock: Arc<ManualClock>,
+    random: SeededRandom,
+    round_trip: Duration,
+}
+
+impl Table {
+    async fn request<T>(&self, mean_time: Duration, run: impl FnOnce(&mut Server) -> T) -> T {
+        let time = self.round_trip + mean_time * (1 + self.random.next() % 15) as u32 / 8;
+        Sleep::new(self.clock.clone(), time / 2).await;
+        self.memory.server().time = self.clock.now().since(Time::ZERO);
+        let reply = run(&mut self.memory.server());
+        Sleep::new(self.clock.clone(), time / 2).await;
+        reply
+    }
+}
+
+impl Store for Table {
+    type Version = u64;
+    const KIND: &'static str = "test";
+    const CLOCK_RESOLUTION: Duration = ms(1);
+    const HAS_ONE_CLOCK: bool = true;
+    const POLL: Option<(Duration, Duration)> = Some((ms(10), ms(500)));
+
+    fn key(&self, name: &Name, family: Family) -> Result<String> {
+        self.memory.key(name, family)
+    }
+
+    async fn get(&self, key: &str) -> Result<Snapshot<u64>> {
+        Ok(self.request(ms(1), |server| Snapshot { object: server.objects.get(key).cloned(), now: server.now() }).await)
+    }
+
+    async fn put(&self, key: &str, put: Put<'_, u64>) -> Result<PutOutcome<u64>> {
+        let outcome = self.request(ms(3), |server| {
+            if server.objects.get(key).map(|object| &object.version) != put.expected {
+                return PutOutcome::Conflict;
+            }
+            PutOutcome::Written { version: server.write(key, put.body, None), time: Some(server.now()) }
+        });
+        Ok(outcome.await)
+    }
+
+    async fn list(&self) -> Result<Vec<(String, Snapshot<u64>)>> {
+        self.memory.list().await
+    }
+}
