@@ -45,8 +45,8 @@ macro_rules! backends {
 }
 
 backends! {
-    "azure" azure: Server::shared("azurite", "prefix={unique}/"), 3 s, "lease=15s";
-    "azure" azure_store: Server::shared("azurite", "locking=etag&prefix={unique}/"), 2 s, "lease=6s";
+    "azure" azure: Server::azurite(""), 3 s, "lease=15s";
+    "azure" azure_store: Server::azurite("locking=etag"), 2 s, "lease=6s";
     "etcd" etcd: Server::etcd(), 2 s, "lease=6s", Cold;
     "kubernetes" kubernetes: Server::kubernetes(), 2 s, "lease=6s";
     "mongodb" mongodb: Server::shared("mongodb", "collection={unique}"), 2 s, "lease=6s";

@@ -62,6 +62,14 @@ impl Server {
         Some(Self::at(format!("redlock://{hosts}?quorum-name=busy"), nodes))
     }
 
+    /// Starts an Azurite of its own. The shared one slows down as it fills, until it is slower than the throttle.
+    #[cfg(feature = "azure")]
+    pub(crate) fn azurite(options: &str) -> Option<Self> {
+        use pilotman_testkit::servers::azurite::{Azurite, Mode};
+        let server = (!is_skipped("azurite")).then(|| Azurite::start(Mode::Plain).unwrap())?;
+        Some(Self::at(with_options(&server.url(), options), server))
+    }
+
     #[cfg(feature = "etcd")]
     pub(crate) fn etcd() -> Option<Self> {
         Some(Self::at(format!("{}/{}", shared_or_skip("etcd")?.url(), unique()), ()))
