@@ -460,10 +460,10 @@ impl<S: Store> Lock<S> {
         Ok(true)
     }
 
-    /// Waits for a random number of round trips, to spare the store. It is never long enough to miss a `pause`.
-    async fn back_off(&self, races: u32, pause: Duration) {
+    /// Waits for a random number of round trips, to spare the store. It ends in time to use the others' pause.
+    async fn back_off(&self, races: u32, pause_of_others: Duration) {
         let environment = self.requests.environment();
-        let spare_time = pause.saturating_sub(self.requests.round_trip() * 3).min(pause / 2);
+        let spare_time = pause_of_others.saturating_sub(self.requests.round_trip() * 3).min(pause_of_others / 2);
         let longest = (self.requests.write_time() * races).min(spare_time);
         let time = longest * (environment.random.next() % 64) as u32 / 64;
         let waiting: Vec<_> = locked(&self.claims).keys().copied().collect();

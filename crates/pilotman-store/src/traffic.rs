@@ -63,7 +63,7 @@ impl Round {
 pub(crate) struct Traffic {
     round: Option<Round>,
     pub(crate) pause: Duration,
-    /// The pause that the other processes leave at least. They know this one's round trip only from its entries.
+    /// An estimate of the pause that other processes leave. They don't allow for a process that isn't in the record.
     pub(crate) pause_of_others: Duration,
     /// The longest write time of the holders that haven't renewed for half a lease. They are dead, or keep losing races.
     overdue: Option<Duration>,
