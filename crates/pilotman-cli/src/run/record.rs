@@ -13,9 +13,9 @@ use super::tick::Tick;
 use crate::exit::Ending;
 use crate::platform::now;
 
-/// How long a write may take without a word. That leaves time to repeat one request that got no answer.
+/// How long a write to a near server may take without a word. That leaves time to repeat one request.
 const QUIET_TIME: Duration = Duration::from_secs(3);
-/// A distant server gets these on top. The write may have to log in on a new connection, and to create its table.
+/// Extra quiet time, in round trips. The write may have to log in on a new connection, and to create its table.
 const QUIET_ROUND_TRIPS: u32 = 12;
 
 /// What the backend has on record while the command runs.

@@ -58,8 +58,8 @@ impl From<Duration> for Wait {
 pub(crate) struct Arrival {
     /// Whether the call is *brief*: a single attempt whose time limit includes its waits inside the process.
     pub(crate) is_brief: bool,
-    /// Whether the caller has already stood in line, with another lock.
-    pub(crate) is_admitted: bool,
+    /// Whether the caller has been admitted for another lock of the same call, so that it needn't stand in line again.
+    pub(crate) follows_another_lock: bool,
 }
 
 impl LockQueue {
@@ -183,7 +183,7 @@ impl<'a> Caller<'a> {
             return Ok(true);
         }
         let admission = lock_queue.admission();
-        self.slot = if self.arrival.is_admitted {
+        self.slot = if self.arrival.follows_another_lock {
             admission.readmit(started, started)
         } else {
             admission.try_admit(started, started)

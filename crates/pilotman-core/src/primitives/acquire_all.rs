@@ -241,7 +241,7 @@ impl AcquireAll {
         self.forget_early_contention();
         let mut answers: Vec<_> = group.iter().map(|_| None).collect();
         {
-            let arrival = Arrival { is_brief: self.wait == Wait::No, is_admitted: true };
+            let arrival = Arrival { is_brief: self.wait == Wait::No, follows_another_lock: true };
             let attempt = async |lock: &Lock| lock.lock_queue()?.acquire(Wait::No, arrival, None).await;
             let mut attempts: Vec<_> = group.iter().map(|index| Box::pin(attempt(&self.locks[*index]))).collect();
             let all = poll_fn(|cx| {

@@ -190,12 +190,14 @@ impl Lock {
         } else {
             None
         };
-        self.lock_queue()?.acquire(wait, Arrival { is_brief: wait == Wait::No, is_admitted: false }, early).await
+        self.lock_queue()?
+            .acquire(wait, Arrival { is_brief: wait == Wait::No, follows_another_lock: false }, early)
+            .await
     }
 
     /// Makes one attempt. Unlike [`Self::try_acquire`], it waits its turn behind the other work of this process.
     pub(super) async fn attempt_in_turn(&self) -> Result<Option<Guard>> {
-        let arrival = Arrival { is_brief: false, is_admitted: false };
+        let arrival = Arrival { is_brief: false, follows_another_lock: false };
         Ok(self.lock_queue()?.acquire(Wait::No, arrival, None).await?.map(Guard))
     }
 

@@ -11,7 +11,7 @@ use crate::engine::{Engine, LockQueue};
 use crate::metrics::LockMetrics;
 use crate::{LockOptions, Result, Target};
 
-/// How such a wait in line has ended.
+/// The result of a wait in line that came before the lock was prepared.
 pub(crate) struct EarlyAdmission {
     /// When the call began.
     pub(super) since: Time,
