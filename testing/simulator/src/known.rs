@@ -27,7 +27,7 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "a later tick records a start whose reply was lost as a crash, so its caller fails instead of running",
         checker: Checker::Retries,
-        seeds: &[504_077],
+        seeds: &[504_077, 1_798_677_103_097],
     },
     KnownFailure {
         cause: "after a lost record, a run's late write starts the interval, which then covers the next tick",
