@@ -463,7 +463,9 @@ impl<S: Store> Lock<S> {
     /// Waits for a random number of round trips, to spare the store. It ends in time to use the others' pause.
     async fn back_off(&self, races: u32, pause_of_others: Duration) {
         let environment = self.requests.environment();
-        let spare_time = pause_of_others.saturating_sub(self.requests.round_trip() * 3).min(pause_of_others / 2);
+        // The pause must also cover the write that has lost its race, a read and another write.
+        let request_time = self.requests.round_trip() * 3;
+        let spare_time = pause_of_others.saturating_sub(request_time).min(pause_of_others / 2);
         let longest = (self.requests.write_time() * races).min(spare_time);
         let time = longest * (environment.random.next() % 64) as u32 / 64;
         let waiting: Vec<_> = locked(&self.claims).keys().copied().collect();

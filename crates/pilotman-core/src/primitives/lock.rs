@@ -190,9 +190,8 @@ impl Lock {
         } else {
             None
         };
-        self.lock_queue()?
-            .acquire(wait, Arrival { is_brief: wait == Wait::No, follows_another_lock: false }, early)
-            .await
+        let arrival = Arrival { is_brief: wait == Wait::No, follows_another_lock: false };
+        self.lock_queue()?.acquire(wait, arrival, early).await
     }
 
     /// Makes one attempt. Unlike [`Self::try_acquire`], it waits its turn behind the other work of this process.
