@@ -4,22 +4,30 @@
 // - `waits`: waiting for a lock on the server, and resuming after a failure
 // - `force_release`: waits until killed sessions have lost their lock
 // - `sessions`: the functions that a backend calls: attempts, releases, upgrades
-// - `reservations`: sessions for waits and for other queries, and how many they get
-// - `selection`: all sessions: choosing one, opening more
+// - `selection`: carries out the choice of a session
+// - `logins`: opens sessions
+// - `state`: the pool itself
+// - `visit_turns`: the queue of a backend's own queries
 // - `connect_gate`: decides who may open a session
 // - `task`: the task that runs a session's statements
 // - `registry`: the open sessions, shared by the pool and their tasks
 // - `shortage`: remembers that the server is full
 // - `session_handle`: the shared state of one session
+// - `choice`: decides which session serves a request
+// - `limits`: the limits, with their reasons
+mod choice;
 mod connect_gate;
 mod force_release;
+mod limits;
+mod logins;
 mod registry;
-mod reservations;
 mod selection;
 mod session_handle;
 mod sessions;
 mod shortage;
+mod state;
 mod task;
+mod visit_turns;
 mod waits;
 
 pub use sessions::{SessionHold, Sessions};

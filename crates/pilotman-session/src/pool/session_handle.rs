@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use pilotman_core::Result;
 use pilotman_core::backend::{AttemptId, BoxFuture, Released};
@@ -11,9 +10,8 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::callers::Callers;
 use crate::driver::{Attempted, Granted, Request, Session};
-
-/// A session that has spent this long on one command may be hung, and is used only as a last resort.
-pub(crate) const HANG_THRESHOLD: Duration = Duration::from_millis(500);
+use crate::pool::choice::{Activity, Placement, SessionSnapshot};
+use crate::pool::limits::HANG_THRESHOLD;
 
 /// The handle through which callers talk to a session's task.
 pub(crate) struct SessionHandle<S: Session> {
@@ -84,17 +82,6 @@ pub(crate) type Visit<S> = Box<dyn for<'a> FnOnce(&'a mut S) -> BoxFuture<'a, Vi
 /// Sends the result of a [`Visit`] to its caller.
 pub(crate) type VisitReply = Box<dyn FnOnce() + Send>;
 
-/// How well a session suits a request; lower is better.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Placement {
-    /// The session has other holds.
-    Shared,
-    /// The session has no holds.
-    Empty,
-    /// The session already holds this lock, and can share it.
-    Joined,
-}
-
 impl<S: Session> SessionHandle<S> {
     pub(crate) fn new(commands: mpsc::UnboundedSender<Command<S>>) -> Self {
         let state = State {
@@ -139,8 +126,7 @@ impl<S: Session> SessionHandle<S> {
         reply: oneshot::Sender<Result<Attempted<S::Cookie>>>,
     ) {
         let mut state = self.state();
-        // `Time::ZERO` skips the check for a hung session, which matters only when choosing a session.
-        let is_suitable = state.placement(request, shares_sessions, Time::ZERO).is_some();
+        let is_suitable = state.placement(request, shares_sessions).is_some();
         if is_suitable && self.send_locked(&mut state, Command::Try { id, request: request.clone(), reply }) {
             state.pending.push((id, request.clone()));
         }
@@ -156,9 +142,39 @@ impl<S: Session> SessionHandle<S> {
 }
 
 impl<S: Session> State<S> {
+    /// Describes the session, and how it suits an attempt with `request`. Returns `None` if the session has ended.
+    pub(crate) fn snapshot(
+        &self,
+        request: Option<&S::Request>,
+        shares_sessions: bool,
+        now: Time,
+    ) -> Option<SessionSnapshot> {
+        if self.is_over {
+            return None;
+        }
+        let activity = match self.reserved {
+            Some(Purpose::Wait) => Activity::Waiting,
+            Some(Purpose::Visit) => Activity::Visited,
+            Some(Purpose::Close) => Activity::Unavailable,
+            // It may be waiting for an upgrade, which any other command would end.
+            None if self.needs_own_session() => Activity::Unavailable,
+            None if self.is_idle() => Activity::Idle,
+            None => Activity::Shared,
+        };
+        Some(SessionSnapshot {
+            activity,
+            has_holds: self.has_holds(),
+            has_won_wait: self.has_won_wait,
+            may_be_hung: self.may_be_hung(now),
+            unfinished_commands: self.unfinished_commands,
+            placement: request.and_then(|request| self.placement(request, shares_sessions)),
+            is_tried: false,
+        })
+    }
+
     /// Returns how well the session suits an attempt that doesn't wait, or `None` if the session is unsuitable.
-    pub(crate) fn placement(&self, request: &S::Request, shares_sessions: bool, now: Time) -> Option<Placement> {
-        if self.is_over || self.reserved.is_some() || self.may_be_hung(now) {
+    fn placement(&self, request: &S::Request, shares_sessions: bool) -> Option<Placement> {
+        if self.is_over || self.reserved.is_some() {
             return None;
         }
         let is_empty = self.holds.is_empty() && self.pending.is_empty();
@@ -230,21 +246,6 @@ impl<S: Session> State<S> {
     /// Returns whether the session has no holds, no commands and no reservation.
     pub(crate) fn is_idle(&self) -> bool {
         !self.is_over && self.reserved.is_none() && self.unfinished_commands == 0 && self.holds.is_empty()
-    }
-
-    /// Returns whether the session takes the commands of any caller. One that may be waiting for an upgrade doesn't:
-    /// a command would end the wait.
-    pub(crate) fn can_be_shared(&self) -> bool {
-        !self.is_over && self.reserved.is_none() && !self.needs_own_session()
-    }
-
-    pub(crate) fn is_visited(&self) -> bool {
-        !self.is_over && self.reserved == Some(Purpose::Visit)
-    }
-
-    /// Returns whether the session waits, or hasn't been free since its wait was granted.
-    pub(crate) fn is_taken_by_wait(&self) -> bool {
-        !self.is_over && (self.reserved == Some(Purpose::Wait) || self.has_won_wait)
     }
 
     pub(crate) fn has_holds(&self) -> bool {

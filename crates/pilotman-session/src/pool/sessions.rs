@@ -1,4 +1,4 @@
-//! Chooses sessions for attempts, and runs the operations of a backend on them.
+//! Runs the operations of a backend on the sessions of its pool.
 
 mod visit;
 
@@ -6,26 +6,24 @@ use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use pilotman_core::backend::{
     Attempt, BoxFuture, Budget, DirectBackend, Environment, Grant, Holding, Outcome, Released, before_timeout,
 };
-use pilotman_core::clock::Sleep;
+use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, ErrorKind, LossReason, Primitive, Result};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use crate::SessionOptions;
 use crate::driver::{Attempted, Driver, Granted, Request, Session};
+use crate::pool::choice::Need;
+use crate::pool::limits::{MAX_SILENT_SESSIONS, MAX_USELESS_LOGINS};
 use crate::pool::registry::{AttemptDropGuard, SentAttempt};
-use crate::pool::selection::{CookieOf, HandleOf, Pool, RequestOf};
+use crate::pool::selection::Offer;
 use crate::pool::session_handle::{Command, SessionHandle};
+use crate::pool::state::{CookieOf, HandleOf, Pool, RequestOf};
 use crate::pool::task::session_ended_error;
-
-/// How many silent sessions an attempt replaces if its caller waits. The engine would end the wait at the first error,
-/// unless it has seen a rival.
-const MAX_SILENT_SESSIONS: u32 = 2;
 
 /// The sessions of one [`Locks`](pilotman_core::Locks). Cheap to clone.
 pub struct Sessions<D: Driver>(pub(crate) Arc<Pool<D>>, Arc<PoolDropGuard<D>>);
@@ -154,49 +152,21 @@ impl<D: Driver> Sessions<D> {
     pub async fn try_acquire(&self, attempt: &Attempt, request: &<D::Session as Session>::Request) -> Result<Outcome> {
         let clock = self.0.environment.get()?.clock.clone();
         let mut tried: Vec<HandleOf<D>> = Vec::new();
-        // If each hold needs its own session, a caller that waits for a lock also waits for a free session, for as long
-        // as others get theirs.
-        let patience = before_timeout(attempt.spec.operation_timeout());
-        let mut deadline = clock.now().after(if self.0.driver.shares_sessions() { Duration::ZERO } else { patience });
+        let called_at = clock.now();
         let mut timeouts = 0;
         let mut opened = 0;
         let max_tries = self.0.max_tries();
         loop {
-            let freed = self.0.registry.freed.notified();
-            let Some(handle) = self.0.choose(request, &tried) else {
-                let wanted = request.clone();
-                let already_tried = tried.clone();
-                if let Err(error) = self.0.open(move |pool| pool.choose(&wanted, &already_tried).map(drop)).await {
-                    // The pool is full, so no session can make the attempt. Still report contention if the sessions'
-                    // own holds and attempts exclude this attempt. If the caller waits, do so for any hold or attempt
-                    // on this lock, even a compatible one: its end makes a session suitable.
-                    let held = self.0.primitives_on_lock(request);
-                    let is_blocked =
-                        excludes(&held, attempt.spec.target.primitive) || (attempt.waits && !held.is_empty());
-                    if self.0.is_full() && is_blocked {
-                        self.0.environment.get()?.events.contended(attempt.id);
-                        return Ok(Outcome::Contended { retry_after: None });
-                    }
-                    // A release in the meantime may have made a session suitable.
-                    if self.0.choose(request, &tried).is_some() {
-                        continue;
-                    }
-                    if self.0.is_full_error(&error) && self.0.will_have_session_for(request, &tried) {
-                        freed.await;
-                        continue;
-                    }
-                    if !attempt.waits || !self.0.is_full() || clock.now() >= deadline {
-                        return Err(error);
-                    }
-                    tokio::select! {
-                        biased;
-                        () = freed => deadline = deadline.max(self.0.last_grant().after(patience)),
-                        () = Sleep::until(clock.clone(), deadline) => {}
-                    }
-                }
+            let mut handle = self.0.open_session_for(request, &tried);
+            if handle.is_none() {
+                handle = self.wait_for_session(attempt, request, &tried, called_at).await?;
                 opened += 1;
-                continue;
+            }
+            let Some(handle) = handle else {
+                self.0.environment.get()?.events.contended(attempt.id);
+                return Ok(Outcome::Contended { retry_after: None });
             };
+
             let begun = clock.now();
             let Some(answer) = self.try_on(&handle, attempt, request).await else {
                 // The session may become suitable again, so don't add it to `tried`.
@@ -207,7 +177,7 @@ impl<D: Driver> Sessions<D> {
                 Ok(Attempted::Granted(granted)) => return Ok(Outcome::Granted(self.grant(&handle, granted))),
                 Ok(Attempted::Contended) => return Ok(Outcome::Contended { retry_after: None }),
                 // A session that can make no attempts at all is closed. If new ones are too, more logins won't help.
-                Ok(Attempted::Elsewhere) if opened >= 3 && handle.is_over() => {
+                Ok(Attempted::Elsewhere) if opened >= MAX_USELESS_LOGINS && handle.is_over() => {
                     return Err(Error::unavailable("no session could make the attempt")
                         .with_advice("check whether a proxy sends statements to a read-only server")
                         .no_effect(true));
@@ -225,6 +195,52 @@ impl<D: Driver> Sessions<D> {
                 Err(_) => return Err(timeout_error(request)),
             }
             tried.push(handle);
+        }
+    }
+
+    /// Opens a session for an attempt, or waits for one. Returns `None` if the pool is full, but its own holds and
+    /// attempts show that the lock is taken.
+    async fn wait_for_session(
+        &self,
+        attempt: &Attempt,
+        request: &RequestOf<D>,
+        tried: &[HandleOf<D>],
+        called_at: Time,
+    ) -> Result<Option<HandleOf<D>>> {
+        let clock = &self.0.environment.get()?.clock;
+        loop {
+            let freed = self.0.registry.freed.notified();
+            let offer = self.0.session_for(Need::Attempt, Some(request), tried).await?;
+            if let Offer::Shared(handle) = offer {
+                return Ok(Some(handle));
+            }
+
+            // If the caller waits, even a compatible hold counts, because its end makes a session suitable.
+            let held = self.0.primitives_on_lock(request);
+            if excludes(&held, attempt.spec.target.primitive) || (attempt.waits && !held.is_empty()) {
+                return Ok(None);
+            }
+            // Another thread may have released that hold since the offer.
+            if self.0.open_session_for(request, tried).is_some() {
+                continue;
+            }
+            if matches!(offer, Offer::Later) {
+                freed.await;
+                continue;
+            }
+
+            // If each hold needs its own session, a caller that waits for a lock also waits for a free session, for as
+            // long as others get theirs.
+            let patience = before_timeout(attempt.spec.operation_timeout());
+            let deadline = called_at.max(self.0.last_grant()).after(patience);
+            if !attempt.waits || self.0.driver.shares_sessions() || clock.now() >= deadline {
+                return Err(self.0.full_error());
+            }
+            tokio::select! {
+                biased;
+                () = freed => {}
+                () = Sleep::until(clock.clone(), deadline) => {}
+            }
         }
     }
 
@@ -505,7 +521,7 @@ impl<D: Driver> DirectBackend for Sessions<D> {
         Box::pin(async move {
             let request = attempt.spec.prepared();
             // If no open session is suitable, leave the attempt to the engine's own task, which can open another one.
-            let Some(handle) = self.0.choose(request, &[]) else { return Ok(None) };
+            let Some(handle) = self.0.open_session_for(request, &[]) else { return Ok(None) };
             match self.try_on(&handle, attempt, request).await {
                 Some(Ok(Attempted::Granted(granted))) => Ok(Some(Outcome::Granted(self.grant(&handle, granted)))),
                 Some(Ok(Attempted::Contended)) => Ok(Some(Outcome::Contended { retry_after: None })),

@@ -2,15 +2,11 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 use pilotman_core::Error;
 use pilotman_core::clock::Time;
 
-/// How long the pool doesn't try to grow after a refused login.
-const LOGIN_PAUSE: Duration = Duration::from_secs(1);
-/// How long a shortage lasts after a refused login. Meanwhile, new waiters poll, and idle sessions are closed early.
-const DURATION: Duration = Duration::from_secs(30);
+use crate::pool::limits::{LOGIN_PAUSE, SHORTAGE_DURATION};
 
 #[derive(Default)]
 pub(crate) struct Shortage {
@@ -36,12 +32,12 @@ impl Shortage {
     }
 
     pub(crate) fn lasts_at(&self, now: Time) -> bool {
-        self.latest().as_ref().is_some_and(|refusal| now < refusal.time.after(DURATION))
+        self.latest().as_ref().is_some_and(|refusal| now < refusal.time.after(SHORTAGE_DURATION))
     }
 
     /// Records that a visit has outlasted a heartbeat, which ends its session.
     pub(crate) fn note_slow_visit(&self, now: Time) {
-        self.slow_until.store(now.after(DURATION).as_nanos(), Ordering::Relaxed);
+        self.slow_until.store(now.after(SHORTAGE_DURATION).as_nanos(), Ordering::Relaxed);
     }
 
     /// Returns whether visits must stay off sessions with holds. A full server doesn't replace the session that a slow
@@ -50,12 +46,15 @@ impl Shortage {
         self.lasts_at(now) && now.as_nanos() < self.slow_until.load(Ordering::Relaxed)
     }
 
-    /// Returns the server's refusal, if it is too early for another login. A session that has ended since then has
-    /// left room for its replacement.
-    pub(crate) fn standing_refusal(&self, now: Time, open_sessions: usize) -> Option<Error> {
-        let latest = self.latest();
-        let refusal = latest.as_ref()?;
-        let stands = now < refusal.time.after(LOGIN_PAUSE) && open_sessions >= refusal.open_sessions;
-        stands.then(|| refusal.error.clone())
+    /// Returns whether it is too early for another login. A session that has ended since the refusal has left room for
+    /// its replacement.
+    pub(crate) fn pauses_logins(&self, now: Time, open_sessions: usize) -> bool {
+        let stands =
+            |refusal: &Refusal| now < refusal.time.after(LOGIN_PAUSE) && open_sessions >= refusal.open_sessions;
+        self.latest().as_ref().is_some_and(stands)
+    }
+
+    pub(crate) fn latest_error(&self) -> Option<Error> {
+        self.latest().as_ref().map(|refusal| refusal.error.clone())
     }
 }

@@ -7,9 +7,10 @@ use pilotman_core::backend::{Attempt, Grant, Outcome, next_pause};
 use pilotman_core::{ErrorKind, Result};
 
 use crate::driver::{Driver, Session};
-use crate::pool::selection::{RETRY_INTERVAL, RequestOf};
+use crate::pool::limits::RETRY_INTERVAL;
 use crate::pool::session_handle::{Command, Waited};
 use crate::pool::sessions::{Sessions, is_session_failure, timeout_error};
+use crate::pool::state::RequestOf;
 use crate::pool::task::session_ended_error;
 
 /// The shortest pause between polls.

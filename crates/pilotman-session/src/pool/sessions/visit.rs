@@ -1,12 +1,14 @@
 //! Runs a backend's own queries on the pool's sessions.
 
 use pilotman_core::backend::{BoxFuture, Budget, NewRecord};
+use pilotman_core::unstable::SlotPermit;
 use pilotman_core::{Error, ErrorKind, Result};
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::Sessions;
 use crate::driver::{Driver, Request, Session};
 use crate::pool::session_handle::{Command, VisitReply};
+use crate::pool::state::Pool;
 
 impl<D: Driver> Sessions<D> {
     /// Runs a function on a session, for example to query the holders of a lock. The function must leave the session
@@ -136,6 +138,24 @@ impl<D: Driver> Sessions<D> {
         }
         let visited = self.visit(move |session| visit(session, true)).await;
         visited.map_err(|error| if has_no_effect { error } else { error.may_have_taken_effect() })
+    }
+}
+
+impl<D: Driver> Pool<D> {
+    /// Waits behind the other visits. That is no outage as long as they get answers.
+    async fn turn_to_visit(&self) -> Result<SlotPermit<'_>> {
+        tokio::select! {
+            biased;
+            turn = self.visit_turns.turns.acquire(self.environment.now()) => turn,
+            // The visits ahead may have to log in first.
+            never = self.allow_for_login() => match never {},
+        }
+    }
+
+    /// Waits for the right to occupy a session.
+    async fn permit_to_visit(&self) -> Result<OwnedSemaphorePermit> {
+        let permit = Budget::current().wait_in_line(self.visit_turns.sessions.clone().acquire_owned()).await?;
+        permit.map_err(|_| self.closed_error())
     }
 }
 

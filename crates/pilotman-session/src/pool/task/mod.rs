@@ -14,13 +14,12 @@ use tokio::sync::{mpsc, oneshot};
 
 use self::watchdog::{EndReason, SessionResult, Watchdog};
 use crate::driver::{Attempted, Request, Session};
+use crate::pool::limits::SHORTAGE_IDLE_TIMEOUT;
 use crate::pool::registry::SessionDropGuard;
 use crate::pool::session_handle::{Command, SessionHandle, Visit, VisitReply};
 
 /// The minimum for `idle`: the time after which a session without holds is pinged or ended.
 const MIN_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
-/// The maximum for `idle` while the server is short of connections.
-const SHORTAGE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Task<S: Session> {
     session: S,

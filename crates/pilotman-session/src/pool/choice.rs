@@ -1,0 +1,175 @@
+//! Decides which session serves a request. The decision depends only on a [`Snapshot`] of the pool.
+
+#[cfg(test)]
+mod tests;
+
+/// What a caller needs a session for.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Need {
+    /// An attempt that doesn't wait.
+    Attempt,
+    /// A wait on the server, which blocks its session. `leaves_spare` asks for another session to remain for others.
+    Wait { leaves_spare: bool },
+    /// A backend's own query, such as a record or a listing. A patient one waits for a busy session to become idle.
+    Visit { is_patient: bool },
+}
+
+/// The result of [`choose`]. A number is an index into [`Snapshot::sessions`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Choice {
+    /// Use this session, beside other callers.
+    Share(usize),
+    /// Set this idle session aside for the caller.
+    Reserve(usize),
+    /// Open another session, and choose again.
+    Open,
+    /// A session is about to become free. Choose again then.
+    Later,
+    /// No session suits, and none can be opened.
+    Full,
+}
+
+/// The pool at one moment.
+#[derive(Debug, Default)]
+pub(crate) struct Snapshot {
+    pub(crate) sessions: Vec<SessionSnapshot>,
+    pub(crate) max_sessions: usize,
+    pub(crate) max_waiting: usize,
+    /// Whether one session can carry several holds.
+    pub(crate) shares_sessions: bool,
+    /// Whether the server has just refused a login, so that it is too early for another.
+    pub(crate) are_logins_paused: bool,
+    /// Whether the server has been full lately.
+    pub(crate) is_shortage: bool,
+    /// Whether visits have been so slow that they must stay off sessions with holds.
+    pub(crate) protects_holds: bool,
+}
+
+/// One open session at one moment.
+#[derive(Debug, Default, Clone, Copy)]
+pub(crate) struct SessionSnapshot {
+    pub(crate) activity: Activity,
+    pub(crate) has_holds: bool,
+    /// Whether the session has had holds ever since a wait was granted.
+    pub(crate) has_won_wait: bool,
+    pub(crate) may_be_hung: bool,
+    pub(crate) unfinished_commands: usize,
+    /// How well the session suits the caller's attempt, if at all.
+    pub(crate) placement: Option<Placement>,
+    /// Whether the caller's attempt has already failed on this session.
+    pub(crate) is_tried: bool,
+}
+
+/// What a session is being used for.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Activity {
+    /// It has no holds and no commands.
+    #[default]
+    Idle,
+    /// It has holds or commands, and takes those of other callers too.
+    Shared,
+    Waiting,
+    Visited,
+    /// It is closing, or has a hold that needs a session of its own.
+    Unavailable,
+}
+
+/// How well a session suits an attempt; lower is better, because waits need the empty sessions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Placement {
+    /// The session has other holds.
+    Shared,
+    /// The session has no holds.
+    Empty,
+    /// The session already holds this lock, and can share it.
+    Joined,
+}
+
+/// Chooses a session for any request of the pool.
+pub(crate) fn choose(need: Need, pool: &Snapshot) -> Choice {
+    match need {
+        Need::Attempt => for_attempt(pool),
+        Need::Wait { leaves_spare } => for_wait(pool, leaves_spare),
+        Need::Visit { is_patient } => for_visit(pool, is_patient),
+    }
+}
+
+fn for_attempt(pool: &Snapshot) -> Choice {
+    let suitable = pool.indexed().filter(|(_, session)| session.placement.is_some() && !session.is_tried);
+    let best =
+        suitable.min_by_key(|(_, session)| (session.may_be_hung, session.placement, session.unfinished_commands));
+    match best {
+        Some((index, session)) if !session.may_be_hung => Choice::Share(index),
+        _ if pool.can_open() => Choice::Open,
+        Some((index, _)) => Choice::Share(index),
+        // A visit ends within a heartbeat.
+        None if pool.count(|session| session.activity == Activity::Visited && !session.is_tried) > 0 => Choice::Later,
+        None => Choice::Full,
+    }
+}
+
+fn for_wait(pool: &Snapshot, leaves_spare: bool) -> Choice {
+    // A lock stays on the session that has waited for it. Without this bound, each grant would add a session.
+    let taken = pool.count(|session| session.activity == Activity::Waiting || session.has_won_wait);
+    if pool.is_shortage || taken >= pool.max_waiting.saturating_mul(2) {
+        return Choice::Full;
+    }
+
+    // If waits took every session and the server then refused a login, no other lock could even be polled.
+    let serving_others = pool.count(|session| session.can_be_shared() || session.activity == Activity::Visited);
+    let lacks_spare = leaves_spare && pool.has_room() && serving_others < 2;
+    match pool.idle_session() {
+        Some(index) if !lacks_spare => Choice::Reserve(index),
+        _ if pool.can_open() => Choice::Open,
+        _ => Choice::Full,
+    }
+}
+
+fn for_visit(pool: &Snapshot, is_patient: bool) -> Choice {
+    if let Some(index) = pool.idle_session() {
+        return Choice::Reserve(index);
+    }
+    if pool.can_open() {
+        return Choice::Open;
+    }
+    if pool.count(|session| session.activity == Activity::Visited) > 0 {
+        return Choice::Later;
+    }
+
+    // A session with holds is the last resort, because a slow query would cost its locks.
+    let shared = pool.indexed().filter(|(_, session)| pool.shares_sessions && session.can_be_shared());
+    match shared.min_by_key(|(_, session)| session.has_holds) {
+        Some((_, session)) if session.has_holds && pool.protects_holds => Choice::Full,
+        Some((_, session)) if !session.has_holds && is_patient => Choice::Later,
+        Some((index, _)) => Choice::Share(index),
+        None => Choice::Full,
+    }
+}
+
+impl Snapshot {
+    fn indexed(&self) -> impl Iterator<Item = (usize, &SessionSnapshot)> {
+        self.sessions.iter().enumerate()
+    }
+
+    fn count(&self, is_counted: impl Fn(&SessionSnapshot) -> bool) -> usize {
+        self.sessions.iter().filter(|session| is_counted(session)).count()
+    }
+
+    fn idle_session(&self) -> Option<usize> {
+        self.sessions.iter().position(|session| session.activity == Activity::Idle)
+    }
+
+    fn has_room(&self) -> bool {
+        self.sessions.len() < self.max_sessions
+    }
+
+    fn can_open(&self) -> bool {
+        self.has_room() && !self.are_logins_paused
+    }
+}
+
+impl SessionSnapshot {
+    fn can_be_shared(&self) -> bool {
+        matches!(self.activity, Activity::Idle | Activity::Shared)
+    }
+}

@@ -1,0 +1,89 @@
+use super::*;
+
+const WAIT: Need = Need::Wait { leaves_spare: true };
+const LONE_WAIT: Need = Need::Wait { leaves_spare: false };
+const VISIT: Need = Need::Visit { is_patient: true };
+
+fn idle() -> SessionSnapshot {
+    SessionSnapshot { placement: Some(Placement::Empty), ..SessionSnapshot::default() }
+}
+
+fn holding() -> SessionSnapshot {
+    SessionSnapshot { has_holds: true, placement: Some(Placement::Shared), ..doing(Activity::Shared) }
+}
+
+fn doing(activity: Activity) -> SessionSnapshot {
+    SessionSnapshot { activity, ..SessionSnapshot::default() }
+}
+
+/// Returns a pool with the default limits.
+fn pool(sessions: &[SessionSnapshot]) -> Snapshot {
+    let crate::SessionOptions { max_sessions, max_waiting, .. } = crate::SessionOptions::default();
+    Snapshot { sessions: sessions.to_vec(), max_sessions, max_waiting, shares_sessions: true, ..Snapshot::default() }
+}
+
+fn full_pool(sessions: &[SessionSnapshot]) -> Snapshot {
+    Snapshot { max_sessions: sessions.len(), ..pool(sessions) }
+}
+
+#[test]
+fn attempt_takes_the_least_busy_session_with_holds() {
+    let busy = SessionSnapshot { unfinished_commands: 1, ..holding() };
+    assert_eq!(choose(Need::Attempt, &pool(&[idle(), busy, holding()])), Choice::Share(2));
+    assert_eq!(choose(Need::Attempt, &pool(&[idle(), busy])), Choice::Share(1));
+}
+
+#[test]
+fn attempt_takes_a_hung_session_last_and_a_tried_one_never() {
+    let hung = SessionSnapshot { may_be_hung: true, ..holding() };
+    let tried = SessionSnapshot { is_tried: true, ..holding() };
+    assert_eq!(choose(Need::Attempt, &pool(&[hung, idle()])), Choice::Share(1));
+    assert_eq!(choose(Need::Attempt, &pool(&[tried, hung])), Choice::Open);
+    assert_eq!(choose(Need::Attempt, &full_pool(&[tried, hung])), Choice::Share(1));
+    assert_eq!(choose(Need::Attempt, &full_pool(&[tried])), Choice::Full);
+}
+
+#[test]
+fn attempt_outwaits_a_visit_but_not_a_wait() {
+    assert_eq!(choose(Need::Attempt, &full_pool(&[doing(Activity::Visited)])), Choice::Later);
+    assert_eq!(choose(Need::Attempt, &full_pool(&[doing(Activity::Waiting)])), Choice::Full);
+}
+
+#[test]
+fn wait_never_takes_a_session_with_holds() {
+    assert_eq!(choose(WAIT, &pool(&[holding(), idle()])), Choice::Reserve(1));
+    assert_eq!(choose(WAIT, &pool(&[holding(), holding()])), Choice::Open);
+    assert_eq!(choose(WAIT, &full_pool(&[holding(), holding()])), Choice::Full);
+}
+
+#[test]
+fn wait_takes_the_last_session_only_if_it_is_alone_or_no_other_is_allowed() {
+    assert_eq!(choose(WAIT, &pool(&[idle()])), Choice::Open);
+    assert_eq!(choose(LONE_WAIT, &pool(&[idle()])), Choice::Reserve(0));
+    assert_eq!(choose(WAIT, &full_pool(&[idle()])), Choice::Reserve(0));
+}
+
+#[test]
+fn visit_shares_a_session_with_holds_as_a_last_resort() {
+    assert_eq!(choose(VISIT, &pool(&[holding(), idle()])), Choice::Reserve(1));
+    assert_eq!(choose(VISIT, &pool(&[holding()])), Choice::Open);
+    assert_eq!(choose(VISIT, &full_pool(&[holding(), doing(Activity::Visited)])), Choice::Later);
+    assert_eq!(choose(VISIT, &full_pool(&[holding()])), Choice::Share(0));
+    assert_eq!(choose(VISIT, &Snapshot { protects_holds: true, ..full_pool(&[holding()]) }), Choice::Full);
+    assert_eq!(choose(VISIT, &Snapshot { shares_sessions: false, ..full_pool(&[holding()]) }), Choice::Full);
+}
+
+#[test]
+fn visit_shares_a_busy_session_without_holds_once_its_patience_ends() {
+    let pool = full_pool(&[holding(), doing(Activity::Shared)]);
+    assert_eq!(choose(VISIT, &pool), Choice::Later);
+    assert_eq!(choose(Need::Visit { is_patient: false }, &pool), Choice::Share(1));
+}
+
+#[test]
+fn nobody_logs_in_right_after_a_refusal() {
+    let pool = Snapshot { are_logins_paused: true, ..pool(&[doing(Activity::Waiting)]) };
+    for need in [Need::Attempt, WAIT, LONE_WAIT, VISIT] {
+        assert_eq!(choose(need, &pool), Choice::Full, "{need:?}");
+    }
+}

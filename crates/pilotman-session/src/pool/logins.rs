@@ -1,0 +1,171 @@
+//! Opens sessions, as far as `max_sessions` and the server allow.
+
+use std::convert::Infallible;
+use std::error::Error as _;
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use pilotman_connect::catch_connect_panic;
+use pilotman_core::backend::Budget;
+use pilotman_core::{Error, ErrorKind, Result};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::ConnectionLimit;
+use crate::driver::Driver;
+use crate::pool::registry::SessionDropGuard;
+use crate::pool::session_handle::{Command, SessionHandle};
+use crate::pool::state::Pool;
+use crate::pool::task::Task;
+
+/// The most round trips that a login takes, with TLS and the settings of the session.
+const LOGIN_ROUND_TRIPS: u32 = 12;
+
+/// The source of [`Pool::full_error`]. Contains the number of sessions.
+#[derive(Debug)]
+struct PoolFull(usize);
+
+impl fmt::Display for PoolFull {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "all {} sessions are in use", self.0)
+    }
+}
+
+impl std::error::Error for PoolFull {}
+
+impl<D: Driver> Pool<D> {
+    /// Opens a session, unless `find_existing` finds a suitable one once the caller has passed the connect gate.
+    /// Connecting continues if the caller stops waiting, so a session gets opened even if connecting takes longer than
+    /// any caller's timeout.
+    ///
+    /// Returns what `find_existing` has found, or `None` after opening a session. If `max_sessions` are open already,
+    /// or the server is full, the error satisfies [`Self::is_full_error`].
+    pub(crate) async fn open<T: Send + 'static>(
+        self: &Arc<Self>,
+        find_existing: impl Fn(&Arc<Self>) -> Option<T> + Send + 'static,
+    ) -> Result<Option<T>> {
+        let pool = self.clone();
+        let task = self.spawn(async move {
+            let mut permit = pool.connect_gate.permit(|| pool.room()).await;
+            if let Some(found) = find_existing(&pool) {
+                return Ok(Some(found));
+            }
+            if let Some(error) = permit.failure_while_waiting() {
+                return Err(error);
+            }
+            if pool.closed.load(Ordering::Acquire) {
+                return Err(pool.closed_error());
+            }
+            if pool.is_full() {
+                return Err(pool.full_error());
+            }
+            // The next caller can't use this session if each hold needs its own. The first login runs alone, so that a
+            // server that is down or refuses it gets one request.
+            if !pool.driver.shares_sessions() && pool.has_open_session() {
+                permit.admit_next();
+            }
+            match catch_connect_panic(async { pool.driver.connect().await }).await {
+                Ok(session) => pool.add(session).map(|()| None),
+                Err(error) => {
+                    permit.record_failure(&error);
+                    if ConnectionLimit::is_cause_of(&error) {
+                        pool.begin_shortage(&error);
+                    }
+                    Err(error)
+                }
+            }
+        });
+        let opened = tokio::select! {
+            biased;
+            opened = task => opened,
+            never = self.allow_for_login() => match never {},
+        };
+        opened.unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the task that opens a session was cancelled")))
+    }
+
+    /// Makes the pool get by with the sessions that it has, if it has any, and closes those that it can spare.
+    fn begin_shortage(&self, error: &Error) {
+        let open_sessions = self.open_count();
+        if open_sessions == 0 {
+            return;
+        }
+        let now = self.environment.now();
+        if !self.registry.shortage.lasts_at(now) {
+            tracing::warn!(%error, "the server is full; going on with the sessions that are open");
+        }
+        self.registry.shortage.begin(now, open_sessions, error.clone());
+        let handles = self.registry.handles().clone();
+        for handle in handles {
+            if self.registry.reserve_surplus(&handle, now) {
+                let (reply, _) = oneshot::channel();
+                handle.send(Command::End { reply });
+            }
+        }
+    }
+
+    /// Gives the caller time for the round trips of a login, which the drivers don't report.
+    pub(crate) async fn allow_for_login(&self) -> Infallible {
+        let round_trip = Duration::from_nanos(self.round_trip.load(Ordering::Relaxed));
+        for _ in 0..LOGIN_ROUND_TRIPS {
+            if let Ok(pause) = self.environment.sleep(round_trip) {
+                pause.await;
+                Budget::current().restart();
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Returns whether no session can be opened now, because of `max_sessions` or the server's limit.
+    fn is_full(&self) -> bool {
+        self.room() == 0 || self.registry.shortage.pauses_logins(self.environment.now(), self.open_count())
+    }
+
+    /// Returns whether the error only says that the caller must do with the open sessions.
+    pub(crate) fn is_full_error(&self, error: &Error) -> bool {
+        error.source().is_some_and(<dyn std::error::Error>::is::<PoolFull>)
+            || ConnectionLimit::is_cause_of(error) && self.has_open_session()
+    }
+
+    /// Returns how many more sessions `max_sessions` allows.
+    pub(crate) fn room(&self) -> usize {
+        self.options.max_sessions.saturating_sub(self.open_count())
+    }
+
+    fn open_count(&self) -> usize {
+        self.registry.handles().iter().filter(|handle| !handle.is_over()).count()
+    }
+
+    /// Returns why no session can be opened: the server's latest refusal, or else `max_sessions`.
+    pub(crate) fn full_error(&self) -> Error {
+        if self.room() > 0
+            && let Some(refusal) = self.registry.shortage.latest_error()
+        {
+            return refusal;
+        }
+        Error::unavailable("can't open another session")
+            .with_source(PoolFull(self.options.max_sessions))
+            .with_advice("raise max-sessions, or hold fewer locks at the same time")
+            .no_effect(true)
+    }
+
+    fn add(self: &Arc<Self>, session: D::Session) -> Result<()> {
+        let (sender, commands) = mpsc::unbounded_channel();
+        let handle = Arc::new(SessionHandle::new(sender));
+        let registry = Arc::downgrade(&self.registry);
+        let environment = self.environment.get()?.clone();
+        let drop_guard = SessionDropGuard::new(handle.clone(), registry, environment, self.options.heartbeat);
+        let task = Task::new(session, commands, drop_guard, self.options.idle);
+        let callers = handle.callers.clone();
+        self.registry.handles().push(handle);
+        // The task ends with its session, so its join handle is not needed.
+        drop(self.spawn(callers.serve(Box::pin(task.run()))));
+        // If `close` ran after the check in `open`, it missed this session.
+        if self.closed.load(Ordering::Acquire) {
+            self.end_all();
+            return Err(self.closed_error());
+        }
+        self.registry.freed.notify_waiters();
+        Ok(())
+    }
+}
