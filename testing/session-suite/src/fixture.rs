@@ -86,6 +86,12 @@ pub trait OwnServer: Fixture {
     fn thaw(&mut self);
 }
 
+/// A server that can run out of connections.
+pub trait FullServer: Fixture {
+    /// Sets whether new logins are refused for lack of connections. Open sessions stay.
+    async fn refuse_logins(&self, is_full: bool);
+}
+
 /// A server that runs in its own process.
 pub trait ServerProcess: Fixture {
     /// Shuts the server down, and blocks until it has exited.

@@ -4,7 +4,10 @@
 //!
 //! | group | runs on |
 //! |---|---|
-//! | [`dotnet`], [`dropped`], [`hung`], [`loss`], [`sessions`] | every backend |
+//! | [`dotnet`], [`dropped`], [`hung`], [`loss`], [`sessions`], [`standbys`] | every backend |
+//! | [`busy`] | backends that serve waiters in order |
+//! | [`busy_shared`] | those of them with semaphores and reader-writer locks |
+//! | [`full`] | those of them, with a [`FullServer`] |
 //! | [`frozen`], [`idle`] | every backend, with an [`OwnServer`] |
 //! | [`disconnected`], [`stopped`] | backends whose server takes back a lock that a waiter doesn't claim |
 //! | [`semaphores`] | backends with semaphores |
@@ -17,23 +20,28 @@
 // Each case runs on its test's thread.
 #![allow(async_fn_in_trait, clippy::future_not_send)]
 
+pub mod busy;
+pub mod busy_shared;
 pub mod disconnected;
 pub mod dotnet;
 pub mod dropped;
 mod fixture;
 pub mod frozen;
+pub mod full;
 mod helpers;
 pub mod hung;
 pub mod idle;
 pub mod loss;
 pub mod real_server;
 pub mod restarts;
+mod rivals;
 pub mod semaphores;
 pub mod sessions;
+pub mod standbys;
 pub mod stopped;
 pub mod upgrades;
 
-pub use fixture::{Client, Fixture, OwnServer, Request, ServerProcess, SessionId, assert_nothing_is_left};
+pub use fixture::{Client, Fixture, FullServer, OwnServer, Request, ServerProcess, SessionId, assert_nothing_is_left};
 
 /// Declares a module of tests for each group: `cases!(Server::start().await => dotnet, loss)`.
 ///
@@ -52,6 +60,24 @@ macro_rules! cases {
 /// Lists the cases of each group, for [`cases!`].
 #[macro_export]
 macro_rules! group {
+    (busy, $start:expr) => {
+        $crate::tests! { busy, $start,
+            standby_gets_its_share_in_real_time,
+            equal_replicas_share_the_turns_in_real_time,
+            standby_gets_turns_on_twelve_names_in_real_time,
+            #[ignore = "long: takes turns of 10 s"]
+            standby_gets_its_share_of_long_holds,
+            standby_gets_turns_within_small_limits,
+            heir_of_shards_gets_its_share_in_real_time,
+            fourteen_names_are_acquired_together_in_real_time,
+        }
+    };
+    (busy_shared, $start:expr) => {
+        $crate::tests! { busy_shared, $start,
+            standby_gets_permits_in_real_time,
+            standby_writes_between_readers_in_real_time,
+        }
+    };
     (disconnected, $start:expr) => {
         $crate::tests! { disconnected, $start,
             #[ignore = "long: waits for a heartbeat of 6 s"]
@@ -79,6 +105,11 @@ macro_rules! group {
             frozen_server_does_not_block_callers_in_real_time,
             #[ignore = "long: measures several losses"]
             frozen_server_is_reported_within_two_heartbeats_in_real_time,
+        }
+    };
+    (full, $start:expr) => {
+        $crate::tests! { full, $start,
+            waiter_gets_its_share_once_there_is_room_in_real_time,
         }
     };
     (hung, $start:expr) => {
@@ -124,6 +155,13 @@ macro_rules! group {
             waiter_is_woken_when_a_session_can_take_its_attempt,
             idle_sessions_are_closed_except_the_warm_ones,
             caller_whose_runtime_stops_during_a_request_delays_nobody,
+        }
+    };
+    (standbys, $start:expr) => {
+        $crate::tests! { standbys, $start,
+            short_wait_gets_a_lock_that_is_freed_in_real_time,
+            displaced_waits_get_their_locks_and_leave_none,
+            hundred_shards_are_inherited_on_eleven_sessions_in_real_time,
         }
     };
     (stopped, $start:expr) => {

@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use pilotman_core::Primitive;
 use pilotman_mssql::{MsSql, MsSqlBackend, TlsMode, Wait, lock_on};
-use pilotman_session_suite::{Client, Fixture, OwnServer, Request, SessionId, cases};
-use pilotman_testkit_mssql::{SessionRow, StandIn};
+use pilotman_session_suite::{Client, Fixture, FullServer, OwnServer, Request, SessionId, cases};
+use pilotman_testkit_mssql::{SessionRow, SqlError, StandIn};
 
 use crate::common::{assert_no_locks, connection, server};
 
 cases!(Database(server()) => disconnected, dotnet, dropped, frozen, hung, idle, loss);
 cases!(Database(server()) => semaphores, sessions, stopped, upgrades);
+cases!(Database(server()) => busy, busy_shared, full, standbys);
 
 /// The `idle` and `upgrades` cases rely on this.
 #[tokio::test]
@@ -77,6 +78,12 @@ impl Fixture for Database {
 
     fn unknown_statements(&self) -> Vec<String> {
         self.0.unknown_statements()
+    }
+}
+
+impl FullServer for Database {
+    async fn refuse_logins(&self, is_full: bool) {
+        self.0.fail_logins(is_full.then(|| SqlError::new(10928, "The session limit has been reached.")));
     }
 }
 

@@ -5,15 +5,15 @@ use std::time::Duration;
 use pilotman_mysql::mysql_async::prelude::Queryable;
 use pilotman_mysql::{MySqlBackend, TlsMode};
 use pilotman_session_suite::{
-    Client, Fixture, OwnServer, Request, ServerProcess, SessionId, assert_nothing_is_left, cases,
+    Client, Fixture, FullServer, OwnServer, Request, ServerProcess, SessionId, assert_nothing_is_left, cases,
 };
-use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
+use pilotman_testkit::servers::mysql::{Flavour, LOCKER, MySql as Server};
 use tokio::sync::Mutex;
 
 use crate::common::{SqlSession, mariadb, mysql, options};
 
 cases!(connect(mariadb(), ()).await => disconnected, dotnet, dropped, hung, loss, sessions, stopped);
-cases!(own().await => frozen, idle, restarts);
+cases!(own().await => busy, frozen, full, idle, restarts, standbys);
 
 mod on_mysql {
     use super::*;
@@ -114,6 +114,14 @@ impl OwnServer for Database<Server> {
 
     fn thaw(&mut self) {
         self.server.thaw().unwrap();
+    }
+}
+
+impl FullServer for Database<Server> {
+    async fn refuse_logins(&self, is_full: bool) {
+        // For MariaDB, -1 allows no connection, and 0 any number.
+        let limit = if is_full { -1 } else { 0 };
+        self.admin.lock().await.value(&format!("ALTER USER '{LOCKER}'@'%' WITH MAX_USER_CONNECTIONS {limit}")).await;
     }
 }
 

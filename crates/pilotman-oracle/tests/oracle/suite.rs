@@ -9,7 +9,7 @@ use pilotman_testkit_oracle::dbms_lock::Entry;
 
 use crate::common::{Database, options_for};
 
-cases!(Database::start() => dotnet, dropped, frozen, hung, idle, loss, sessions, upgrades);
+cases!(Database::start() => dotnet, dropped, frozen, hung, idle, loss, sessions, standbys, upgrades);
 
 /// The application name of a counted client.
 const COUNTED: &str = "counted";

@@ -6,15 +6,15 @@ use pilotman_core::Primitive;
 use pilotman_postgres::tokio_postgres::Client as Connection;
 use pilotman_postgres::{PostgresBackend, Scope};
 use pilotman_session_suite::disconnected::{LIMIT, times_after_a_silent_grant};
-use pilotman_session_suite::{Client, Fixture, OwnServer, Request, ServerProcess, SessionId, cases};
+use pilotman_session_suite::{Client, Fixture, FullServer, OwnServer, Request, ServerProcess, SessionId, cases};
 use pilotman_testkit::servers::postgres::{DATABASE, LOCKER, PASSWORD, Postgres as Cluster};
 use pilotman_testkit::wait::until;
 
 use crate::common::{Server, client, options_for_port, value};
 
 cases!(shared().await => dotnet, dropped, hung, loss, semaphores, sessions, stopped);
-cases!(own().await => frozen, idle, restarts);
-cases!(unprivileged().await => disconnected);
+cases!(own().await => busy, busy_shared, frozen, idle, restarts, standbys);
+cases!(unprivileged().await => disconnected, full);
 
 mod in_transactions {
     use super::*;
@@ -144,6 +144,13 @@ impl OwnServer for Database<Cluster> {
 
     fn thaw(&mut self) {
         self.server.thaw().unwrap();
+    }
+}
+
+impl FullServer for Database<Cluster> {
+    async fn refuse_logins(&self, is_full: bool) {
+        let limit = if is_full { 0 } else { -1 };
+        value(&self.admin, &format!("alter role {} connection limit {limit}", self.user)).await;
     }
 }
 
