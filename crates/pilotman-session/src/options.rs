@@ -8,9 +8,8 @@ use std::time::Duration;
 pub struct SessionOptions {
     /// The maximum number of sessions that are open at the same time. Default: 64.
     pub max_sessions: usize,
-    /// The maximum number of sessions that wait for locks at the same time. Further waits queue in this process and
-    /// poll. A lock stays on the session that has waited for it, and waits also poll while twice this many sessions
-    /// wait or have such locks. Default: 4.
+    /// The maximum number of sessions that wait for locks at the same time. If there are more waits, they take turns on
+    /// these sessions and poll in between, so that others can overtake them. Default: 6.
     pub max_waiting: usize,
     /// How long a session without holds stays open. Default: 60 s.
     pub idle: Duration,
@@ -35,7 +34,7 @@ impl Default for SessionOptions {
     fn default() -> Self {
         Self {
             max_sessions: 64,
-            max_waiting: 4,
+            max_waiting: 6,
             idle: Duration::from_secs(60),
             warm: 1,
             heartbeat: Duration::from_secs(5),

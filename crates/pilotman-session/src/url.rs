@@ -11,7 +11,7 @@ pilotman_core::url_options! {
     /// The most sessions that are open at the same time.
     MAX_SESSIONS = "max-sessions", default "64";
     /// The most sessions that wait for locks at the same time.
-    MAX_WAITING = "max-waiting", default "4";
+    MAX_WAITING = "max-waiting", default "6";
     /// How long the server may take to answer. A session with holds is checked after half this time at the latest.
     HEARTBEAT = "heartbeat", default "5 s";
 }

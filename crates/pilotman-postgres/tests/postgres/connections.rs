@@ -136,7 +136,7 @@ async fn six_replicas_that_wait_for_forty_names_leave_room_in_real_time() {
     eventually("the replicas wait", || async { database.waiting_sessions().await >= 24 }).await;
     // Long enough for further logins.
     tokio::time::sleep(ms(2000)).await;
-    database.assert_logins(6, 6);
+    database.assert_logins(6, 50 / 6);
     drop(held);
     while let Some(granted) = with_timeout("a waiter gets its lock", waits.next()).await {
         granted.unwrap().unwrap().release().await.unwrap();

@@ -3,6 +3,10 @@
 #[cfg(test)]
 mod tests;
 
+use pilotman_core::clock::Time;
+
+use crate::pool::limits::EXTRA_SESSIONS_FOR_HOLDS;
+
 /// What a caller needs a session for.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Need {
@@ -39,8 +43,8 @@ pub(crate) struct Snapshot {
     pub(crate) shares_sessions: bool,
     /// Whether the server has just refused a login, so that it is too early for another.
     pub(crate) are_logins_paused: bool,
-    /// Whether the server has been full lately.
-    pub(crate) is_shortage: bool,
+    /// How many sessions the server allows this pool, while it is known to be full.
+    pub(crate) server_limit: Option<usize>,
     /// Whether visits have been so slow that they must stay off sessions with holds.
     pub(crate) protects_holds: bool,
 }
@@ -50,8 +54,8 @@ pub(crate) struct Snapshot {
 pub(crate) struct SessionSnapshot {
     pub(crate) activity: Activity,
     pub(crate) has_holds: bool,
-    /// Whether the session has had holds ever since a wait was granted.
-    pub(crate) has_won_wait: bool,
+    /// When a wait was granted, if the session has had holds ever since.
+    pub(crate) won_at: Option<Time>,
     pub(crate) may_be_hung: bool,
     pub(crate) unfinished_commands: usize,
     /// How well the session suits the caller's attempt, if at all.
@@ -96,8 +100,11 @@ pub(crate) fn choose(need: Need, pool: &Snapshot) -> Choice {
 
 fn for_attempt(pool: &Snapshot) -> Choice {
     let suitable = pool.indexed().filter(|(_, session)| session.placement.is_some() && !session.is_tried);
-    let best =
-        suitable.min_by_key(|(_, session)| (session.may_be_hung, session.placement, session.unfinished_commands));
+    // A session that has won a lock just now will probably be free for the next wait soon, unless it gets more holds.
+    let order = |session: &SessionSnapshot| {
+        (session.may_be_hung, session.placement, session.won_at, session.unfinished_commands)
+    };
+    let best = suitable.min_by_key(|(_, session)| order(session));
     match best {
         Some((index, session)) if !session.may_be_hung => Choice::Share(index),
         _ if pool.can_open() => Choice::Open,
@@ -109,10 +116,9 @@ fn for_attempt(pool: &Snapshot) -> Choice {
 }
 
 fn for_wait(pool: &Snapshot, leaves_spare: bool) -> Choice {
-    // A lock stays on the session that has waited for it. Without this bound, each grant would add a session.
-    let taken = pool.count(|session| session.activity == Activity::Waiting || session.has_won_wait);
-    if pool.is_shortage || taken >= pool.max_waiting.saturating_mul(2) {
-        return Choice::Full;
+    // The caller has a place, but its predecessor may not have left the server's queue yet.
+    if pool.count(|session| session.activity == Activity::Waiting) >= pool.max_waiting {
+        return Choice::Later;
     }
 
     // If waits took every session and the server then refused a login, no other lock could even be polled.
@@ -147,6 +153,28 @@ fn for_visit(pool: &Snapshot, is_patient: bool) -> Choice {
 }
 
 impl Snapshot {
+    /// Returns how many of `waiters` can wait on the server at once.
+    pub(crate) fn place_count(&self, waiters: usize) -> usize {
+        let holding = self.count(|session| session.has_holds);
+        let free = self.session_limit().saturating_sub(holding);
+        // Polls and other calls need one session. Only a user's own `max_sessions` can leave them none.
+        let may_take_all = self.server_limit.is_none() && (waiters <= free || self.max_sessions == 1);
+        let spare = usize::from(holding == 0 && !may_take_all);
+        free.saturating_sub(spare).min(self.max_waiting)
+    }
+
+    /// Returns whether the lock that one of `waiters` has just won should move to a session with other holds.
+    pub(crate) fn should_move_grant(&self, waiters: usize) -> bool {
+        let needed = self.count(|session| session.has_holds) + waiters.min(self.max_waiting);
+        let allowed = self.max_waiting.saturating_add(EXTRA_SESSIONS_FOR_HOLDS).min(self.session_limit());
+        let saves_session = |session: SessionSnapshot| session.has_holds && !session.may_be_hung;
+        needed > allowed && matches!(for_attempt(self), Choice::Share(index) if saves_session(self.sessions[index]))
+    }
+
+    fn session_limit(&self) -> usize {
+        self.server_limit.unwrap_or(self.max_sessions)
+    }
+
     fn indexed(&self) -> impl Iterator<Item = (usize, &SessionSnapshot)> {
         self.sessions.iter().enumerate()
     }

@@ -22,8 +22,28 @@ pub(crate) const MAX_BROKEN_SESSIONS: usize = 1024;
 
 // Waits
 
-/// The poll interval of a waiter that has no session to wait on. Jitter can double it.
+/// The first pause between two polls of a lock. Most holds are short.
+pub(crate) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The longest pause between two polls, and so the longest time for which a free lock goes unnoticed.
+pub(crate) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How soon a waiter asks for a session again, if nothing will announce that it can have one.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// How long a waiter's first place is safe from the others. That is enough for a few short holds ahead of it.
+pub(crate) const FIRST_STAY: Duration = Duration::from_millis(250);
+/// The factor from one stay to the next. It is large because each displacement cancels a statement on the server.
+pub(crate) const STAY_GROWTH: u32 = 4;
+/// A waiter with such a stay is probably a standby. Only in the rotating place may it keep others out for that long.
+pub(crate) const STANDBY_STAY: Duration = Duration::from_secs(120);
+/// How long a wait counts as new. It can outwait a first stay, but a burst of standbys is soon out of the way.
+pub(crate) const NEW_WAIT_AGE: Duration = FIRST_STAY.saturating_mul(2);
+/// How long places stay free for new waits once all waiters fit. Otherwise a standby would take the place of a busy
+/// lock during each hold, and be displaced again.
+pub(crate) const CROWD_MEMORY: Duration = Duration::from_secs(5);
+/// How many sessions waits and holds may have beyond `max_waiting`. A lock stays on the session that has waited for it,
+/// so each grant would add a session. Past this bound, a grant moves to a shared session, unless its lock is busy.
+pub(crate) const EXTRA_SESSIONS_FOR_HOLDS: usize = 3;
+/// How many busy locks the pool remembers. Forgetting one costs it only a turn.
+pub(crate) const MAX_BUSY_LOCKS: usize = 256;
 
 // Visits
 

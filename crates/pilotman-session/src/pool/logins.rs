@@ -158,6 +158,7 @@ impl<D: Driver> Pool<D> {
         let task = Task::new(session, commands, drop_guard, self.options.idle);
         let callers = handle.callers.clone();
         self.registry.handles().push(handle);
+        self.registry.shortage.note_login(self.open_count());
         // The task ends with its session, so its join handle is not needed.
         drop(self.spawn(callers.serve(Box::pin(task.run()))));
         // If `close` ran after the check in `open`, it missed this session.

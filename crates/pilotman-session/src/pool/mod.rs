@@ -2,11 +2,13 @@
 
 // Each module imports only those listed after it:
 // - `waits`: waiting for a lock on the server, and resuming after a failure
+// - `ticket`: gets one waiter a place and a session
 // - `force_release`: waits until killed sessions have lost their lock
 // - `sessions`: the functions that a backend calls: attempts, releases, upgrades
 // - `selection`: carries out the choice of a session
 // - `logins`: opens sessions
 // - `state`: the pool itself
+// - `places`: decides which waiters may wait on the server
 // - `visit_turns`: the queue of a backend's own queries
 // - `connect_gate`: decides who may open a session
 // - `task`: the task that runs a session's statements
@@ -20,6 +22,7 @@ mod connect_gate;
 mod force_release;
 mod limits;
 mod logins;
+mod places;
 mod registry;
 mod selection;
 mod session_handle;
@@ -27,6 +30,7 @@ mod sessions;
 mod shortage;
 mod state;
 mod task;
+mod ticket;
 mod visit_turns;
 mod waits;
 

@@ -66,7 +66,7 @@ impl<D: Driver> Pool<D> {
             max_waiting: self.options.max_waiting,
             shares_sessions,
             are_logins_paused: shortage.pauses_logins(now, open.len()),
-            is_shortage: shortage.lasts_at(now),
+            server_limit: shortage.session_limit(now),
             protects_holds: shortage.protects_holds_at(now),
         };
         (snapshot, open)
@@ -154,25 +154,6 @@ impl<D: Driver> Pool<D> {
                 biased;
                 () = freed => {}
                 () = pause, if is_server_full => {}
-            }
-        }
-    }
-
-    /// Returns a session for a wait, or `None` if it is time to poll the lock instead.
-    pub(crate) async fn session_for_wait(self: &Arc<Self>) -> Result<Option<Reserved<D>>> {
-        let mut next_poll = std::pin::pin!(self.pause()?);
-        loop {
-            let freed = self.registry.freed.notified();
-            // A lone waiter needs no spare session, so that the command gets by with one connection.
-            let need = Need::Wait { leaves_spare: self.waiter_count() > 1 };
-            if let Offer::Reserved(reserved) = self.session_for(need, None, &[]).await? {
-                return Ok(Some(reserved));
-            }
-            // Most sessions are busy only for a moment, so wait for one to become free.
-            tokio::select! {
-                biased;
-                () = &mut next_poll => return Ok(None),
-                () = freed => {}
             }
         }
     }

@@ -35,8 +35,8 @@ pub(crate) struct State<S: Session> {
     is_over: bool,
     /// What the session is set aside for. It stays set aside while the wait or visit runs.
     reserved: Option<Purpose>,
-    /// Whether the session has had holds ever since a wait was granted.
-    has_won_wait: bool,
+    /// When a wait was granted, if the session has had holds ever since.
+    pub(crate) won_at: Option<Time>,
     /// The number of commands that were sent and haven't finished.
     pub(crate) unfinished_commands: usize,
     /// Ordered, so that losses are reported in a repeatable order.
@@ -61,6 +61,7 @@ pub(crate) enum Purpose {
 pub(crate) enum Command<S: Session> {
     Try { id: AttemptId, request: S::Request, reply: oneshot::Sender<Result<Attempted<S::Cookie>>> },
     Wait { id: AttemptId, request: S::Request, reply: oneshot::Sender<Result<Waited<S::Cookie>>> },
+    Displace { id: AttemptId },
     Release { ids: Vec<AttemptId>, reply: oneshot::Sender<Vec<Result<Released>>> },
     Abandon { id: AttemptId, reply: oneshot::Sender<()> },
     Mint { id: AttemptId, reply: oneshot::Sender<Result<u64>> },
@@ -69,11 +70,13 @@ pub(crate) enum Command<S: Session> {
     End { reply: oneshot::Sender<()> },
 }
 
-/// The end of a wait that the server has granted.
+/// The end of a wait on the server.
 pub(crate) enum Waited<C> {
     Granted(Granted<C>),
     /// The statement that completes the grant got no answer, so the session has ended.
     TimedOut,
+    /// The wait has left the queue, and holds nothing.
+    Stopped,
 }
 
 /// A function that runs a backend's own query on the session, for example to list a lock's holders.
@@ -87,7 +90,7 @@ impl<S: Session> SessionHandle<S> {
         let state = State {
             is_over: false,
             reserved: None,
-            has_won_wait: false,
+            won_at: None,
             unfinished_commands: 0,
             holds: BTreeMap::new(),
             keys: HashMap::new(),
@@ -164,7 +167,7 @@ impl<S: Session> State<S> {
         Some(SessionSnapshot {
             activity,
             has_holds: self.has_holds(),
-            has_won_wait: self.has_won_wait,
+            won_at: self.won_at,
             may_be_hung: self.may_be_hung(now),
             unfinished_commands: self.unfinished_commands,
             placement: request.and_then(|request| self.placement(request, shares_sessions)),
@@ -271,14 +274,15 @@ impl<S: Session> State<S> {
     }
 
     pub(crate) fn add_hold(&mut self, id: AttemptId, request: S::Request, cookie: S::Cookie) {
-        self.has_won_wait |= self.reserved == Some(Purpose::Wait);
         self.keys.entry(request.key().clone()).or_default().push(id);
         self.holds.insert(id, Held { request, cookie });
     }
 
     pub(crate) fn remove_hold(&mut self, id: AttemptId) -> Option<Held<S>> {
         let held = self.holds.remove(&id)?;
-        self.has_won_wait &= self.has_holds();
+        if !self.has_holds() {
+            self.won_at = None;
+        }
         if let Some(ids) = self.keys.get_mut(held.request.key()) {
             ids.retain(|other| *other != id);
             if ids.is_empty() {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use pilotman_core::backend::{
-    Attempt, BoxFuture, Budget, DirectBackend, Environment, Grant, Holding, Outcome, Released, before_timeout,
+    Attempt, BoxFuture, Budget, DirectBackend, Environment, Events, Grant, Holding, Outcome, Released, before_timeout,
 };
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, ErrorKind, LossReason, Primitive, Result};
@@ -257,14 +257,27 @@ impl<D: Driver> Sessions<D> {
         attempt: &Attempt,
         request: &RequestOf<D>,
     ) -> Option<Result<Attempted<CookieOf<D>>>> {
+        if let Some(events) = self.events_of(attempt) {
+            events.asking(attempt.id);
+        }
+        self.try_announced(handle, attempt, request).await
+    }
+
+    /// Returns where to report an attempt's requests. The engine itself sees those of an attempt that doesn't wait.
+    fn events_of(&self, attempt: &Attempt) -> Option<&Events> {
+        self.0.environment.get().ok().filter(|_| attempt.waits).map(|environment| &environment.events)
+    }
+
+    /// Like [`Self::try_on`], if the engine already knows that the attempt may hold the lock.
+    pub(crate) async fn try_announced(
+        &self,
+        handle: &HandleOf<D>,
+        attempt: &Attempt,
+        request: &RequestOf<D>,
+    ) -> Option<Result<Attempted<CookieOf<D>>>> {
         let id = attempt.id;
         let begun = self.0.environment.now();
         let shares_sessions = self.0.driver.shares_sessions();
-        // The engine sees the requests of an attempt that doesn't wait.
-        let events = self.0.environment.get().ok().filter(|_| attempt.waits).map(|environment| &environment.events);
-        if let Some(events) = &events {
-            events.asking(id);
-        }
         let drop_guard = AttemptDropGuard(&self.0.registry, id);
         let reply =
             self.send_attempt(handle, attempt, |reply| handle.offer((id, request), shares_sessions, reply)).await;
@@ -274,7 +287,7 @@ impl<D: Driver> Sessions<D> {
             return reply;
         }
         self.0.registry.attempts().remove(&id);
-        match (&reply, events) {
+        match (&reply, self.events_of(attempt)) {
             (_, None) => {}
             (Some(Ok(Attempted::Contended)), Some(events)) => {
                 // A session refuses a conflicting attempt without a request, but a waiter rarely gets such an answer.
@@ -509,7 +522,6 @@ impl<D: Driver> Sessions<D> {
     /// One logout for each session.
     pub async fn close(&self) {
         self.0.closed.store(true, Ordering::Release);
-        self.0.waiting.close();
         for ended in self.0.end_all() {
             let _ = ended.await;
         }

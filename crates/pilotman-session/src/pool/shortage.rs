@@ -20,6 +20,17 @@ struct Refusal {
     time: Time,
     open_sessions: usize,
     error: Error,
+    /// Whether the pool has had more than `open_sessions` since.
+    is_outgrown: bool,
+    /// When waiters may next try whether the server has room.
+    next_probe: Time,
+}
+
+impl Refusal {
+    fn session_limit(&self, now: Time) -> Option<usize> {
+        let stands = !self.is_outgrown && now < self.time.after(SHORTAGE_DURATION);
+        stands.then_some(self.open_sessions)
+    }
 }
 
 impl Shortage {
@@ -28,7 +39,30 @@ impl Shortage {
     }
 
     pub(crate) fn begin(&self, now: Time, open_sessions: usize, error: Error) {
-        *self.latest() = Some(Refusal { time: now, open_sessions, error });
+        let next_probe = now.after(LOGIN_PAUSE);
+        *self.latest() = Some(Refusal { time: now, open_sessions, error, is_outgrown: false, next_probe });
+    }
+
+    pub(crate) fn note_login(&self, open_sessions: usize) {
+        if let Some(refusal) = self.latest().as_mut() {
+            refusal.is_outgrown |= open_sessions > refusal.open_sessions;
+        }
+    }
+
+    /// Returns how many sessions the server allows the pool, while it is known to be full.
+    pub(crate) fn session_limit(&self, now: Time) -> Option<usize> {
+        self.latest().as_ref()?.session_limit(now)
+    }
+
+    /// Returns whether it is the caller's turn to try a login beyond [`Self::session_limit`].
+    pub(crate) fn begin_probe(&self, now: Time, open_sessions: usize) -> bool {
+        let mut latest = self.latest();
+        let Some(refusal) = latest.as_mut() else { return false };
+        let is_due = now >= refusal.next_probe && refusal.session_limit(now) == Some(open_sessions);
+        if is_due {
+            refusal.next_probe = now.after(LOGIN_PAUSE);
+        }
+        is_due
     }
 
     pub(crate) fn lasts_at(&self, now: Time) -> bool {

@@ -1,22 +1,24 @@
 //! The session pool of a [`Locks`](pilotman_core::Locks), and what its parts share.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use pilotman_core::backend::{AttemptId, Budget, next_pause};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, ErrorKind, Primitive, Result};
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use crate::SessionOptions;
 use crate::driver::{Driver, Request, Session};
 use crate::environment::EnvironmentCell;
 use crate::pool::connect_gate::ConnectGate;
-use crate::pool::limits::{MAX_BROKEN_SESSIONS, RETRY_INTERVAL};
+use crate::pool::limits::{MAX_BROKEN_SESSIONS, MAX_BUSY_LOCKS, RETRY_INTERVAL};
+use crate::pool::places::Places;
 use crate::pool::registry::Registry;
-use crate::pool::session_handle::{Command, SessionHandle};
+use crate::pool::session_handle::{Command, Key, SessionHandle};
 use crate::pool::visit_turns::VisitTurns;
 
 pub(crate) type RequestOf<D> = <<D as Driver>::Session as Session>::Request;
@@ -29,8 +31,9 @@ pub(crate) struct Pool<D: Driver> {
     pub(crate) options: SessionOptions,
     pub(crate) environment: EnvironmentCell,
     pub(crate) registry: Arc<Registry<D::Session>>,
-    /// Limits how many sessions wait for locks at the same time.
-    pub(crate) waiting: Semaphore,
+    places: Mutex<Places>,
+    /// The locks that a rival took when their grants were moved, oldest first.
+    busy_locks: Mutex<VecDeque<Key<D::Session>>>,
     /// Each caller that waits for a lock has a clone.
     pub(crate) waiters: Arc<()>,
     pub(crate) visit_turns: VisitTurns,
@@ -47,7 +50,8 @@ pub(crate) struct Pool<D: Driver> {
 impl<D: Driver> Pool<D> {
     pub(crate) fn new(driver: D, options: SessionOptions) -> Self {
         Self {
-            waiting: Semaphore::new(options.max_waiting.min(options.max_sessions).min(Semaphore::MAX_PERMITS)),
+            places: Mutex::default(),
+            busy_locks: Mutex::default(),
             waiters: Arc::new(()),
             visit_turns: VisitTurns::new(),
             registry: Arc::new(Registry::new(options.warm)),
@@ -84,11 +88,27 @@ impl<D: Driver> Pool<D> {
         Arc::strong_count(&self.waiters) - 1
     }
 
+    pub(crate) fn places(&self) -> MutexGuard<'_, Places> {
+        self.places.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn is_busy(&self, request: &RequestOf<D>) -> bool {
+        self.busy_locks.lock().unwrap_or_else(PoisonError::into_inner).contains(request.key())
+    }
+
+    pub(crate) fn note_busy(&self, request: &RequestOf<D>) {
+        let mut busy_locks = self.busy_locks.lock().unwrap_or_else(PoisonError::into_inner);
+        if busy_locks.len() == MAX_BUSY_LOCKS {
+            busy_locks.pop_front();
+        }
+        busy_locks.push_back(request.key().clone());
+    }
+
     pub(crate) fn closed_error(&self) -> Error {
         Error::new(ErrorKind::Closed, "the locks are closed")
     }
 
-    /// Returns a timer for the pause between two polls of a lock.
+    /// Returns a timer for the pause before a waiter tries again.
     pub(crate) fn pause(&self) -> Result<Sleep> {
         self.environment.sleep(next_pause(
             self.environment.random(),

@@ -1,20 +1,19 @@
 //! Server-side waiting. Each wait runs in a session that holds no locks.
 
 use std::pin::pin;
+use std::slice;
 use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, Grant, Outcome, next_pause};
 use pilotman_core::{ErrorKind, Result};
 
-use crate::driver::{Driver, Session};
-use crate::pool::limits::RETRY_INTERVAL;
+use crate::driver::{Attempted, Driver, Session};
+use crate::pool::limits::{MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};
 use crate::pool::session_handle::{Command, Waited};
 use crate::pool::sessions::{Sessions, is_session_failure, timeout_error};
-use crate::pool::state::RequestOf;
+use crate::pool::state::{CookieOf, HandleOf, RequestOf};
 use crate::pool::task::session_ended_error;
-
-/// The shortest pause between polls.
-const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+use crate::pool::ticket::Ticket;
 
 impl<D: Driver> Sessions<D> {
     /// Implements [`Backend::enqueue`](pilotman_core::backend::Backend::enqueue).
@@ -73,66 +72,62 @@ impl<D: Driver> Sessions<D> {
         })
     }
 
-    /// Makes an attempt, on a new session if no open one suits. If the pool is full too, sleeps until a session can
-    /// make the attempt. Returns `None` if the caller should wait for the lock or poll it.
+    /// Makes an attempt, on a new session if no open one suits. Returns `None` if the lock is taken or the pool is full.
     async fn try_on_any_session(&self, attempt: &Attempt, request: &RequestOf<D>) -> Result<Option<Grant>> {
-        loop {
-            let has_room = self.0.has_room_for(request);
-            // Call this even without room: it reports contention with the pool's own holds.
-            match self.try_acquire(attempt, request).await {
-                Ok(Outcome::Granted(grant)) => return Ok(Some(grant)),
-                Ok(Outcome::Contended { .. }) => {}
-                // If each hold needs its own session, `try_acquire` has already waited for one.
-                Err(error) if self.0.is_full_error(&error) && self.0.driver.shares_sessions() => {}
-                Err(error) => return Err(error),
-            }
-            if has_room {
-                return Ok(None);
-            }
-            self.0.until_room_for(request).await?;
+        match self.try_acquire(attempt, request).await {
+            Ok(Outcome::Granted(grant)) => Ok(Some(grant)),
+            Ok(Outcome::Contended { .. }) => Ok(None),
+            // If each hold needs its own session, `try_acquire` has already waited for one.
+            Err(error) if self.0.is_full_error(&error) && self.0.driver.shares_sessions() => Ok(None),
+            Err(error) => Err(error),
         }
+    }
+
+    /// Completes when it is time to poll a lock again: after `pause`, or once a full pool can make the attempt.
+    async fn until_next_poll(&self, attempt: &Attempt, request: &RequestOf<D>, pause: Duration) -> Result<()> {
+        if !self.0.has_room_for(request) {
+            return self.0.until_room_for(request).await;
+        }
+        // A caller must not sleep through its timeout while the lock is free.
+        let time_left = self.0.environment.get()?.events.wait_ends(attempt.id).since(self.0.environment.now());
+        self.0.environment.sleep(pause.min(MIN_POLL_INTERVAL.max(time_left / 2)))?.await;
+        Ok(())
     }
 
     /// Polls until the lock is granted. Attempts have no timeout of their own, because it takes a while to open many
     /// sessions.
     async fn poll(&self, attempt: &Attempt, request: &RequestOf<D>) -> Result<Grant> {
-        let max_pause = attempt.spec.options.retry.unwrap_or(2 * RETRY_INTERVAL);
         let mut pause = MIN_POLL_INTERVAL;
         loop {
             if let Some(grant) = self.try_on_any_session(attempt, request).await? {
                 return Ok(grant);
             }
-            pause = next_pause(self.0.environment.random(), pause, MIN_POLL_INTERVAL, max_pause);
-            self.0.environment.sleep(pause)?.await;
+            // The rivals poll too, so even an old waiter needs some short pauses to stand a chance.
+            pause = next_pause(self.0.environment.random(), pause, MIN_POLL_INTERVAL, longest_pause(attempt));
+            self.until_next_poll(attempt, request, pause).await?;
         }
     }
 
-    /// Waits on the server, and replaces sessions that break. After a timeout or any other error, the engine decides
-    /// how to go on.
+    /// Waits on the server while the waiter has a place, and polls otherwise. Replaces sessions that break. After a
+    /// timeout or any other error, the engine decides how to go on.
     async fn wait(&self, attempt: &Attempt, request: &RequestOf<D>) -> Result<Grant> {
-        let id = attempt.id;
+        let mut ticket = Ticket::new(&self.0);
+        let mut pause = MIN_POLL_INTERVAL.min(longest_pause(attempt));
         let mut broken_sessions = 0;
+        let mut has_moved = false;
         let patience_ends = self.0.environment.now().after(self.0.options.heartbeat);
         loop {
-            // Waiters for other locks may have all `max_waiting` permits, so poll the lock until one is available.
-            let mut permit = pin!(self.0.waiting.acquire());
-            let _permit = loop {
-                let pause = self.0.pause()?;
-                tokio::select! {
-                    biased;
-                    permit = &mut permit => break permit.map_err(|_| self.0.closed_error())?,
-                    () = pause => {}
-                }
-                if let Some(grant) = self.try_on_any_session(attempt, request).await? {
-                    return Ok(grant);
-                }
-            };
-            let handle = match self.0.session_for_wait().await {
+            // Poll until there is a session to wait on.
+            let with_jitter = next_pause(self.0.environment.random(), pause, pause / 2, pause);
+            let handle = match ticket.session(self.until_next_poll(attempt, request, with_jitter)).await {
                 Ok(Some(reserved)) => reserved.transfer_to_task(),
-                Ok(None) => match self.try_on_any_session(attempt, request).await? {
-                    Some(grant) => return Ok(grant),
-                    None => continue,
-                },
+                Ok(None) => {
+                    if let Some(grant) = self.try_on_any_session(attempt, request).await? {
+                        return Ok(grant);
+                    }
+                    pause = longest_pause(attempt).min(pause * 2);
+                    continue;
+                }
                 // The server may refuse a new connection while an open session is merely busy.
                 Err(error)
                     if error.is_retryable()
@@ -144,19 +139,98 @@ impl<D: Driver> Sessions<D> {
                 }
                 Err(error) => return Err(error),
             };
-            let send = |reply| _ = handle.send(Command::Wait { id, request: request.clone(), reply });
-            let waited = self.send_attempt(&handle, attempt, send).await.unwrap_or_else(|| Err(session_ended_error()));
-            if let Ok(Waited::Granted(granted)) = waited {
-                return Ok(self.grant(&handle, granted));
+
+            // Wait there. A waiter risks its grant only once.
+            match self.wait_on(&handle, attempt, request, &mut ticket).await {
+                Ok(Waited::Granted(granted)) if has_moved || !self.should_move_grant(&handle, request) => {
+                    return Ok(self.grant(&handle, granted));
+                }
+                Ok(Waited::Granted(_)) => match self.move_grant(handle, attempt, request).await? {
+                    Some(grant) => return Ok(grant),
+                    None => has_moved = true,
+                },
+                Ok(Waited::Stopped) => {}
+                Ok(Waited::TimedOut) => return Err(timeout_error(request)),
+                // The session may have broken while it was idle. If so, wait on another one.
+                Err(error) if broken_sessions < self.0.max_tries() && is_session_failure(&error, &handle) => {
+                    broken_sessions += 1;
+                }
+                Err(error) => return Err(error),
             }
-            self.0.registry.attempts().remove(&id);
-            self.0.environment.get()?.events.request_failed(id);
-            let Err(error) = waited else { return Err(timeout_error(request)) };
-            // The session may have broken while it was idle. If so, wait on another one.
-            if broken_sessions >= self.0.max_tries() || !is_session_failure(&error, &handle) {
-                return Err(error);
-            }
-            broken_sessions += 1;
         }
     }
+
+    /// Waits on a reserved session until the lock is granted, or the waiter loses its place.
+    async fn wait_on(
+        &self,
+        handle: &HandleOf<D>,
+        attempt: &Attempt,
+        request: &RequestOf<D>,
+        ticket: &mut Ticket<'_, D>,
+    ) -> Result<Waited<CookieOf<D>>> {
+        let id = attempt.id;
+        let send = |reply| _ = handle.send(Command::Wait { id, request: request.clone(), reply });
+        let mut reply = pin!(self.send_attempt(handle, attempt, send));
+        let (reply, is_displaced) = tokio::select! {
+            biased;
+            reply = &mut reply => (reply, false),
+            () = ticket.stay() => {
+                // The server may grant the lock before it learns of this, so only the reply says how the wait ended.
+                handle.send(Command::Displace { id });
+                (reply.await, true)
+            }
+        };
+        ticket.end_stay();
+
+        let waited = match reply {
+            Some(Ok(Waited::Granted(granted))) => return Ok(Waited::Granted(granted)),
+            Some(Ok(Waited::Stopped)) if !is_displaced => Err(session_ended_error()),
+            reply => reply.unwrap_or_else(|| Err(session_ended_error())),
+        };
+        self.0.registry.attempts().remove(&id);
+        if !matches!(waited, Ok(Waited::Stopped)) {
+            self.0.environment.get()?.events.request_failed(id);
+        }
+        match waited {
+            // A driver that can't cancel a wait ends its session instead.
+            Err(error) if is_displaced && handle.is_over() => {
+                tracing::debug!(%error, "a displaced wait has ended its session");
+                Ok(Waited::Stopped)
+            }
+            waited => waited,
+        }
+    }
+
+    fn should_move_grant(&self, winner: &HandleOf<D>, request: &RequestOf<D>) -> bool {
+        let (snapshot, _) = self.0.snapshot(&self.0.registry.handles(), Some(request), slice::from_ref(winner));
+        let waiters = self.0.places().waiter_count();
+        snapshot.should_move_grant(waiters) && !self.0.is_busy(request)
+    }
+
+    /// Frees the session that has won a lock: releases the lock, and takes it again on a shared session. That is safe,
+    /// because no guard exists yet. Returns `None` if the caller must wait again, as when a rival was next in the queue.
+    async fn move_grant(
+        &self,
+        winner: HandleOf<D>,
+        attempt: &Attempt,
+        request: &RequestOf<D>,
+    ) -> Result<Option<Grant>> {
+        self.abandon(slice::from_ref(attempt)).await;
+        let shared = self.0.open_session_for(request, slice::from_ref(&winner)).unwrap_or(winner);
+        // To the engine, this is still the request that was granted. If the released grant has kept out another call of
+        // this process, that call thus doesn't take it for a rival's.
+        match self.try_announced(&shared, attempt, request).await {
+            Some(Ok(Attempted::Granted(granted))) => Ok(Some(self.grant(&shared, granted))),
+            Some(Err(error)) if !is_session_failure(&error, &shared) => Err(error),
+            _ => {
+                self.0.note_busy(request);
+                Ok(None)
+            }
+        }
+    }
+}
+
+/// Returns the longest pause between two polls of an attempt's lock.
+fn longest_pause(attempt: &Attempt) -> Duration {
+    attempt.spec.options.retry.unwrap_or(MAX_POLL_INTERVAL).min(MAX_POLL_INTERVAL)
 }

@@ -87,3 +87,40 @@ fn nobody_logs_in_right_after_a_refusal() {
         assert_eq!(choose(need, &pool), Choice::Full, "{need:?}");
     }
 }
+
+fn won(at: u64) -> SessionSnapshot {
+    SessionSnapshot { won_at: Some(Time::from_nanos(at)), ..holding() }
+}
+
+#[test]
+fn attempt_avoids_the_sessions_that_have_won_last() {
+    assert_eq!(choose(Need::Attempt, &pool(&[won(2), won(1), idle()])), Choice::Share(1));
+    assert_eq!(choose(Need::Attempt, &pool(&[won(1), holding()])), Choice::Share(1));
+}
+
+#[test]
+fn only_other_waits_keep_a_wait_out() {
+    assert_eq!(choose(WAIT, &pool(&[won(1); 32])), Choice::Open);
+    assert_eq!(choose(WAIT, &Snapshot { server_limit: Some(2), ..pool(&[won(1), idle()]) }), Choice::Reserve(1));
+    assert_eq!(choose(WAIT, &pool(&[doing(Activity::Waiting); 5])), Choice::Open);
+    assert_eq!(choose(WAIT, &pool(&[doing(Activity::Waiting); 6])), Choice::Later);
+}
+
+#[test]
+fn places_leave_a_session_for_polls() {
+    assert_eq!(pool(&[]).place_count(100), 6);
+    assert_eq!([3, 4].map(|waiters| full_pool(&[idle(); 3]).place_count(waiters)), [3, 2]);
+    assert_eq!(full_pool(&[holding(), idle(), idle()]).place_count(4), 2);
+    assert_eq!(full_pool(&[idle()]).place_count(2), 1);
+    assert_eq!(Snapshot { server_limit: Some(1), ..pool(&[idle()]) }.place_count(1), 0);
+}
+
+#[test]
+fn grant_moves_only_past_the_bound_and_if_that_saves_a_session() {
+    assert!(!pool(&[won(1); 8]).should_move_grant(1));
+    assert!(pool(&[won(1); 9]).should_move_grant(1));
+    assert!(!pool(&[won(1); 3]).should_move_grant(100));
+    assert!(pool(&[won(1); 4]).should_move_grant(100));
+    assert!(full_pool(&[won(1); 2]).should_move_grant(1));
+    assert!(!pool(&[SessionSnapshot { placement: None, ..won(1) }; 9]).should_move_grant(1));
+}

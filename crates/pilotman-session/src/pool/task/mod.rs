@@ -151,6 +151,8 @@ impl<S: Session> Task<S> {
                 self.wait(id, request, reply).await?;
                 self.handle.state().unreserve();
             }
+            // It has stopped its wait, or has come too late.
+            Command::Displace { .. } => {}
             Command::Release { ids, reply } => self.release_each((ids, reply)).await?,
             Command::Abandon { id, reply } => {
                 self.release(&[id]).await?;

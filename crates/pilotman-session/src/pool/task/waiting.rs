@@ -4,13 +4,13 @@ use pilotman_core::backend::AttemptId;
 use pilotman_core::{Error, LossReason, Result};
 use tokio::sync::oneshot;
 
+use super::Task;
 use super::watchdog::{EndReason, SessionResult};
-use super::{Task, session_ended_error};
 use crate::driver::{Session, Stop};
 use crate::pool::session_handle::{Command, Waited};
 
 impl<S: Session> Task<S> {
-    /// Waits on the server until the lock is granted or the caller abandons the attempt.
+    /// Waits on the server until the lock is granted, or the wait is abandoned or displaced.
     pub(super) async fn wait(
         &mut self,
         id: AttemptId,
@@ -27,7 +27,9 @@ impl<S: Session> Task<S> {
                         self.handle.state().unfinished_commands -= 1;
                         let _ = reply.send(());
                     }
-                    Command::Abandon { .. } | Command::End { .. } => {
+                    // An earlier wait was granted just as it was displaced.
+                    Command::Displace { id: other } if other != id => self.backlog.push_back(command),
+                    Command::Abandon { .. } | Command::Displace { .. } | Command::End { .. } => {
                         self.backlog.push_back(command);
                         break;
                     }
@@ -44,17 +46,19 @@ impl<S: Session> Task<S> {
                     let _ = reply.send(Ok(Waited::TimedOut));
                     return Err(EndReason::Unknown);
                 }
-                completed?
+                completed?.map(Waited::Granted)
             }
-            Ok(None) => Err(session_ended_error()),
+            Ok(None) => Ok(Waited::Stopped),
             Err(error) => Err(error),
         };
         let usable = self.ensure_usable();
-        if let Ok(granted) = &answer {
-            self.handle.state().add_hold(id, request, granted.cookie.clone());
+        if let Ok(Waited::Granted(granted)) = &answer {
+            let mut state = self.handle.state();
+            state.add_hold(id, request, granted.cookie.clone());
+            state.won_at = Some(self.watchdog.last_reply_at);
         }
         // If the caller is gone, an `Abandon` command follows and releases any grant.
-        let _ = reply.send(answer.map(Waited::Granted));
+        let _ = reply.send(answer);
         usable
     }
 

@@ -1,0 +1,237 @@
+//! Shares the right to wait on the server among the waiters of one pool.
+//!
+//! A server hands a busy lock straight to the next session in its queue, so a waiter that only polls never gets it. But
+//! each wait on the server costs a connection. So the pool has a few *places*, and only a waiter with a place queues.
+//!
+//! While all waiters fit, each keeps its place. Otherwise they take turns. Nobody knows in advance whether a wait will
+//! last for a millisecond or, as a standby's does, for a month. A waiter therefore begins with a short *stay*, after
+//! which another may displace it. That costs its position in the server's queue, so its next stay is longer. In the
+//! end, one is long enough to reach the front.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use pilotman_core::clock::Time;
+use tokio::sync::watch;
+
+use crate::pool::limits::{CROWD_MEMORY, FIRST_STAY, NEW_WAIT_AGE, STANDBY_STAY, STAY_GROWTH};
+
+pub(crate) type WaiterId = u64;
+
+/// Whom a place serves while there are more waiters than places.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Role {
+    /// Only waits that have just begun. Most of those end soon, and shouldn't have to displace a standby first.
+    New,
+    /// The waiter with the shortest stay, so that a wait of some seconds gets ahead of the standbys.
+    Shortest,
+    /// All waiters in turn, each for its whole stay. This place alone ensures that nobody starves.
+    Rotating,
+}
+
+impl Role {
+    fn of(place: usize) -> Self {
+        match place {
+            0 => Self::Rotating,
+            _ if place % 2 == 1 => Self::New,
+            _ => Self::Shortest,
+        }
+    }
+}
+
+struct Waiter {
+    /// How long the waiter may keep its current or next place.
+    stay: Duration,
+    /// When it arrived, or last got or lost a place.
+    changed_at: Time,
+    /// When its current wait on the server began.
+    queued_at: Option<Time>,
+    has_place: watch::Sender<bool>,
+}
+
+impl Waiter {
+    /// Returns how much of its stay a waiter with a place has used. The time for a login doesn't count.
+    fn used_stay(&self, now: Time) -> Duration {
+        self.queued_at.map_or(Duration::ZERO, |queued_at| now.since(queued_at.max(self.changed_at)))
+    }
+
+    /// Stays grow in fixed steps, so that similar waiters have equal stays, and are served in order.
+    fn next_stay(&self, now: Time) -> Duration {
+        let mut stay = self.stay;
+        while stay <= self.used_stay(now) {
+            stay *= STAY_GROWTH;
+        }
+        stay
+    }
+}
+
+/// The waiters of one pool, and which of them have places.
+#[derive(Default)]
+pub(crate) struct Places {
+    waiters: BTreeMap<WaiterId, Waiter>,
+    next_id: WaiterId,
+    /// The waiter in each place. The list grows with demand, because the number of places may be huge.
+    occupants: Vec<Option<WaiterId>>,
+    /// The waiters without a place, by how long they have lacked one.
+    line: BTreeSet<(Time, WaiterId)>,
+    /// The same waiters, by their stay.
+    line_by_stay: BTreeSet<(Duration, Time, WaiterId)>,
+    /// Until then, vacant places keep their roles even if all waiters fit.
+    crowded_until: Time,
+    /// Until then, the rotating place serves only first stays.
+    rotation_resumes_at: Time,
+}
+
+impl Places {
+    /// Adds a waiter. The receiver says whether [`Self::assign`] has given it a place.
+    pub(crate) fn join(&mut self, now: Time) -> (WaiterId, watch::Receiver<bool>) {
+        let id = self.next_id;
+        self.next_id += 1;
+        let (has_place, receiver) = watch::channel(false);
+        self.waiters.insert(id, Waiter { stay: FIRST_STAY, changed_at: now, queued_at: None, has_place });
+        self.enter_line(id, now);
+        (id, receiver)
+    }
+
+    pub(crate) fn leave(&mut self, id: WaiterId) {
+        self.leave_line(id);
+        self.waiters.remove(&id);
+        if let Some(occupant) = self.occupants.iter_mut().find(|occupant| **occupant == Some(id)) {
+            *occupant = None;
+        }
+    }
+
+    /// Records when a waiter's wait on the server began, or that it has ended.
+    pub(crate) fn set_queued_at(&mut self, id: WaiterId, time: Option<Time>) {
+        self.waiter(id).queued_at = time;
+    }
+
+    pub(crate) fn waiter_count(&self) -> usize {
+        self.waiters.len()
+    }
+
+    pub(crate) fn has_line(&self) -> bool {
+        !self.line.is_empty()
+    }
+
+    /// Gives out `count` places, and tells the waiters that get or lose one.
+    pub(crate) fn assign(&mut self, count: usize, now: Time) {
+        let is_crowded = self.waiters.len() > count;
+        if is_crowded {
+            self.crowded_until = now.after(CROWD_MEMORY);
+        }
+
+        let mut changed = self.resize(count, now);
+        while let Some((place, id)) = self.next_change(is_crowded, now) {
+            if let Some(occupant) = self.occupants[place].take() {
+                self.displace(occupant, Role::of(place), now);
+                changed.push(occupant);
+            } else {
+                self.leave_line(id);
+                self.waiter(id).changed_at = now;
+                self.occupants[place] = Some(id);
+                changed.push(id);
+            }
+        }
+
+        // Tell them only now. A waiter that has lost one place and got another stays in the server's queue.
+        for id in changed {
+            self.waiters[&id].has_place.send_replace(self.occupants.contains(&Some(id)));
+        }
+    }
+
+    /// Changes the number of places. Returns the occupants for whom none is left.
+    fn resize(&mut self, count: usize, now: Time) -> Vec<WaiterId> {
+        let needed = self.occupants.len().max(self.waiters.len().min(count));
+        self.occupants.resize(needed, None);
+
+        let mut removed = Vec::new();
+        for id in self.occupants.split_off(needed.min(count)).into_iter().flatten() {
+            if let Some(vacant) = self.occupants.iter_mut().find(|occupant| occupant.is_none()) {
+                *vacant = Some(id);
+            } else {
+                self.enter_line(id, now);
+                removed.push(id);
+            }
+        }
+        removed
+    }
+
+    /// Returns a place, and a waiter that may have it. Vacant places come first, and the oldest occupant of a role next.
+    fn next_change(&self, is_crowded: bool, now: Time) -> Option<(usize, WaiterId)> {
+        let changes = self.occupants.iter().enumerate().filter_map(|(place, occupant)| {
+            let role = Role::of(place);
+            let next = self.next_for(role, now)?;
+            let is_available =
+                occupant.is_none_or(|occupant| is_crowded && self.may_displace(next, occupant, role, now));
+            let order = (occupant.is_some(), role, *occupant);
+            is_available.then_some((order, place, next))
+        });
+        changes.min().map(|(_, place, next)| (place, next))
+    }
+
+    /// Returns the first waiter in line for a place with this role.
+    fn next_for(&self, role: Role, now: Time) -> Option<WaiterId> {
+        let first_in_line = self.line.first().map(|(_, id)| *id);
+        if now >= self.crowded_until {
+            return first_in_line;
+        }
+        match role {
+            Role::New => self.first_stay_since(now.before(NEW_WAIT_AGE)),
+            Role::Shortest => self.line_by_stay.first().map(|(.., id)| *id),
+            Role::Rotating if now < self.rotation_resumes_at => self.first_stay_since(Time::ZERO),
+            Role::Rotating => first_in_line,
+        }
+    }
+
+    /// Returns the first waiter that has arrived at or after `time`, and hasn't had a stay.
+    fn first_stay_since(&self, time: Time) -> Option<WaiterId> {
+        let (stay, _, id) = self.line_by_stay.range((FIRST_STAY, time, 0)..).next()?;
+        (*stay == FIRST_STAY).then_some(*id)
+    }
+
+    fn may_displace(&self, next: WaiterId, occupant: WaiterId, role: Role, now: Time) -> bool {
+        let next = &self.waiters[&next];
+        let occupant = &self.waiters[&occupant];
+        let used = occupant.used_stay(now);
+        match role {
+            Role::New => used >= FIRST_STAY,
+            // The occupant would be first in line again.
+            Role::Shortest if occupant.next_stay(now) < next.stay => false,
+            Role::Shortest if occupant.stay >= STANDBY_STAY => used >= occupant.stay.min(next.stay),
+            Role::Shortest | Role::Rotating => used >= occupant.stay,
+        }
+    }
+
+    fn displace(&mut self, id: WaiterId, role: Role, now: Time) {
+        // The rotating place may be the only one. Without this pause, each new wait would have to outwait a stay of
+        // every standby.
+        let stay = self.waiters[&id].stay;
+        if role == Role::Rotating && stay > FIRST_STAY {
+            self.rotation_resumes_at = now.after(stay);
+        }
+        self.enter_line(id, now);
+    }
+
+    fn enter_line(&mut self, id: WaiterId, now: Time) {
+        let waiter = self.waiter(id);
+        let stay = waiter.next_stay(now);
+        waiter.stay = stay;
+        waiter.changed_at = now;
+        self.line.insert((now, id));
+        self.line_by_stay.insert((stay, now, id));
+    }
+
+    fn leave_line(&mut self, id: WaiterId) {
+        let Waiter { stay, changed_at, .. } = self.waiters[&id];
+        self.line.remove(&(changed_at, id));
+        self.line_by_stay.remove(&(stay, changed_at, id));
+    }
+
+    fn waiter(&mut self, id: WaiterId) -> &mut Waiter {
+        self.waiters.get_mut(&id).expect("a waiter stays until it leaves")
+    }
+}
