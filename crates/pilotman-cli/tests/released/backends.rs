@@ -7,6 +7,7 @@ use pilotman_testkit_mssql::StandIn as MsSql;
 use pilotman_testkit_oracle::StandIn as Oracle;
 
 use crate::checks::{InspectionSupport, check, is_released};
+use crate::command::both_versions;
 
 /// Checks a backend on a testkit server, unless that server is skipped.
 fn on_server(server: &str, kind: &str, inspection: InspectionSupport, url: impl FnOnce(&Shared) -> String) {
@@ -126,6 +127,16 @@ fn s3() {
 #[test]
 fn mongodb() {
     on_store("mongodb", "mongodb", default_url);
+}
+
+/// No capability shows that a release accepts a standalone server. That came with `cron`.
+#[test]
+fn mongodb_standalone() {
+    let [released, _] = both_versions();
+    if !released.has_option("cron", "--now") {
+        return skip("the release needs a replica set");
+    }
+    on_store("mongodb-standalone", "mongodb", default_url);
 }
 
 #[test]

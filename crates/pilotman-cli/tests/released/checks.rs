@@ -6,7 +6,7 @@ use std::thread;
 use serde_json::Value;
 
 use crate::command::{Version, both_versions};
-use crate::{jobs, records, schedules, ticks, tokens};
+use crate::{cron, jobs, records, schedules, ticks, tokens};
 
 /// The capabilities of a backend, as the released version reports them.
 struct Capabilities(Value);
@@ -78,6 +78,12 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
         }
         if capabilities.has("records") && released.has_option("run", "--schedule") {
             schedules::check_shared(first, second, url, &name(&format!("schedule-of-{}", first.name)));
+        }
+        if capabilities.has("records") && released.has_option("run", "--max-attempts") {
+            ticks::check_shared_attempts(first, second, url, &name(&format!("attempts-of-{}", first.name)));
+        }
+        if capabilities.has("records") && released.has_option("cron", "--now") {
+            cron::check(first, second, url, &name(&format!("cron-of-{}", first.name)));
         }
         if capabilities.has("detach") {
             jobs::check_lease_id(first, second, url, &name("lease-id"));

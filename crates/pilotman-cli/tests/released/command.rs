@@ -5,6 +5,8 @@ use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::{Child, ChildStdin, Command, Stdio};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 pub(crate) use pilotman_testkit::wait::eventually as until;
 use serde_json::Value;
 
@@ -139,6 +141,15 @@ impl Running {
     pub(crate) fn wait(mut self) -> Ended {
         drop(self.stdin.take());
         self.wait_with_stdin_open()
+    }
+
+    /// Sends `TERM`, and waits for the exit.
+    #[track_caller]
+    pub(crate) fn terminate(mut self) -> Ended {
+        assert_eq!(self.process.try_wait().unwrap(), None, "the command has ended by itself: {}", self.stderr());
+        let id = Pid::from_raw(self.process.id().try_into().unwrap());
+        kill(id, Signal::SIGTERM).unwrap();
+        self.wait()
     }
 
     /// Waits for the exit without closing the input.

@@ -11,6 +11,7 @@ mod at_risk;
 mod backends;
 mod checks;
 mod command;
+mod cron;
 mod crowd;
 mod jobs;
 mod records;

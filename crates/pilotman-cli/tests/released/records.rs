@@ -59,7 +59,7 @@ fn wait_for_leader(observer: &mut Running, value: Value) -> Option<u64> {
 }
 
 /// Parses the complete lines of JSON.
-fn lines(text: &str) -> Vec<Value> {
+pub(crate) fn lines(text: &str) -> Vec<Value> {
     let complete = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
     complete.map(|line| serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"))).collect()
 }

@@ -8,7 +8,7 @@ use crate::command::{Version, both_versions};
 use crate::jobs::run;
 
 /// Returns a daily schedule, and its tick. It was due half a day ago, so that no check crosses a due time.
-fn daily() -> (String, String) {
+pub(crate) fn daily() -> (String, String) {
     let time = TimeZone::UTC.to_datetime(Timestamp::now() - SignedDuration::from_hours(12));
     (format!("{} {} * * * UTC", time.minute(), time.hour()), time.strftime("%FT%H:%M:00Z").to_string())
 }

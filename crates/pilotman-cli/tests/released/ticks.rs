@@ -60,3 +60,18 @@ pub(crate) fn check_attempts(url: &str, name: &str) {
     release_reads("succeeded");
     attempt(&released, "NAME false").expect(0);
 }
+
+/// Checks that two versions with `--max-attempts` continue each other's count.
+pub(crate) fn check_shared_attempts(first: &Version, second: &Version, url: &str, name: &str) {
+    let attempt = |version, most| run(version, url, &format!("run --tick a --max-attempts {most} NAME false"), name);
+
+    attempt(first, 2).expect(1);
+    attempt(first, 2).expect(1);
+    attempt(second, 2).expect(75);
+    attempt(second, 3).expect(1);
+
+    // The record stores the count of an earlier tick in another form.
+    run(first, url, "run --tick b NAME true", name).expect(0);
+    attempt(second, 3).expect(75);
+    attempt(second, 4).expect(1);
+}

@@ -7,12 +7,12 @@ use serde_json::json;
 use crate::command::{Ended, Scratch, until};
 use crate::schema::{assert_type, document};
 
-fn run(scratch: &Scratch, line: &str) -> Ended {
+pub fn run(scratch: &Scratch, line: &str) -> Ended {
     scratch.run(&Vec::from_iter(line.split_whitespace()))
 }
 
 /// Returns the hour in UTC that is half a day away, so that no test crosses a due time.
-fn distant_hour() -> u64 {
+pub fn distant_hour() -> u64 {
     (SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3600 + 12) % 24
 }
 

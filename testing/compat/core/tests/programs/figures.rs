@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use metrics::{
-    Counter, CounterFn, Gauge, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit,
+    Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit,
 };
 
 #[derive(Clone, Default)]
@@ -44,6 +44,20 @@ impl CounterFn for Figure {
     }
 }
 
+impl GaugeFn for Figure {
+    fn increment(&self, _: f64) {
+        self.note();
+    }
+
+    fn decrement(&self, _: f64) {
+        self.note();
+    }
+
+    fn set(&self, _: f64) {
+        self.note();
+    }
+}
+
 impl HistogramFn for Figure {
     fn record(&self, _: f64) {
         self.note();
@@ -61,8 +75,8 @@ impl Recorder for Figures {
         Counter::from_arc(self.figure("counter", key))
     }
 
-    fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {
-        Gauge::noop()
+    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
+        Gauge::from_arc(self.figure("gauge", key))
     }
 
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {

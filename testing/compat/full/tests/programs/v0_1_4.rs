@@ -9,13 +9,13 @@ use pilotman::testing::TestLocks;
 use pilotman::{ErrorKind, JobOutcome, Locks, Primitive, Result, Schedule};
 use tokio::sync::{mpsc, oneshot};
 
-const HOUR: Duration = Duration::from_secs(3600);
+pub const HOUR: Duration = Duration::from_secs(3600);
 const LIMIT: Duration = Duration::from_secs(60);
 const EVERY_SECOND: &str = "* * * * * *";
 
 /// Returns the time that is so many hours after the start of Saturday, 28 March 2026, in UTC. Berlin's clocks go
 /// forward at hour 25.
-fn hour(count: u32) -> SystemTime {
+pub fn hour(count: u32) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(1_774_656_000) + count * HOUR
 }
 
