@@ -161,6 +161,7 @@ macro_rules! group {
         $crate::tests! { standbys, $start,
             short_wait_gets_a_lock_that_is_freed_in_real_time,
             displaced_waits_get_their_locks_and_leave_none,
+            standbys_cause_no_warning,
             hundred_shards_are_inherited_on_eleven_sessions_in_real_time,
         }
     };

@@ -3,10 +3,10 @@
 use futures_util::FutureExt;
 use pilotman_core::Locks;
 use pilotman_core::clock::ManualClock;
-use pilotman_testkit::wait::until_async;
+use pilotman_testkit::wait::{until_async, within};
 use tokio::runtime::Builder;
 
-use crate::helpers::{acquire, client, granted, ms, release, spawn_acquire, until_no_session, until_queued};
+use crate::helpers::{TIMEOUT, acquire, client, granted, ms, release, spawn_acquire, until_no_session, until_queued};
 use crate::{Fixture, assert_nothing_is_left};
 
 /// A slow acquire may open the second session, to probe the server.
@@ -32,7 +32,9 @@ pub async fn waits_beyond_the_limit_queue_locally(server: &impl Fixture) {
         contended.push((acquire(&holder.mutex(&name)).await, spawn_acquire(&limited.mutex(&name))));
     }
     tokio::time::sleep(ms(500)).await;
-    assert!(server.sessions().await.len() <= 4, "expected at most three waiting sessions and one for polling");
+    // Cancelling a displaced wait can take another connection for a moment. A surplus session would stay for a minute.
+    let has_four = until_async("four sessions", async || server.sessions().await.len() <= 4);
+    within("at most three sessions wait, and one polls", TIMEOUT, has_four).await;
     // Release the last lock first: the waits on the server must not block those that are queued in the process.
     for (guard, wait) in contended.into_iter().rev() {
         release(guard).await;

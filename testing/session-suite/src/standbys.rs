@@ -4,9 +4,13 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use pilotman_core::{LockOptions, Locks};
+use tempfile::NamedTempFile;
+use tokio::runtime::{Builder, Handle};
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::Fixture;
-use crate::helpers::{SECOND, acquire, client, granted, ms, release, spawn_acquire, spread};
+use crate::helpers::{SECOND, TIMEOUT, acquire, client, granted, ms, release, spawn_acquire, spread};
 use crate::rivals::{Standbys, win_shards};
 
 /// With one place, the wait has to get its lock by polling.
@@ -43,6 +47,32 @@ pub async fn displaced_waits_get_their_locks_and_leave_none(server: &impl Fixtur
     };
     join_all((0..40).map(hand_over)).await;
     crate::assert_nothing_is_left(server).await;
+}
+
+/// The replica runs on one thread, so that the log of that thread is all of its log.
+pub async fn standbys_cause_no_warning(server: &impl Fixture) {
+    let names: Vec<_> = (0..20).map(|nth| format!("m{nth}")).collect();
+    let held = client(server).locks().acquire_all(&names).await.unwrap();
+    let backend = client(server).backend();
+    let log = NamedTempFile::new().unwrap();
+    let subscriber = tracing_subscriber::fmt().with_max_level(LevelFilter::WARN).with_writer(log.reopen().unwrap());
+    let stand_by = async move {
+        let subscription = subscriber.finish().set_default();
+        let replica = Locks::builder(backend).options(LockOptions::default().operation_timeout(TIMEOUT));
+        let replica = replica.runtime(Handle::current()).build();
+        let waits: Vec<_> = names.iter().map(|name| spawn_acquire(&replica.mutex(name))).collect();
+        tokio::time::sleep(3 * SECOND).await;
+        drop(subscription);
+        for wait in waits {
+            wait.abort();
+            assert!(wait.await.unwrap_err().is_cancelled());
+        }
+        replica.close().await;
+    };
+    let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+    tokio::task::spawn_blocking(move || runtime.block_on(stand_by)).await.unwrap();
+    assert_eq!(std::fs::read_to_string(log.path()).unwrap(), "");
+    held.release().await.unwrap();
 }
 
 /// The replica waits for one shard at a time, or for all from the start.

@@ -79,7 +79,7 @@ async fn findings_appear_and_vanish() {
     assert!(
         finding_about(&locks.diagnose().await.unwrap(), "waiting")
             .what
-            .contains("worker thread of the server, up to 4")
+            .contains("worker thread of the server, up to 6")
     );
     for (about, healthy_text, change, (severity, changed_text)) in FINDINGS {
         for is_changed in [false, true, false] {
@@ -148,7 +148,7 @@ async fn doctor_notes_azure_and_availability_groups() {
         ("failover", Severity::Note, "are not replicated"),
         ("rights", Severity::Fine, "and end the holder's session"),
         ("connections", Severity::Warning, "40000"),
-        ("waiting", Severity::Note, "up to 4"),
+        ("waiting", Severity::Note, "up to 6"),
     ] {
         let finding = finding_about(&findings, about);
         assert!(

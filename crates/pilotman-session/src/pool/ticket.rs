@@ -4,7 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use pilotman_core::Result;
-use tokio::sync::watch;
+use tokio::sync::{MutexGuard, watch};
 
 use crate::driver::Driver;
 use crate::pool::choice::Need;
@@ -59,11 +59,12 @@ impl<'a, D: Driver> Ticket<'a, D> {
         }
     }
 
-    /// Begins the waiter's stay, and completes when it is displaced.
-    pub(crate) async fn stay(&mut self) {
+    /// Begins the waiter's stay, and completes when it must leave the server's queue. Keep the guard until it has left.
+    pub(crate) async fn stay(&mut self) -> MutexGuard<'a, ()> {
         self.pool.places().set_queued_at(self.id, Some(self.pool.environment.now()));
         // This can't fail, because the sender lives as long as the ticket.
         let _ = self.has_place.wait_for(|has_place| !has_place).await;
+        self.pool.displacing.lock().await
     }
 
     /// Records that the wait on the server has ended.

@@ -174,7 +174,7 @@ impl<D: Driver> Sessions<D> {
         let (reply, is_displaced) = tokio::select! {
             biased;
             reply = &mut reply => (reply, false),
-            () = ticket.stay() => {
+            _leaving = ticket.stay() => {
                 // The server may grant the lock before it learns of this, so only the reply says how the wait ended.
                 handle.send(Command::Displace { id });
                 (reply.await, true)
