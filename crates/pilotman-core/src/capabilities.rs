@@ -72,7 +72,8 @@ pub struct Capabilities {
     pub semaphore: bool,
     /// A waiting writer keeps new readers out.
     pub writer_preference: bool,
-    /// Waiters in different processes get the lock in arrival order.
+    /// Waiters in different processes get the lock in arrival order. On database sessions, that holds while a process
+    /// waits for at most `max-waiting` names.
     pub fifo: bool,
     /// When the backend issues fencing tokens.
     pub fencing: Fencing,
