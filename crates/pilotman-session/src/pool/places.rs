@@ -58,13 +58,10 @@ impl Waiter {
         self.queued_at.map_or(Duration::ZERO, |queued_at| now.since(queued_at.max(self.changed_at)))
     }
 
-    /// Stays grow in fixed steps, so that similar waiters have equal stays, and are served in order.
+    /// A stay grows by one step, however long nobody has asked for the place. Otherwise a standby that has had it for a
+    /// day could next keep it for days.
     fn next_stay(&self, now: Time) -> Duration {
-        let mut stay = self.stay;
-        while stay <= self.used_stay(now) {
-            stay *= STAY_GROWTH;
-        }
-        stay
+        if self.used_stay(now) >= self.stay { self.stay * STAY_GROWTH } else { self.stay }
     }
 }
 
@@ -79,10 +76,13 @@ pub(crate) struct Places {
     line: BTreeSet<(Time, WaiterId)>,
     /// The same waiters, by their stay.
     line_by_stay: BTreeSet<(Duration, Time, WaiterId)>,
-    /// Until then, vacant places keep their roles even if all waiters fit.
-    crowded_until: Time,
-    /// Until then, the rotating place serves only first stays.
-    rotation_resumes_at: Time,
+    /// The most waiters of a recent crowd, or zero. While it may come back, vacant places keep their roles.
+    crowd_size: usize,
+    /// When there were last more waiters than places.
+    crowded_at: Time,
+    /// After each stay, the rotation pauses for as long. Meanwhile, its place serves only shorter stays.
+    pause_length: Duration,
+    pause_ends: Time,
 }
 
 impl Places {
@@ -121,7 +121,10 @@ impl Places {
     pub(crate) fn assign(&mut self, count: usize, now: Time) {
         let is_crowded = self.waiters.len() > count;
         if is_crowded {
-            self.crowded_until = now.after(CROWD_MEMORY);
+            self.crowd_size = self.crowd_size.max(self.waiters.len());
+            self.crowded_at = now;
+        } else if self.crowd_size <= count || now.since(self.crowded_at) >= CROWD_MEMORY {
+            self.crowd_size = 0;
         }
 
         let mut changed = self.resize(count, now);
@@ -176,21 +179,20 @@ impl Places {
     /// Returns the first waiter in line for a place with this role.
     fn next_for(&self, role: Role, now: Time) -> Option<WaiterId> {
         let first_in_line = self.line.first().map(|(_, id)| *id);
-        if now >= self.crowded_until {
+        if self.crowd_size == 0 {
             return first_in_line;
         }
-        match role {
-            Role::New => self.first_stay_since(now.before(NEW_WAIT_AGE)),
-            Role::Shortest => self.line_by_stay.first().map(|(.., id)| *id),
-            Role::Rotating if now < self.rotation_resumes_at => self.first_stay_since(Time::ZERO),
-            Role::Rotating => first_in_line,
-        }
-    }
-
-    /// Returns the first waiter that has arrived at or after `time`, and hasn't had a stay.
-    fn first_stay_since(&self, time: Time) -> Option<WaiterId> {
-        let (stay, _, id) = self.line_by_stay.range((FIRST_STAY, time, 0)..).next()?;
-        (*stay == FIRST_STAY).then_some(*id)
+        let shortest = self.line_by_stay.first();
+        let next = match role {
+            Role::New => {
+                let mut from_new = self.line_by_stay.range((FIRST_STAY, now.before(NEW_WAIT_AGE), 0)..);
+                from_new.next().filter(|(stay, ..)| *stay == FIRST_STAY)
+            }
+            Role::Shortest => shortest,
+            Role::Rotating if now < self.pause_ends => shortest.filter(|(stay, ..)| *stay < self.pause_length),
+            Role::Rotating => return first_in_line,
+        };
+        next.map(|(.., id)| *id)
     }
 
     fn may_displace(&self, next: WaiterId, occupant: WaiterId, role: Role, now: Time) -> bool {
@@ -199,8 +201,6 @@ impl Places {
         let used = occupant.used_stay(now);
         match role {
             Role::New => used >= FIRST_STAY,
-            // The occupant would be first in line again.
-            Role::Shortest if occupant.next_stay(now) < next.stay => false,
             Role::Shortest if occupant.stay >= STANDBY_STAY => used >= occupant.stay.min(next.stay),
             Role::Shortest | Role::Rotating => used >= occupant.stay,
         }
@@ -209,9 +209,11 @@ impl Places {
     fn displace(&mut self, id: WaiterId, role: Role, now: Time) {
         // The rotating place may be the only one. Without this pause, each new wait would have to outwait a stay of
         // every standby.
-        let stay = self.waiters[&id].stay;
-        if role == Role::Rotating && stay > FIRST_STAY {
-            self.rotation_resumes_at = now.after(stay);
+        let Waiter { stay, changed_at, .. } = self.waiters[&id];
+        let came_by_rotation = role == Role::Rotating && changed_at >= self.pause_ends;
+        if came_by_rotation && stay > FIRST_STAY {
+            self.pause_length = stay;
+            self.pause_ends = now.after(stay);
         }
         self.enter_line(id, now);
     }

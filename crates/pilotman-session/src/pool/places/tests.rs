@@ -158,12 +158,22 @@ fn single_place_serves_new_waits_between_the_stays_of_standbys() {
 }
 
 #[test]
+fn standby_earns_no_long_stay_while_nobody_needs_its_place() {
+    let mut process = Process::with_places(1);
+    process.add_standbys(1);
+    process.run(60 * MINUTE);
+    process.add(1, STEP);
+    process.run(3 * SECOND);
+    assert!(process.fewest_grants() >= 10, "{}", process.fewest_grants());
+}
+
+#[test]
 fn waiters_follow_the_number_of_places() {
     let mut process = Process::with_places(6);
     process.add_standbys(6);
     for (count, queued) in [(6, 6), (0, 0), (6, 6)] {
         process.count = count;
-        process.run(CROWD_MEMORY + STEP);
+        process.run(STEP);
         assert_eq!(process.queued(), queued);
     }
 }
