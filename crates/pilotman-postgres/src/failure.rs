@@ -224,10 +224,10 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
         Error::unavailable(format!("{host} has no connection left"))
             .with_source(ConnectionLimit(format!("{message} ({})", code.code())))
             .with_advice("raise max_connections or the role's or database's connection limit, or lower max-sessions")
-    } else if is_pooler_error("no more connections allowed") {
+    } else if ["no more connections allowed", "client connections exceeded"].into_iter().any(is_pooler_error) {
         Error::unavailable(format!("the pooler at {host} has no connection left"))
             .with_source(ConnectionLimit(format!("{message} ({})", code.code())))
-            .with_advice("raise max_client_conn at the pooler, or lower max-sessions")
+            .with_advice("raise that limit at the pooler, or lower max-sessions")
     } else if is_transient(&code) {
         Error::unavailable(with_cause(format!("{host} accepts no sessions at the moment")))
     } else {

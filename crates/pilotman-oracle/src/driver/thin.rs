@@ -240,6 +240,9 @@ fn map_driver_error(error: oracledb::Error) -> Failure {
         ErrorKind::DbError(error) => {
             return Failure::server(u32::try_from(error.code()).unwrap_or(0), error.message());
         }
+        ErrorKind::ListenerRefusedConnection(.., number) => {
+            return Failure { code: u32::try_from(*number).ok(), ..Failure::session_lost(error.to_string()) };
+        }
         ErrorKind::CallTimeoutExceeded => return Failure::timed_out(),
         ErrorKind::TlsOperation
         | ErrorKind::PemFileOperation

@@ -256,3 +256,27 @@ async fn missing_quota_and_vault_refusal_are_misconfigurations() {
         assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains(expected_text), "{error}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn listener_of_a_full_database_is_recognized_with_thin_driver() {
+    const REFUSE: u8 = 4;
+    for (number, is_full) in [(12_516, true), (12_519, true), (12_520, true), (12_528, false)] {
+        let text = format!("(DESCRIPTION=(ERR={number}))");
+        let length = text.len() as u8;
+        let refusal = [&[0, 12 + length, 0, 0, REFUSE, 0, 0, 0, 0, 0, 0, length], text.as_bytes()].concat();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let oracle = Oracle::new(format!("{}/S", listener.local_addr().unwrap())).unwrap().user("APP").password("x");
+        let server = std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            stream.read_exact(&mut [0; 8]).unwrap();
+            stream.write_all(&refusal).unwrap();
+            // Closing it with unread bytes would reset the connection.
+            stream
+        });
+
+        let error = with_timeout("the login ends", locks_with(oracle).check()).await.unwrap_err();
+        assert!(format!("{error:?}").contains(&format!("ORA-{number}")), "{error:?}");
+        assert_eq!(pilotman_session::ConnectionLimit::is_cause_of(&error), is_full, "{error}");
+        server.join().unwrap();
+    }
+}

@@ -393,6 +393,8 @@ async fn only_permanent_refusals_of_a_pooler_are_misconfigurations() {
         ("unsupported options startup parameter: only '-c config=val'", ErrorKind::Misconfigured, "refuses an option"),
         ("the database system is starting up", ErrorKind::Unavailable, "at the moment"),
         ("no more connections allowed (max_client_conn)", ErrorKind::Unavailable, "has no connection left"),
+        ("client connections exceeded (max_db_client_connections)", ErrorKind::Unavailable, "has no connection left"),
+        ("client connections exceeded (max_user_client_connections)", ErrorKind::Unavailable, "has no connection left"),
     ] {
         let fields = format!("SFATAL\0C08P01\0M{message}\0\0");
         let port =
