@@ -2,7 +2,9 @@
 
 use pilotman_core::backend::{Finding, NewRecord, RecordVersion};
 use pilotman_core::{Error, NameRule, Result};
-use pilotman_session::record_table::{OldRecord, RecordTable, Row, Selection, Upserted};
+use pilotman_session::record_table::{
+    OldRecord, ROW_LOCK_MILLIS, RecordTable, Row, Selection, Upserted, blocked_error,
+};
 
 use crate::driver::{self, Value};
 use crate::failure::{self, DEADLOCK, Failure};
@@ -14,26 +16,36 @@ const NOW: &str = "DATEDIFF_BIG(microsecond, '19700101', SYSUTCDATETIME())";
 /// The length of the column `name`, in UTF-16 units.
 const NAME_UNITS: usize = 256;
 const NO_COLUMN: u32 = 207;
+const LOCK_TIMEOUT: u32 = 1222;
 /// The errors for a duplicate in a unique index and in a key.
 const DUPLICATE_KEY: [u32; 2] = [2601, 2627];
 const OTHER_TABLE_ADVICE: &str = "set record-table to another name";
 
 impl MsSqlSession {
-    /// Runs statements that stop at the first error, and stop waiting for a locked row before a missed heartbeat ends
-    /// the session. Both settings end with the call, because it has parameters.
-    async fn run_on_table(&mut self, sql: &str, parameters: &[Value]) -> Result<Vec<driver::Row>, Failure> {
-        let limit = (self.mssql().sessions.heartbeat / 2).as_millis().clamp(1, i32::MAX as u128);
+    /// Returns how long a statement on many rows waits for a locked one. A missed heartbeat would end the session.
+    fn page_lock_millis(&self) -> u128 {
+        (self.mssql().sessions.heartbeat / 2).as_millis().clamp(1, i32::MAX as u128)
+    }
+
+    /// Runs statements that stop at the first error, and wait up to `limit` milliseconds for a locked row. Both
+    /// settings end with the call, because it has parameters.
+    async fn run_on_table(
+        &mut self,
+        sql: &str,
+        parameters: &[Value],
+        limit: u128,
+    ) -> Result<Vec<driver::Row>, Failure> {
         self.rows(&format!("SET XACT_ABORT ON; SET LOCK_TIMEOUT {limit}; {sql}"), parameters).await
     }
 
-    async fn select_rows(&mut self, selection: Selection<'_>) -> Result<Vec<driver::Row>, Failure> {
+    async fn select_rows(&mut self, selection: Selection<'_>, limit: u128) -> Result<Vec<driver::Row>, Failure> {
         let rest =
             format!("token, revision, since, {NOW}, value, id, name FROM {}", self.mssql().quoted_record_table());
         let (sql, id) = match selection {
             Selection::Id(id) => (format!("SELECT {rest} WHERE id = @P1"), id),
             Selection::After(id) => (format!("SELECT TOP ({}) {rest} WHERE id > @P1 ORDER BY id", Self::PAGE_ROWS), id),
         };
-        self.run_on_table(&sql, &[id.into()]).await
+        self.run_on_table(&sql, &[id.into()], limit).await
     }
 
     /// Returns the error for a statement that needs these `permissions` on the table.
@@ -41,6 +53,8 @@ impl MsSqlSession {
         let table = self.mssql().quoted_record_table();
         if failure.is_denied() {
             failure::statement_error(failure).with_advice(format!("grant {permissions} on {table}"))
+        } else if failure.number() == Some(LOCK_TIMEOUT) {
+            blocked_error(&table, failure)
         } else if failure.is_missing_object() || failure.number() == Some(NO_COLUMN) {
             let error = Error::misconfigured(format!("{table} is not a record table: {failure}"));
             error.with_advice(OTHER_TABLE_ADVICE).no_effect(true)
@@ -77,7 +91,11 @@ impl RecordTable for MsSqlSession {
     }
 
     async fn select(&mut self, selection: Selection<'_>, _: bool) -> Result<Vec<Row>> {
-        match self.select_rows(selection).await {
+        let limit = match selection {
+            Selection::Id(_) => ROW_LOCK_MILLIS,
+            Selection::After(_) => self.page_lock_millis(),
+        };
+        match self.select_rows(selection, limit).await {
             Ok(rows) => Ok(rows.iter().map(parse_row).collect()),
             Err(failure) if failure.is_missing_object() => Ok(Vec::new()),
             Err(failure) => Err(self.table_error(failure, "SELECT")),
@@ -100,7 +118,7 @@ impl RecordTable for MsSqlSession {
         let name = String::from_utf16_lossy(&name.encode_utf16().take(NAME_UNITS).collect::<Vec<_>>());
         let [id, token, revision] = id_and_version(id, record.version)?;
         let parameters = [id, token, revision, Value::Text(name), record.value.as_str().into()];
-        let failure = match self.run_on_table(&sql, &parameters).await {
+        let failure = match self.run_on_table(&sql, &parameters, ROW_LOCK_MILLIS).await {
             Ok(rows) if rows.len() == 1 => return Ok(Upserted::Done(flags(&rows) == [true])),
             Ok(_) => Failure::unexpected_reply("the server didn't report whether it wrote the record"),
             Err(failure) => failure,
@@ -156,7 +174,7 @@ impl RecordTable for MsSqlSession {
             );
             parameters.extend(id_and_version(&record.id, record.version)?);
         }
-        let counts = self.run_on_table(&sql, &parameters).await;
+        let counts = self.run_on_table(&sql, &parameters, self.page_lock_millis()).await;
         let counts =
             counts.map_err(|failure| self.table_error(failure, "SELECT and DELETE").may_have_taken_effect())?;
         let deleted = records.iter().zip(flags(&counts)).filter(|(_, is_deleted)| *is_deleted);
@@ -181,7 +199,7 @@ pub(crate) async fn finding(session: &mut MsSqlSession) -> Result<Finding> {
     let rights = flags(&session.rows(&sql, &[table.as_str().into(), schema]).await.map_err(failure::statement_error)?);
     let will_fail = |why: &str| Finding::note("records", format!("elections and jobs will fail: {why}"));
     Ok(match rights[..] {
-        [true, true, _] => match session.select_rows(Selection::Id("none")).await {
+        [true, true, _] => match session.select_rows(Selection::Id("none"), session.page_lock_millis()).await {
             Ok(_) => Finding::fine("records", "the login may use the table of elections and jobs"),
             Err(failure) if failure.ends_session() => return Err(failure::statement_error(failure)),
             Err(failure) => Finding::warning("records", format!("can't read {table} as a record table: {failure}"))

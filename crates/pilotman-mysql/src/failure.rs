@@ -14,6 +14,7 @@ const NO_DATABASE: u16 = 1046;
 const UNKNOWN_DATABASE: u16 = 1049;
 const UNKNOWN_TABLE: u16 = 1146;
 const LOCK_TIMEOUT: u16 = 1205;
+const LOCK_NOWAIT: u16 = 3572;
 const INTERRUPTED: u16 = 1317;
 const NEEDS_TLS: u16 = 3159;
 const ACCOUNT_LIMIT: u16 = 1226;
@@ -56,7 +57,7 @@ pub(crate) fn is_missing_table(error: &ClientError) -> bool {
 
 /// Returns whether a statement gave up waiting for a locked table or row.
 pub(crate) fn is_lock_timeout(error: &ClientError) -> bool {
-    code(error) == Some(LOCK_TIMEOUT)
+    matches!(code(error), Some(LOCK_TIMEOUT | LOCK_NOWAIT))
 }
 
 /// Returns whether the server refuses the user or the password.

@@ -5,7 +5,7 @@
 use mysql_async::Row;
 use pilotman_core::backend::{NewRecord, RecordVersion};
 use pilotman_core::{Error, NameRule, Result};
-use pilotman_session::record_table::{self, OldRecord, RecordTable, Selection, Upserted, only_row};
+use pilotman_session::record_table::{self, OldRecord, RecordTable, Selection, Upserted, blocked_error, only_row};
 use pilotman_session::{from_hex, hex};
 
 use crate::failure;
@@ -89,17 +89,24 @@ impl RecordTable for MySqlSession {
             hex(name.as_bytes()),
             hex(value.as_bytes())
         );
+        // An insert can't wait for less than a second, so look for a lock first. Old servers skip both comments.
+        let probe = format!(
+            "SELECT 1 FROM {table} WHERE id='{id}' /*!80001 FOR UPDATE NOWAIT */ /*M!100300 FOR UPDATE NOWAIT */"
+        );
         let read_back = format!("SELECT token,revision FROM {table} WHERE id='{id}'");
-        match run(self, is_checked, &[&sql, &read_back]).await {
+        match run(self, is_checked, &[&probe, &sql, &read_back]).await {
             Ok(found) => {
                 let found = only_row(&found).map_err(Error::may_have_taken_effect)?;
                 let version = found.and_then(|row| number(row, 0).zip(number(row, 1)));
                 Ok(Upserted::Done(version == Some((*token, u64::from(*revision)))))
             }
-            Err((0, error)) if failure::is_missing_table(&error) => {
+            Err((0 | 1, error)) if failure::is_missing_table(&error) => {
                 Ok(Upserted::NoTable(failure::statement_error(error)))
             }
-            Err((0, error)) => Err(failure::statement_error(error)),
+            Err((0 | 1, error)) if failure::is_lock_timeout(&error) => {
+                Err(blocked_error(&table, failure::sanitize(&error.to_string())))
+            }
+            Err((0 | 1, error)) => Err(failure::statement_error(error)),
             Err((_, error)) => Err(failure::statement_error(error).may_have_taken_effect()),
         }
     }

@@ -3,7 +3,7 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use pilotman_core::backend::{NewRecord, RecordVersion};
 use pilotman_core::{Error, Result};
-use pilotman_session::record_table::{OldRecord, RecordTable, Row, Selection, Upserted};
+use pilotman_session::record_table::{OldRecord, RecordTable, Row, Selection, Upserted, blocked_error};
 
 use crate::driver::{Call, Failure, Value};
 use crate::names::LockName;
@@ -66,15 +66,15 @@ impl OracleSession {
 
     /// Converts a failure of a statement that needs `permissions` on the table.
     fn table_error(&self, failure: Failure, permissions: &str) -> Error {
-        let is_denied = failure::is_missing(&failure) || failure::is_forbidden(&failure);
-        let is_locked = ROW_LOCKED.contains(&failure.code);
-        let error = self.error(failure);
         let table = self.oracle().quoted_record_table();
+        if ROW_LOCKED.contains(&failure.code) {
+            return blocked_error(&table, failure);
+        }
+        let is_denied = failure::is_missing(&failure) || failure::is_forbidden(&failure);
+        let error = self.error(failure);
         let user = self.user();
         if is_denied {
             error.with_advice(format!("ask the table's owner to run: GRANT {permissions} ON {table} TO {user}"))
-        } else if is_locked {
-            error.with_advice(format!("end the transaction that has locked a row of {table}"))
         } else {
             error
         }

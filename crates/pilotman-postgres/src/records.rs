@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use pilotman_core::backend::{NewRecord, RecordVersion};
 use pilotman_core::{Name, Primitive, Result, Target};
-use pilotman_session::record_table::{OldRecord, RecordTable, Row, Selection, Upserted};
+use pilotman_session::record_table::{
+    OldRecord, ROW_LOCK_MILLIS, RecordTable, Row, Selection, Upserted, blocked_error,
+};
 use pilotman_session::{from_hex, hex};
 use tokio_postgres::SimpleQueryRow;
 use tokio_postgres::error::SqlState;
@@ -74,7 +76,8 @@ impl RecordTable for PostgresSession {
         let name: String =
             name.chars().filter(|c| (' '..='~').contains(c) && !"'\\".contains(*c)).take(MAX_SHOWN_CHARS).collect();
         let sql = format!(
-            "insert into {table} as old (id,name,token,revision,since,value) \
+            "set local lock_timeout={ROW_LOCK_MILLIS};\
+             insert into {table} as old (id,name,token,revision,since,value) \
              values ('{id}','{name}','{token}'::int8,'{revision}'::int8,pg_catalog.clock_timestamp(),\
              pg_catalog.decode('{}','hex')) \
              on conflict (id) do update set token=excluded.token,revision=excluded.revision,value=excluded.value,\
@@ -85,7 +88,12 @@ impl RecordTable for PostgresSession {
         match self.write(&sql).await {
             Ok(messages) => Ok(Upserted::Done(statements::first_row(&messages).is_some())),
             Err(error) if is_missing_table(&error) => Ok(Upserted::NoTable(failure::statement_error(error))),
-            Err(error) => Err(failure::statement_error(error)),
+            Err(error) => match error.as_db_error() {
+                Some(cause) if *cause.code() == SqlState::LOCK_NOT_AVAILABLE => {
+                    Err(blocked_error(&table, cause.message()))
+                }
+                _ => Err(failure::statement_error(error)),
+            },
         }
     }
 

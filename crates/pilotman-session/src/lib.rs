@@ -48,7 +48,7 @@
 // - `permits`: semaphores, for databases that have only plain locks
 // - `pool`: the session pool, on which `Sessions` runs attempts, waits and releases
 // - `driver`: the traits that a backend implements for its database
-// - `connection_limit`: how a driver says that the server is full
+// - `connection_limit`, `row_lock`: how a driver says that the server is full, or a record is locked
 // - `options`: limits, idle timeout and heartbeat
 // - `environment`, `callers`: the engine's clock and randomness, and the timeouts of a session's callers
 // - `statement_cache`: decides when a session prepares a statement
@@ -75,6 +75,7 @@ mod pool;
 #[doc(hidden)]
 pub mod record_table;
 mod records;
+mod row_lock;
 mod setters;
 #[cfg(feature = "table")]
 pub mod sql;

@@ -6,10 +6,14 @@
 use std::future::Future;
 use std::time::Duration;
 
-use pilotman_core::backend::{BoxFuture, Leftover, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordVersion};
+use pilotman_core::backend::{
+    BoxFuture, Budget, Leftover, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordVersion, next_pause,
+};
 use pilotman_core::unstable::is_job_record_needed;
 use pilotman_core::{Error, ErrorKind, Name, Primitive, Result, Target};
 
+pub use crate::row_lock::blocked_error;
+use crate::row_lock::is_blocked;
 use crate::{Driver, Request, Session, Sessions, listed_job, record_id};
 
 /// The key of a lock in a driver's sessions.
@@ -21,11 +25,19 @@ const JOBS: &str = "job:";
 const BEFORE_ALL: &str = "a";
 /// How often a write is repeated after a conflict. Once is enough, unless the row is pruned at the same time.
 const MAX_CONFLICTS: usize = 3;
+/// How long a statement may wait for a locked row. Other records queue behind it meanwhile.
+pub const ROW_LOCK_MILLIS: u128 = 10;
+/// The shortest pause before a blocked record tries again. Another client's write locks the row only for its commit.
+const MIN_BLOCKED_PAUSE: Duration = Duration::from_millis(25);
+/// The longest such pause. Each try takes a turn, and may add a line to the server's log.
+const MAX_BLOCKED_PAUSE: Duration = Duration::from_millis(500);
 
 /// The statements of one database.
 ///
 /// `is_checked` says whether [`Session::check_idle`] or a ping has just passed. If not, the session holds the job's
 /// lock, and the statement must make any checks that it needs. Every change must be committed.
+///
+/// A statement on one record waits at most [`ROW_LOCK_MILLIS`] for its row, and then fails with [`blocked_error`].
 pub trait RecordTable: Session {
     /// The number of rows in one page, which must be read and pruned within a heartbeat.
     const PAGE_ROWS: usize;
@@ -205,9 +217,13 @@ impl<D: Driver<Session: RecordTable>> Sessions<D> {
         key: &RecordKey,
         job_lock: impl FnOnce(&Target) -> Option<LockKey<D>>,
     ) -> Result<Option<Record>> {
-        let lock = job_mutex(key).as_ref().and_then(job_lock).filter(|lock| self.should_visit_holder(lock, None));
-        let key = key.clone();
-        self.visit_holder(lock, move |session, is_checked| Box::pin(read(session, key, is_checked))).await
+        let lock = job_mutex(key).as_ref().and_then(job_lock);
+        let try_once = || {
+            let lock = lock.clone().filter(|lock| self.should_visit_holder(lock, None));
+            let key = key.clone();
+            self.visit_holder(lock, move |session, is_checked| Box::pin(read(session, key, is_checked)))
+        };
+        self.repeat_while_blocked(try_once).await
     }
 
     /// Writes a record, like [`Self::read_record`].
@@ -218,10 +234,41 @@ impl<D: Driver<Session: RecordTable>> Sessions<D> {
         job_lock: impl FnOnce(&Target) -> Option<LockKey<D>>,
     ) -> Result<bool> {
         let lock = job_mutex(key).as_ref().and_then(job_lock);
-        let lock = lock.filter(|lock| self.should_visit_holder(lock, Some(record)));
-        let key = key.clone();
-        let record = record.clone();
-        self.visit_holder(lock, move |session, is_checked| Box::pin(write(session, key, record, is_checked))).await
+        let try_once = || {
+            let lock = lock.clone().filter(|lock| self.should_visit_holder(lock, Some(record)));
+            let key = key.clone();
+            let record = record.clone();
+            self.visit_holder(lock, move |session, is_checked| Box::pin(write(session, key, record, is_checked)))
+        };
+        self.repeat_while_blocked(try_once).await
+    }
+
+    /// Repeats a visit while its row is locked, for half a heartbeat. During the pauses, it has no turn and no session.
+    async fn repeat_while_blocked<T, F>(&self, try_once: impl Fn() -> F + Send) -> Result<T>
+    where
+        F: Future<Output = Result<T>> + Send,
+    {
+        let environment = &self.0.environment;
+        let mut blocked_since = None;
+        let mut has_no_effect = true;
+        let mut pause = MIN_BLOCKED_PAUSE;
+        loop {
+            let error = match try_once().await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => error,
+            };
+            // A try may have lost its first session, whose statement can still commit.
+            has_no_effect &= error.has_no_effect();
+            let now = environment.now();
+            let since = *blocked_since.get_or_insert(now);
+            if !is_blocked(&error) || now.since(since) >= self.0.options.heartbeat / 2 {
+                return Err(error.no_effect(has_no_effect));
+            }
+
+            pause = next_pause(environment.random(), pause, MIN_BLOCKED_PAUSE, MAX_BLOCKED_PAUSE);
+            Budget::current().allow_pause(pause);
+            environment.sleep(pause)?.await;
+        }
     }
 
     /// Returns the jobs with this backend's prefix.

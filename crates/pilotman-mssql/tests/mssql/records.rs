@@ -196,3 +196,16 @@ async fn independent_parser_accepts_the_statements() {
         assert!(batches.iter().any(|batch| batch.contains(part)), "no statement has {part}");
     }
 }
+
+/// Without row versioning, a locked row blocks reads too.
+#[tokio::test]
+async fn write_and_read_of_a_locked_row_are_repeated() {
+    let server = server();
+    let writer = Writer::new(options(&server));
+    let block = |text| server.fault(text, Fault::Error(SqlError::new(1222, "Lock request time out period exceeded.")));
+    block("INSERT INTO");
+    assert!(writer.write("job", 1, 0).await.unwrap());
+    block("SELECT token");
+    assert_eq!(writer.read("job").await.version.token, 1);
+    assert_eq!(server.pending_faults(), 0);
+}

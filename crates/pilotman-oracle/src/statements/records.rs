@@ -31,11 +31,11 @@ pub(crate) fn select(table: &str, selection: Selection<'_>, page_rows: usize) ->
     .text("id", id)
 }
 
-/// Returns a statement that locks the row with the id in `bind`, if there is one, or fails after a second. `UPDATE` and
+/// Returns a statement that locks the row with the id in `bind`, if there is one, or fails after `wait`. `UPDATE` and
 /// `DELETE` would wait without a limit, and a call that outlasts the heartbeat loses the session's holds.
-fn lock_row(table: &str, bind: &str) -> String {
+fn lock_row(table: &str, bind: &str, wait: &str) -> String {
     // Unlike `SELECT INTO`, a loop accepts a missing row.
-    format!("FOR old_row IN (SELECT id FROM {table} WHERE id = :{bind} FOR UPDATE WAIT 1) LOOP NULL; END LOOP")
+    format!("FOR old_row IN (SELECT id FROM {table} WHERE id = :{bind} FOR UPDATE {wait}) LOOP NULL; END LOOP")
 }
 
 /// Writes a record unless its row has a later version, and returns the number of rows written.
@@ -43,7 +43,7 @@ fn lock_row(table: &str, bind: &str) -> String {
 /// The insert looks for a later version, and not just for the id. So if another session inserts an earlier version
 /// after the update, the insert fails with ORA-00001 instead of reporting a later one, and the block can be run again.
 pub(crate) fn upsert(table: &str, id: &str, name: &str, [token, revision]: [i64; 2], value: &str) -> Call {
-    let lock = lock_row(table, "id");
+    let lock = lock_row(table, "id", "NOWAIT");
     Call::new(format!(
         "BEGIN {lock}; UPDATE {table} SET since = CASE WHEN token = :token THEN since ELSE {NOW} END, token = :token, \
          revision = :revision, value = :value \
@@ -66,7 +66,7 @@ pub(crate) fn delete(table: &str, versions: &[(&str, [i64; 2])]) -> Call {
     let mut text = "BEGIN ".to_owned();
     let mut call = Call::new("");
     for (nth, (id, [token, revision])) in (1..).zip(versions) {
-        let lock = lock_row(table, &format!("id{nth}"));
+        let lock = lock_row(table, &format!("id{nth}"), "WAIT 1");
         text += &format!(
             "{lock}; DELETE FROM {table} WHERE id = :id{nth} AND token = :token{nth} AND revision = :revision{nth}; \
              :deleted{nth} := SQL%ROWCOUNT; "
@@ -87,7 +87,7 @@ mod tests {
     /// Parses the SQL statements in a text, and returns their number. The parser knows neither PL/SQL nor `WAIT`.
     fn parse_sql(text: &str) -> usize {
         let starts = ["UPDATE ", "INSERT ", "DELETE ", "SELECT ", "CREATE "];
-        let text = text.replace(" WAIT 1) LOOP NULL", "");
+        let text = text.replace(" WAIT 1) LOOP NULL", "").replace(") LOOP NULL", "");
         let start = |part: &str| starts.iter().filter_map(|start| part.find(start)).min();
         let statements = text.split(';').filter_map(|part| Some(&part[start(part)?..]));
         let parse = |sql| Parser::parse_sql(&OracleDialect {}, sql).unwrap_or_else(|error| panic!("{sql}: {error}"));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{RecordKey, RecordKind};
 use pilotman_core::{ErrorKind, Locks, Name, NameRule, Result};
-use pilotman_oracle::OracleBackend;
+use pilotman_oracle::{OracleBackend, SessionOptions};
 use pilotman_testkit_oracle::Privilege;
 use pilotman_testkit_oracle::database::Value;
 
@@ -167,4 +167,22 @@ async fn jobs_are_listed_and_pruned_across_pages() {
     for (locks, left) in [(&own, "j7"), (&other, "j0")] {
         assert_eq!(locks.jobs().await.unwrap().into_iter().map(|job| job.name).collect::<Vec<_>>(), [left]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn write_of_a_locked_row_is_repeated_without_waiting_on_the_server() {
+    let database = Database::start();
+    let mut sessions = SessionOptions::default();
+    sessions.heartbeat = Duration::from_secs(60);
+    let locks = locks_with(database.options().sessions(sessions));
+    let leadership = locks.election("e").campaign("first").await.unwrap();
+    let operator = database.connect();
+    operator.execute("DELETE FROM pilotman_record", &[]).unwrap();
+
+    let run_job_and_unlock = async {
+        assert!(run(&locks, "j").await.unwrap());
+        operator.rollback().unwrap();
+    };
+    tokio::join!(leadership.proclaim("second"), run_job_and_unlock).0.unwrap();
+    assert!(!database.has_waited_for_row());
 }

@@ -334,7 +334,8 @@ async fn record_write_that_the_pooler_ends_may_have_taken_effect() {
     let locks = locks(options_for_port(pool.port()).trust_pooler(true).sessions(sessions));
     let leadership = locks.election("m").campaign("first").await.unwrap();
     let admin = client(server.port()).await;
-    admin.batch_execute("begin;lock pilotman_record in share mode").await.unwrap();
+    let slow_down = "alter table pilotman_record add check (pg_sleep(10) is not null) not valid";
+    admin.batch_execute(slow_down).await.unwrap();
     run_on_console(&pool, "set query_timeout=1").await;
     let error = leadership.proclaim("second").await.unwrap_err();
     assert!(!error.has_no_effect(), "{error}");

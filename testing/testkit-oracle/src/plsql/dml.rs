@@ -65,8 +65,13 @@ impl Parser {
         let ([(table, _)], false, None) = (&query.views[..], query.is_aggregate, query.limit) else {
             return Err(self.unexpected());
         };
-        self.expect_keywords("FOR UPDATE WAIT")?;
-        let limit = Duration::from_secs(self.number()?.unsigned_abs());
+        self.expect_keywords("FOR UPDATE")?;
+        let limit = if self.eat_word("NOWAIT") {
+            Duration::ZERO
+        } else {
+            self.expect_keyword("WAIT")?;
+            Duration::from_secs(self.number()?.unsigned_abs())
+        };
         self.expect_symbol(")")?;
         self.expect_keywords("LOOP NULL")?;
         self.expect_symbol(";")?;

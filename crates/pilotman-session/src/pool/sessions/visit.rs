@@ -9,6 +9,7 @@ use super::Sessions;
 use crate::driver::{Driver, Request, Session};
 use crate::pool::session_handle::{Command, VisitReply};
 use crate::pool::state::Pool;
+use crate::row_lock::is_blocked;
 
 impl<D: Driver> Sessions<D> {
     /// Runs a function on a session, for example to query the holders of a lock. The function must leave the session
@@ -38,7 +39,7 @@ impl<D: Driver> Sessions<D> {
         }
         let mut turn = self.0.turn_to_visit().await?;
         let visited = self.visit_in_turn(visit).await;
-        if !visited.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unavailable) {
+        if !visited.as_ref().is_err_and(may_be_outage) {
             turn.record(Some(self.0.environment.now()));
         }
         visited
@@ -130,7 +131,7 @@ impl<D: Driver> Sessions<D> {
                 let _caller = holder.callers.join();
                 if holder.send_if(|state| state.holds_only(&lock), command) {
                     match answer.await.unwrap_or_else(|_| Err(interrupted_error().may_have_taken_effect())) {
-                        Err(error) if error.kind() == ErrorKind::Unavailable => has_no_effect = error.has_no_effect(),
+                        Err(error) if may_be_outage(&error) => has_no_effect = error.has_no_effect(),
                         visited => return visited,
                     }
                 }
@@ -157,6 +158,11 @@ impl<D: Driver> Pool<D> {
         let permit = Budget::current().wait_in_line(self.visit_turns.sessions.clone().acquire_owned()).await?;
         permit.map_err(|_| self.closed_error())
     }
+}
+
+/// Returns whether the session or its server may be at fault. A locked row is locked for every session.
+fn may_be_outage(error: &Error) -> bool {
+    error.kind() == ErrorKind::Unavailable && !is_blocked(error)
 }
 
 fn interrupted_error() -> Error {
