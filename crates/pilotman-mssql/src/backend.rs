@@ -53,7 +53,7 @@ impl MsSqlBackend {
             .await
     }
 
-    fn job_lock(&self, target: &Target) -> Option<Arc<Resource>> {
+    fn lock_key(&self, target: &Target) -> Option<Arc<Resource>> {
         self.connector.mssql.naming.resource(target).ok().map(Arc::new)
     }
 

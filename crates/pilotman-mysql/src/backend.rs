@@ -68,7 +68,7 @@ impl MySqlBackend {
         }
     }
 
-    fn job_lock(&self, target: &Target) -> Option<LockName> {
+    fn lock_key(&self, target: &Target) -> Option<LockName> {
         self.name(target).ok()
     }
 

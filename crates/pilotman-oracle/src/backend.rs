@@ -91,7 +91,7 @@ impl OracleBackend {
         Ok(OracleRequest::new(name, target.primitive, wants_token))
     }
 
-    fn job_lock(&self, target: &Target) -> Option<LockName> {
+    fn lock_key(&self, target: &Target) -> Option<LockName> {
         self.request(target, false).ok().map(|request| request.name)
     }
 }

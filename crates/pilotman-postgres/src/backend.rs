@@ -66,10 +66,8 @@ impl PostgresBackend {
         for_lock(&target.name, target.primitive, names, dotnet_rw).map(PostgresKey::new)
     }
 
-    /// Returns the lock of a job, if the session that holds it can serve the job's record. Behind a pooler, a record
-    /// needs the checks of an idle session. A direct session ends before its server can become a standby.
-    fn job_lock(&self, target: &Target) -> Option<PostgresKey> {
-        self.key(target).ok().filter(|_| !self.connector.postgres.trusts_pooler)
+    fn lock_key(&self, target: &Target) -> Option<PostgresKey> {
+        self.key(target).ok()
     }
 
     /// Ends the sessions that hold `target`. If `only` is set, ends just the sessions of those holders.

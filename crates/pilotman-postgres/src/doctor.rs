@@ -332,7 +332,7 @@ fn pooler_finding(scope: Scope, is_pooled: bool) -> Finding {
         )
         .advice("check that it has pool_mode=session for this database and user"),
         (_, true) => Finding::warning("pooler", "each hold occupies one of the pooler's sessions until its release")
-            .advice("give these locks their own user or database, so that they get their own pool"),
+            .advice("give these locks their own user or database, and so their own pool; or set scope=lease"),
         (_, false) => {
             Finding::note("pooler", "each hold has its own transaction and session, which is safe behind a pooler")
         }

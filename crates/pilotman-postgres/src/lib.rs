@@ -63,7 +63,7 @@
 // - `waiting`: waits on the server
 // - `permits`: semaphores
 // - `tokens`: fencing tokens
-// - `records`: records of elections and jobs
+// - `records`, `hold_transaction`: records of elections and jobs, also inside a hold's transaction
 // - `table`: leases in a table
 // - `statements`: the SQL
 // - `failure`: errors for callers
@@ -76,6 +76,7 @@ mod doctor;
 mod exclusive;
 mod failure;
 pub mod fence;
+mod hold_transaction;
 mod inspect;
 mod key;
 mod locking;

@@ -15,6 +15,7 @@ use tokio_postgres::error::SqlState;
 use crate::connect::{Connector, Identity};
 use crate::exclusive::MAX_CALLS;
 use crate::failure;
+use crate::hold_transaction::TransactionHold;
 use crate::options::Scope;
 use crate::permits::PermitOutcome;
 use crate::request::{Mode, PostgresRequest};
@@ -137,7 +138,8 @@ impl PostgresSession {
         let found = self.query(&format!("{};{attempt}", statements::begin(&self.identity))).await;
         match found.map(|messages| permits::parse_outcome(&messages, mode)) {
             Ok(PermitOutcome::Granted(cookie)) => {
-                self.transaction_cookie.store(cookie, Ordering::Release);
+                let key = if matches!(mode, Mode::Permit(_)) { key.permit(cookie) } else { key };
+                self.set_transaction_hold(Some(TransactionHold { key, mode }));
                 Ok(Attempted::Granted(Granted { cookie, token: None }))
             }
             Ok(_) => match self.query("rollback").await {
@@ -154,7 +156,7 @@ impl PostgresSession {
         if !request.wants_token {
             return Ok(Granted { cookie, token: None });
         }
-        match self.token(request).await {
+        match self.token().await {
             Ok(token) => Ok(Granted { cookie, token: Some(token) }),
             Err(error) => Err(self.undo(request, cookie, error).await),
         }
@@ -170,6 +172,7 @@ impl PostgresSession {
 
     async fn release(&self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
         if self.scope() == Scope::Transaction {
+            self.set_transaction_hold(None);
             // The transaction has only one hold. If the transaction has failed, it has already released the lock, and
             // the `select` returns an error.
             self.query("select 1;commit").await.map_err(failure::statement_error)?;
@@ -279,11 +282,11 @@ impl Session for PostgresSession {
         MAX_CALLS
     }
 
-    async fn mint(&mut self, request: &PostgresRequest) -> Result<u64> {
+    async fn mint(&mut self, _: &PostgresRequest) -> Result<u64> {
         if !self.is_usable() {
             return Err(Error::lost(LossReason::SessionEnded));
         }
-        let token = self.token(request).await;
+        let token = self.token().await;
         if token.is_err() && self.scope() == Scope::Transaction {
             // The failed transaction has released the lock.
             self.mark_lost();
@@ -296,13 +299,7 @@ impl Session for PostgresSession {
     }
 
     async fn check_idle(&mut self) -> Result<()> {
-        // A pooler may have switched to a standby, which has stale records and none of the locks.
-        let sql = format!("set transaction read write;{}select 1", self.pooler_check(None));
-        let Err(error) = self.query(&sql).await else { return Ok(()) };
-        if failure::is_standby(&error) || failure::is_shared_session(&error) {
-            self.mark_lost();
-        }
-        Err(failure::statement_error(error))
+        self.read("select 1").await.map(drop).map_err(failure::statement_error)
     }
 
     fn is_usable(&self) -> bool {

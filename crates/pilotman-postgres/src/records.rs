@@ -7,7 +7,7 @@ use pilotman_core::{Name, Primitive, Result, Target};
 use pilotman_session::record_table::{
     OldRecord, ROW_LOCK_MILLIS, RecordTable, Row, Selection, Upserted, blocked_error,
 };
-use pilotman_session::{from_hex, hex};
+use pilotman_session::{Session, from_hex, hex};
 use tokio_postgres::SimpleQueryRow;
 use tokio_postgres::error::SqlState;
 
@@ -62,7 +62,7 @@ impl RecordTable for PostgresSession {
             self.lock_timeout_sql(),
             self.connector.postgres.quoted_record_table(),
         );
-        match self.query(&sql).await {
+        match self.read(&sql).await {
             Err(error) if is_missing_table(&error) => Ok(Vec::new()),
             messages => Ok(statements::rows(&messages.map_err(failure::statement_error)?).map(parse_row).collect()),
         }
@@ -86,7 +86,11 @@ impl RecordTable for PostgresSession {
             hex(value.as_bytes())
         );
         match self.write(&sql).await {
-            Ok(messages) => Ok(Upserted::Done(statements::first_row(&messages).is_some())),
+            Ok(messages) => Ok(Upserted::Done(statements::rows(&messages).any(|row| row.get(0) == Some("1")))),
+            // The error may have come after the commit.
+            Err(error) if self.transaction_hold().is_some() && !self.is_usable() => {
+                Err(failure::statement_error(error).may_have_taken_effect())
+            }
             Err(error) if is_missing_table(&error) => Ok(Upserted::NoTable(failure::statement_error(error))),
             Err(error) => match error.as_db_error() {
                 Some(cause) if *cause.code() == SqlState::LOCK_NOT_AVAILABLE => {

@@ -1,8 +1,8 @@
 //! The state of one session, and its calls to the server.
 
 use std::pin::pin;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use pilotman_core::clock::Sleep;
@@ -14,6 +14,7 @@ use tokio_postgres::SimpleQueryMessage;
 use crate::connect::{Connection, Connector, Identity};
 use crate::exclusive::KeyFunction;
 use crate::failure;
+use crate::hold_transaction::TransactionHold;
 use crate::key::PostgresKey;
 use crate::options::Scope;
 use crate::request::{Mode, PostgresRequest};
@@ -37,8 +38,8 @@ pub(crate) struct PostgresSession {
     /// Whether the running statements are a batch with one common `lock_timeout`. The server runs them one by one, so
     /// separate timeouts could add up to more than a heartbeat.
     pub(crate) shares_lock_timeout: bool,
-    /// With [`Scope::Transaction`], the cookie of the session's only hold.
-    pub(crate) transaction_cookie: AtomicU32,
+    /// With [`Scope::Transaction`], the session's only hold.
+    transaction_hold: Mutex<Option<TransactionHold>>,
     try_lock: KeyFunction,
     unlock: KeyFunction,
 }
@@ -65,7 +66,7 @@ impl PostgresSession {
             is_lost: AtomicBool::new(false),
             stored_wait: None,
             shares_lock_timeout: false,
-            transaction_cookie: AtomicU32::new(0),
+            transaction_hold: Mutex::default(),
             try_lock: KeyFunction::new("pg_catalog.pg_try_advisory_lock"),
             unlock: KeyFunction::new("pg_catalog.pg_advisory_unlock"),
         })
@@ -85,6 +86,33 @@ impl PostgresSession {
         self.connector.postgres.scope
     }
 
+    pub(crate) fn transaction_hold(&self) -> Option<TransactionHold> {
+        *self.transaction_hold.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_transaction_hold(&self, hold: Option<TransactionHold>) {
+        *self.transaction_hold.lock().unwrap_or_else(PoisonError::into_inner) = hold;
+    }
+
+    /// Runs a query, unless the session has ended up on a standby, or is shared with other clients.
+    pub(crate) async fn read(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
+        match self.transaction_hold() {
+            // An open transaction stays on its server.
+            Some(hold) => self.read_in_hold(hold, sql).await,
+            None => self.query_with_check(sql).await,
+        }
+    }
+
+    /// A pooler may have switched to a standby, which has stale records and none of the locks. It refuses `read write`.
+    async fn query_with_check(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
+        let mode = "isolation level read committed read write";
+        let answer = self.query(&format!("set transaction {mode};{}{sql}", self.pooler_check(None))).await;
+        if answer.as_ref().is_err_and(|error| failure::is_standby(error) || failure::is_shared_session(error)) {
+            self.mark_lost();
+        }
+        answer
+    }
+
     /// Runs statements, and returns all their rows.
     pub(crate) async fn query(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
         self.connection.client.simple_query(sql).await.inspect(|_| self.connector.environment.note_answer())
@@ -96,16 +124,14 @@ impl PostgresSession {
         Ok(statements::rows(&messages).last().and_then(|row| row.get(0)).map(str::to_owned))
     }
 
-    /// Runs a writing statement in a transaction of its own. The request includes the settings that the statement
-    /// needs, because a session behind a pooler has only the role's default settings. A standby refuses the request:
-    /// see [`failure::is_standby`].
+    /// Runs a writing statement and commits it, with the checks of [`Self::read`]. The request includes the settings
+    /// that the statement needs, because a session behind a pooler has only the role's default settings.
     pub(crate) async fn write(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
-        let sql = format!(
-            "set transaction isolation level read committed read write;set local synchronous_commit=on;\
-             select where {} is null;{sql}",
-            self.lock_timeout_sql()
-        );
-        self.query(&sql).await
+        let sql = format!("set local synchronous_commit=on;select where {} is null;{sql}", self.lock_timeout_sql());
+        match self.transaction_hold() {
+            Some(hold) => self.write_in_hold(hold, &sql).await,
+            None => self.query_with_check(&sql).await,
+        }
     }
 
     /// Returns the time limit for a statement that waits for a lock on a table or sequence. The limit is half a

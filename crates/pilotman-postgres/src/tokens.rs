@@ -8,9 +8,9 @@ use tokio_postgres::SimpleQueryMessage;
 
 use crate::connect::{Connector, Sequence};
 use crate::failure;
+use crate::hold_transaction::TransactionHold;
 use crate::key::PostgresKey;
 use crate::options::Scope;
-use crate::request::{Mode, PostgresRequest};
 use crate::session::PostgresSession;
 use crate::statements;
 
@@ -120,7 +120,7 @@ impl PostgresSession {
     }
 
     /// Returns a new token for a hold of this session.
-    pub(crate) async fn token(&self, request: &PostgresRequest) -> Result<u64> {
+    pub(crate) async fn token(&self) -> Result<u64> {
         let floor = self.token_floor();
         let next = self.next_number_sql();
         let sql = match self.scope() {
@@ -130,24 +130,18 @@ impl PostgresSession {
         };
         let drawn = self.query_value(&sql).await.map_err(failure::statement_error)?;
         let token = self.validate_token(drawn.as_deref(), floor).await?;
-        if self.scope() == Scope::Transaction {
-            self.move_to_new_transaction(request).await?;
+        if let Some(hold) = self.transaction_hold() {
+            self.move_to_new_transaction(hold).await?;
         }
         Ok(token)
     }
 
     /// Continues the session's hold in a new transaction. Writing to the sequence has given the old one a transaction
     /// id, which would stop `VACUUM` for as long as the hold lasts.
-    async fn move_to_new_transaction(&self, request: &PostgresRequest) -> Result<()> {
-        let key = match request.mode {
-            Mode::Permit(_) => request.key.permit(self.transaction_cookie.load(Ordering::Acquire)),
-            _ => request.key,
-        };
-        let sql = statements::move_to_new_transaction(&self.identity, key, request.mode);
+    async fn move_to_new_transaction(&self, hold: TransactionHold) -> Result<()> {
+        let sql = statements::move_to_new_transaction(&self.identity, hold.key, hold.mode);
         let Err(error) = self.query(&sql).await else { return Ok(()) };
-        // One request, because a pooler could send a second one to another session.
-        let undo = format!("rollback;select {}", statements::unlock(key, request.mode));
-        Err(self.undo_after_error(error, &undo).await)
+        Err(self.undo_after_error(error, &hold.abort_sql()).await)
     }
 
     /// Turns the result of [`Self::next_number_sql`] into a token.

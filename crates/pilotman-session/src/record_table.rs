@@ -204,20 +204,20 @@ async fn prune(session: &mut impl RecordTable, mut records: Vec<OldRecord>, is_d
     Ok(records.into_iter().map(|record| Leftover::new(name(&record), record.id, record.age)).collect())
 }
 
-/// Returns the mutex that protects a record, if that is a job's.
-fn job_mutex(key: &RecordKey) -> Option<Target> {
-    (key.kind == RecordKind::Job).then(|| Target { name: key.name.clone(), primitive: Primitive::Mutex })
+/// Returns the mutex that protects a record.
+fn mutex_of(key: &RecordKey) -> Target {
+    Target { name: key.name.clone(), primitive: Primitive::Mutex }
 }
 
 #[doc(hidden)]
 impl<D: Driver<Session: RecordTable>> Sessions<D> {
-    /// Reads a record. `job_lock` returns the key of a job's mutex, if its holder's session can serve the record.
+    /// Reads a record. `lock_key` returns the key of a mutex, so that its holder's session can serve the record.
     pub async fn read_record(
         &self,
         key: &RecordKey,
-        job_lock: impl FnOnce(&Target) -> Option<LockKey<D>>,
+        lock_key: impl FnOnce(&Target) -> Option<LockKey<D>>,
     ) -> Result<Option<Record>> {
-        let lock = job_mutex(key).as_ref().and_then(job_lock);
+        let lock = lock_key(&mutex_of(key)).filter(|_| key.kind == RecordKind::Job);
         let try_once = || {
             let lock = lock.clone().filter(|lock| self.should_visit_holder(lock, None));
             let key = key.clone();
@@ -231,9 +231,11 @@ impl<D: Driver<Session: RecordTable>> Sessions<D> {
         &self,
         key: &RecordKey,
         record: &NewRecord,
-        job_lock: impl FnOnce(&Target) -> Option<LockKey<D>>,
+        lock_key: impl FnOnce(&Target) -> Option<LockKey<D>>,
     ) -> Result<bool> {
-        let lock = job_mutex(key).as_ref().and_then(job_lock);
+        // A slow write would cost a leader its lock. But holds that need a session each may have left no other one.
+        let prefers_holder = key.kind == RecordKind::Job || !self.driver().shares_sessions();
+        let lock = lock_key(&mutex_of(key)).filter(|_| prefers_holder);
         let try_once = || {
             let lock = lock.clone().filter(|lock| self.should_visit_holder(lock, Some(record)));
             let key = key.clone();
@@ -311,7 +313,7 @@ impl<D: Driver<Session: RecordTable>> Sessions<D> {
 
 /// Implements `RecordStore` for a backend whose `sessions` have a [`RecordTable`].
 ///
-/// The backend has a method `job_lock(&self, &Target) -> Option<Key>`: see [`Sessions::read_record`]. Its
+/// The backend has a method `lock_key(&self, &Target) -> Option<Key>`: see [`Sessions::read_record`]. Its
 /// `Backend::records` returns `Some(self)`, and its `Backend::prune` calls [`Sessions::prune_records`].
 #[doc(hidden)]
 #[macro_export]
@@ -323,11 +325,11 @@ macro_rules! delegate_records {
 
             impl RecordStore for $backend {
                 fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
-                    Box::pin(self.sessions.read_record(key, |target| self.job_lock(target)))
+                    Box::pin(self.sessions.read_record(key, |target| self.lock_key(target)))
                 }
 
                 fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
-                    Box::pin(self.sessions.write_record(key, record, |target| self.job_lock(target)))
+                    Box::pin(self.sessions.write_record(key, record, |target| self.lock_key(target)))
                 }
 
                 fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {

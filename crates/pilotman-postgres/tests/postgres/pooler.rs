@@ -224,18 +224,21 @@ async fn switch_server(pool: &PgBouncer, port: u16) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn record_write_that_reaches_a_standby_fails_as_unavailable() {
+async fn record_stays_with_its_hold_and_is_not_read_from_a_standby() {
     let primary = Cluster::start(&[]).unwrap();
     let standby = primary.standby(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &primary).unwrap();
     switch_server(&pool, primary.port()).await;
     let locks = locks(options_for_port(pool.port()).scope(Scope::Transaction));
     let leadership = locks.election("m").campaign("first").await.unwrap();
+    assert!(locks.election("m").leader().await.unwrap().is_some());
     switch_server(&pool, standby.port()).await;
     let application = client(pool.port()).await;
     let is_on_standby = || async { value(&application, "select pg_is_in_recovery()").await.unwrap() == "t" };
     eventually("the pooler has switched", is_on_standby).await;
-    assert_error(&leadership.proclaim("second").await.unwrap_err(), ErrorKind::Unavailable, &["is a standby"]);
+    leadership.proclaim("second").await.unwrap();
+    assert_eq!(primary.sql("select encode(value,'escape') from pilotman_record").unwrap().trim(), "second");
+    assert_error(&locks.election("m").leader().await.unwrap_err(), ErrorKind::Unavailable, &["is a standby"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

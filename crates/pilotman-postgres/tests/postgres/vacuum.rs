@@ -107,6 +107,22 @@ async fn failed_move_to_a_new_transaction_leaves_no_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn record_that_fails_after_its_commit_loses_the_hold_and_leaves_no_lock() {
+    let server = Cluster::start(&[]).unwrap();
+    let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
+    let admin = client(server.port()).await;
+    let locks = locks(options_for_port(pool.port()).scope(Scope::Transaction));
+    let guard = locks.mutex("with one key").fenced().unwrap().acquire().await.unwrap();
+    let term = locks.election("with one key").lead(&guard, "first").await.unwrap();
+
+    admin.batch_execute("alter function pg_catalog.pg_advisory_xact_lock(int8) rename to gone").await.unwrap();
+    let error = term.proclaim("second").await.unwrap_err();
+    assert!(!error.has_no_effect(), "{error}");
+    within("the loss is reported", TIMEOUT, guard.lost()).await;
+    assert_eq!(value(&admin, ANY_LOCK).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn last_connection_of_a_pooler_gives_a_token_and_a_full_pooler_an_error() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
@@ -117,10 +133,9 @@ async fn last_connection_of_a_pooler_gives_a_token_and_a_full_pooler_an_error() 
     assert_error(&within("an error", TIMEOUT, second.acquire()).await.unwrap_err(), ErrorKind::Unavailable, &[]);
     guard.release().await.unwrap();
 
-    // The leader's hold takes the last connection, so none is left for its record.
-    let election = connect().election("leader");
-    let error = within("an error", TIMEOUT, election.campaign("a")).await.unwrap_err();
-    assert_error(&error, ErrorKind::Unavailable, &[]);
+    // The leader's hold takes the last connection, which also serves its record.
+    let leadership = connect().election("leader").campaign("a").await.unwrap();
+    leadership.resign().await.unwrap();
     eventually("the connection is free", || async { second.try_acquire().await.is_ok_and(|guard| guard.is_some()) })
         .await;
 }

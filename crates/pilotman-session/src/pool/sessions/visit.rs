@@ -104,7 +104,7 @@ impl<D: Driver> Sessions<D> {
     /// [`Self::visit`]. So the function must be safe to repeat.
     ///
     /// The function's second argument says whether [`Session::check_idle`] or a ping has just passed. If not, the
-    /// function must make those checks in its own request.
+    /// function must make those checks in its own request. If the hold is a transaction, the function must keep it.
     #[doc(hidden)]
     pub async fn visit_holder<T, F>(
         &self,
@@ -116,8 +116,7 @@ impl<D: Driver> Sessions<D> {
         F: for<'a> FnOnce(&'a mut D::Session, bool) -> BoxFuture<'a, Result<T>> + Clone + Send + 'static,
     {
         let mut has_no_effect = true;
-        // If each hold needs its own session, the hold is a transaction, which a query must not join.
-        if let Some(lock) = lock.filter(|_| self.0.driver.shares_sessions()) {
+        if let Some(lock) = lock {
             let (reply, answer) = oneshot::channel();
             let unchecked = visit.clone();
             let command = Command::Visit(Box::new(move |session: &mut D::Session| {
