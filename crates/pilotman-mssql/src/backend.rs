@@ -8,7 +8,7 @@ use pilotman_core::backend::{
     Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Result, Target, Waiting};
-use pilotman_session::{Session, Sessions, delegate_records, delegate_to_sessions};
+use pilotman_session::{Session, Sessions, VisitKind, delegate_records, delegate_to_sessions};
 
 use crate::connect::Connector;
 use crate::locking::MsSqlDriver;
@@ -55,6 +55,15 @@ impl MsSqlBackend {
 
     fn lock_key(&self, target: &Target) -> Option<Arc<Resource>> {
         self.connector.mssql.naming.resource(target).ok().map(Arc::new)
+    }
+
+    async fn find_holders(&self, target: &Target, kind: VisitKind) -> Result<Inspection> {
+        let resources = self.resources(target)?;
+        let target = target.clone();
+        let inspection = self.sessions.query(kind, move |session, _| {
+            Box::pin(async move { inspect::inspect(session, &target, &resources).await })
+        });
+        inspection.await
     }
 
     fn resources(&self, target: &Target) -> Result<inspect::Resources> {
@@ -137,13 +146,7 @@ impl Backend for MsSqlBackend {
     }
 
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(async move {
-            let resources = self.resources(target)?;
-            let target = target.clone();
-            self.sessions
-                .visit(move |session| Box::pin(async move { inspect::inspect(session, &target, &resources).await }))
-                .await
-        })
+        Box::pin(self.find_holders(target, VisitKind::Lookup))
     }
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {

@@ -8,14 +8,15 @@ use pilotman_core::backend::{
     Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
-use pilotman_session::{Sessions, delegate_records, delegate_to_sessions};
+use pilotman_session::{Sessions, VisitKind, delegate_records, delegate_to_sessions};
 
 use crate::connect::Connector;
 use crate::locking::MySqlDriver;
 use crate::names::LockName;
 use crate::options::MySql;
 use crate::request::MySqlRequest;
-use crate::{doctor, inspect, list};
+use crate::statements::check_session;
+use crate::{doctor, failure, inspect, list, records};
 
 /// The MySQL and MariaDB backend, based on `GET_LOCK`. See the [crate documentation](crate).
 ///
@@ -70,6 +71,33 @@ impl MySqlBackend {
 
     fn lock_key(&self, target: &Target) -> Option<LockName> {
         self.name(target).ok()
+    }
+
+    async fn inspect_in_full(&self, target: &Target, kind: VisitKind) -> Result<Inspection> {
+        let name = self.name(target)?;
+        let physical = name.as_str().to_owned();
+        let found = self.sessions.query(kind, move |session, is_checked| {
+            Box::pin(async move {
+                if !is_checked {
+                    session.rows(&check_session(session.id())).await.map_err(failure::statement_error)?;
+                }
+                inspect::find_with_token(session, &name).await
+            })
+        });
+        Ok(inspect::inspection(target, physical, found.await?))
+    }
+
+    /// A job reports who holds its lock. An election only asks whether anybody does, which saves five round trips.
+    async fn find_holders(&self, target: &Target, kind: VisitKind) -> Result<Inspection> {
+        if kind == VisitKind::Ordinary {
+            return self.inspect_in_full(target, kind).await;
+        }
+        let name = self.name(target)?;
+        let is_held =
+            self.sessions.query(kind, move |session, is_checked| Box::pin(records::is_held(session, name, is_checked)));
+        let mut inspection = Inspection::default();
+        inspection.holders.extend(is_held.await?.then(Holder::default));
+        Ok(inspection)
     }
 
     async fn end_holders(&self, target: &Target, only_holders: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
@@ -175,14 +203,7 @@ impl Backend for MySqlBackend {
     }
 
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(async move {
-            let name = self.name(target)?;
-            let physical = name.as_str().to_owned();
-            let found = self
-                .sessions
-                .visit(move |session| Box::pin(async move { inspect::find_with_token(session, &name).await }));
-            Ok(inspect::inspection(target, physical, found.await?))
-        })
+        Box::pin(self.inspect_in_full(target, VisitKind::Lookup))
     }
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {

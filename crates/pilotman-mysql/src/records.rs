@@ -31,6 +31,13 @@ async fn run(
     last.map_err(|error| (results.len().saturating_sub(all.len() - sql.len()), error))
 }
 
+/// Returns whether any session holds a lock, in one round trip.
+pub(crate) async fn is_held(session: &mut MySqlSession, name: LockName, is_checked: bool) -> Result<bool> {
+    let sql = format!("SELECT IS_USED_LOCK({}) IS NOT NULL", literal(name.on_server(session.is_mariadb())));
+    let rows = run(session, is_checked, &[&sql]).await.map_err(|(_, error)| failure::statement_error(error))?;
+    Ok(rows.first().is_some_and(|row| is_on(row, 0)))
+}
+
 fn parse_row(row: &Row) -> record_table::Row {
     let bytes = |index: usize| from_hex(&text(row, index)?);
     record_table::Row {

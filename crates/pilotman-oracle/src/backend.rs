@@ -8,7 +8,7 @@ use pilotman_core::backend::{
     Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Primitive, Result, Target, Waiting};
-use pilotman_session::{Sessions, delegate_records, delegate_to_sessions};
+use pilotman_session::{Sessions, VisitKind, delegate_records, delegate_to_sessions};
 
 use crate::connect::Connector;
 use crate::driver::Driver;
@@ -93,6 +93,20 @@ impl OracleBackend {
 
     fn lock_key(&self, target: &Target) -> Option<LockName> {
         self.request(target, false).ok().map(|request| request.name)
+    }
+
+    async fn find_holders(&self, target: &Target, kind: VisitKind) -> Result<Inspection> {
+        let lock = self.request(target, false)?;
+        let target = target.clone();
+        let inspection = self.sessions.query(kind, move |session, is_checked| {
+            Box::pin(async move {
+                if !is_checked {
+                    session.check_if_due().await?;
+                }
+                inspect::inspect(session, &lock, &target).await
+            })
+        });
+        inspection.await
     }
 }
 
@@ -190,13 +204,7 @@ impl Backend for OracleBackend {
     }
 
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(async move {
-            let lock = self.request(target, false)?;
-            let target = target.clone();
-            self.sessions
-                .visit(move |session| Box::pin(async move { inspect::inspect(session, &lock, &target).await }))
-                .await
-        })
+        Box::pin(self.find_holders(target, VisitKind::Lookup))
     }
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {

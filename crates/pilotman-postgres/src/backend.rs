@@ -10,7 +10,7 @@ use pilotman_core::backend::{
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Primitive, Result, Target, Waiting};
 use pilotman_session::names::postgres::for_lock;
-use pilotman_session::{Sessions, delegate_records, delegate_to_sessions};
+use pilotman_session::{Sessions, VisitKind, delegate_records, delegate_to_sessions};
 
 use crate::connect::Connector;
 use crate::inspect::KilledHolders;
@@ -68,6 +68,17 @@ impl PostgresBackend {
 
     fn lock_key(&self, target: &Target) -> Option<PostgresKey> {
         self.key(target).ok()
+    }
+
+    async fn find_holders(&self, target: &Target, kind: VisitKind) -> Result<Inspection> {
+        let locks = inspect::locks(target, |target| self.key(target))?;
+        let physical = self.physical_name(target)?;
+        let inspections = self.inspections.clone();
+        let question = inspections.ask(locks);
+        let found = self
+            .sessions
+            .query(kind, move |session, _| Box::pin(async move { inspections.answer(session, &question).await }));
+        Ok(inspect::inspection(target, physical, &found.await?))
     }
 
     /// Ends the sessions that hold `target`. If `only` is set, ends just the sessions of those holders.
@@ -181,17 +192,7 @@ impl Backend for PostgresBackend {
     }
 
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(async move {
-            let locks = inspect::locks(target, |target| self.key(target))?;
-            let physical = self.physical_name(target)?;
-            let inspections = self.inspections.clone();
-            let question = inspections.ask(locks);
-            let found = self
-                .sessions
-                .visit(move |session| Box::pin(async move { inspections.answer(session, &question).await }))
-                .await?;
-            Ok(inspect::inspection(target, physical, &found))
-        })
+        Box::pin(self.find_holders(target, VisitKind::Lookup))
     }
 
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {

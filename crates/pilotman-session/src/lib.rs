@@ -7,6 +7,7 @@
 //! - **Many holds on one session.** An attempt that doesn't wait runs on a session that already has holds. A wait runs
 //!   only on a session without holds, so a release never queues behind a wait.
 //! - **Few connections.** Other queries, such as records and listings, queue for two sessions without holds.
+//!   Inspections and questions for the leader may use four.
 //! - **One task for each session.** The task runs the session's statements in order. If a caller drops its future, the
 //!   statement still completes, and the engine then releases any lock that the statement acquired.
 //! - **Loss detection.** The driver watches the socket if it can. A heartbeat detects servers that stop answering. When
@@ -97,7 +98,7 @@ pub use pilotman_connect::{
     Host, STANDBY_ADVICE, Source, catch_panic, catch_panic as calmly, connect_any, connect_timed_out, first_success,
     host_and_port,
 };
-pub use pool::{SessionHold, Sessions};
+pub use pool::{SessionHold, Sessions, VisitKind};
 pub use records::{RECORD_READ_LIMIT, from_hex, hex, listed_job, record_id};
 pub use statement_cache::CachedStatement;
 pub use tokens::{TokenFloor, Tokens};

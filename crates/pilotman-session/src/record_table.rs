@@ -14,7 +14,7 @@ use pilotman_core::{Error, ErrorKind, Name, Primitive, Result, Target};
 
 pub use crate::row_lock::blocked_error;
 use crate::row_lock::is_blocked;
-use crate::{Driver, Request, Session, Sessions, listed_job, record_id};
+use crate::{Driver, Request, Session, Sessions, VisitKind, listed_job, record_id};
 
 /// The key of a lock in a driver's sessions.
 type LockKey<D> = <<<D as Driver>::Session as Session>::Request as Request>::Key;
@@ -34,8 +34,8 @@ const MAX_BLOCKED_PAUSE: Duration = Duration::from_millis(500);
 
 /// The statements of one database.
 ///
-/// `is_checked` says whether [`Session::check_idle`] or a ping has just passed. If not, the session holds the job's
-/// lock, and the statement must make any checks that it needs. Every change must be committed.
+/// `is_checked` says whether [`Session::check_idle`] or a ping has just passed. If not, the statement must make any
+/// checks that it needs, and the session may hold the record's lock. Every change must be committed.
 ///
 /// A statement on one record waits at most [`ROW_LOCK_MILLIS`] for its row, and then fails with [`blocked_error`].
 pub trait RecordTable: Session {
@@ -217,7 +217,15 @@ impl<D: Driver<Session: RecordTable>> Sessions<D> {
         key: &RecordKey,
         lock_key: impl FnOnce(&Target) -> Option<LockKey<D>>,
     ) -> Result<Option<Record>> {
-        let lock = lock_key(&mutex_of(key)).filter(|_| key.kind == RecordKind::Job);
+        if key.kind == RecordKind::Election {
+            let try_once = || {
+                let key = key.clone();
+                self.query(VisitKind::Lookup, move |session, is_checked| Box::pin(read(session, key, is_checked)))
+            };
+            return self.repeat_while_blocked(try_once).await;
+        }
+
+        let lock = lock_key(&mutex_of(key));
         let try_once = || {
             let lock = lock.clone().filter(|lock| self.should_visit_holder(lock, None));
             let key = key.clone();
@@ -313,15 +321,18 @@ impl<D: Driver<Session: RecordTable>> Sessions<D> {
 
 /// Implements `RecordStore` for a backend whose `sessions` have a [`RecordTable`].
 ///
-/// The backend has a method `lock_key(&self, &Target) -> Option<Key>`: see [`Sessions::read_record`]. Its
-/// `Backend::records` returns `Some(self)`, and its `Backend::prune` calls [`Sessions::prune_records`].
+/// The backend has a method `lock_key(&self, &Target) -> Option<Key>`: see [`Sessions::read_record`]. Its method
+/// `find_holders(&self, &Target, VisitKind)` implements `RecordStore::inspect_mutex`.
+/// Its `Backend::records` returns `Some(self)`, and its `Backend::prune` calls [`Sessions::prune_records`].
 #[doc(hidden)]
 #[macro_export]
 macro_rules! delegate_records {
     ($backend:ty) => {
         const _: () = {
-            use $crate::core::Result;
-            use $crate::core::backend::{BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore};
+            use $crate::core::backend::{
+                BoxFuture, Inspection, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore,
+            };
+            use $crate::core::{Result, Target};
 
             impl RecordStore for $backend {
                 fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
@@ -334,6 +345,14 @@ macro_rules! delegate_records {
 
                 fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
                     Box::pin(self.sessions.list_jobs())
+                }
+
+                fn inspect_mutex<'a>(
+                    &'a self,
+                    mutex: &'a Target,
+                    kind: RecordKind,
+                ) -> Option<BoxFuture<'a, Result<Inspection>>> {
+                    Some(Box::pin(self.find_holders(mutex, $crate::VisitKind::for_record(kind))))
                 }
 
                 fn read_limit(&self) -> Option<usize> {

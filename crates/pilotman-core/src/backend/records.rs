@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::BoxFuture;
-use crate::{Error, Name, Result};
+use super::{BoxFuture, Inspection};
+use crate::{Error, Name, Result, Target};
 
 /// The purpose of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -150,6 +150,14 @@ pub trait RecordStore: Sync {
     /// then takes many records from [`list_jobs`](Self::list_jobs), which should bring them along.
     #[doc(hidden)]
     fn read_limit(&self) -> Option<usize> {
+        None
+    }
+
+    /// Inspects the mutex of a job or an election, if the backend has a cheaper way than `Backend::inspect`. Only the
+    /// holders matter, and for an election only their primitives and tokens.
+    #[doc(hidden)]
+    fn inspect_mutex<'a>(&'a self, mutex: &'a Target, kind: RecordKind) -> Option<BoxFuture<'a, Result<Inspection>>> {
+        let _ = (mutex, kind);
         None
     }
 }

@@ -336,7 +336,8 @@ impl Election {
     ///
     /// # Cost
     ///
-    /// Two round trips.
+    /// A read of the record and, if it has a value, an inspection of the mutex. On PostgreSQL and MySQL, that takes two
+    /// round trips.
     pub async fn leader(&self) -> Result<Option<Leader>> {
         Ok(self.read().await?.0)
     }
@@ -349,7 +350,8 @@ impl Election {
         let version = record.as_ref().map(|record| record.version);
         let Some(record) = record.filter(|record| !record.value.is_empty()) else { return Ok((None, version)) };
         // A dead leader leaves its record behind, so check that the record's writer still holds the mutex.
-        let holders = mutex_holders(&self.mutex).await.map_err(|error| records.add_context(error))?;
+        let holders =
+            mutex_holders(&self.mutex, RecordKind::Election).await.map_err(|error| records.add_context(error))?;
         let leads = holders.iter().any(|holder| holder.token.is_none_or(|token| token == record.version.token));
         let leader = || Leader { value: record.value, version: record.version, read_at, clock: self.clock().clone() };
         Ok((leads.then(leader), version))

@@ -96,10 +96,13 @@ pub(super) fn record_store(engine: &Engine) -> Result<&dyn RecordStore> {
 }
 
 /// Returns the holders of a mutex, without those of other primitives that have the same name.
-pub(super) async fn mutex_holders(mutex: &Lock) -> Result<Vec<Holder>> {
+pub(super) async fn mutex_holders(mutex: &Lock, kind: RecordKind) -> Result<Vec<Holder>> {
     let engine = mutex.engine().clone();
     let target = mutex.target()?.clone();
-    let inspect = async move { engine.backend.inspect(&target).await };
+    let inspect = async move {
+        let cheaper = engine.backend.records().and_then(|records| records.inspect_mutex(&target, kind));
+        cheaper.unwrap_or_else(|| engine.backend.inspect(&target)).await
+    };
     let queueing = Queueing::in_order(mutex.patience());
     let mut holders = call_with_timeout(mutex.engine(), mutex.record_timeout(), queueing, inspect).await?.holders;
     holders.retain(|holder| holder.primitive.is_none_or(|primitive| primitive == Primitive::Mutex.as_str()));

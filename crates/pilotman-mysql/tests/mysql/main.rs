@@ -16,6 +16,7 @@ mod prepared;
 mod prototypes;
 mod proxy;
 mod proxysql;
+mod records;
 mod sessions;
 mod settings;
 mod stopped;

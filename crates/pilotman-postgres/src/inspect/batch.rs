@@ -87,7 +87,7 @@ async fn read(session: &mut PostgresSession, locks: &[&Lock]) -> Result<Found> {
          from (select * from pg_catalog.pg_locks where {THIS_DATABASE} \
          and classid in (select pg_catalog.unnest('{{{classes}}}'::pg_catalog.oid[]))) l {SESSION_JOIN}"
     );
-    let messages = session.query(&sql).await.map_err(failure::statement_error)?;
+    let messages = session.read(&sql).await.map_err(failure::statement_error)?;
     Ok(rows_by_key(&messages, &session.connector.postgres.application_name))
 }
 

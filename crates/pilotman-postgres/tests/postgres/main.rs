@@ -16,6 +16,7 @@ mod frozen;
 mod inspection;
 mod physical;
 mod pooler;
+mod records;
 mod sessions;
 mod stopped;
 mod suite;

@@ -47,11 +47,14 @@ pub(crate) const MAX_BUSY_LOCKS: usize = 256;
 
 // Visits
 
-/// How many visits run at once. With two, one slow query doesn't hold up the others.
-pub(crate) const VISIT_TURNS: usize = 2;
-/// How many sessions visits occupy, including the visits whose callers have given up. The extra one lets a retry get
-/// past silent connections.
-pub(crate) const VISITED_SESSIONS: usize = VISIT_TURNS + 1;
+/// How many ordinary visits run at once. With two, one slow query doesn't hold up the others. More would cost each
+/// replica connections whenever its jobs are due together.
+pub(crate) const ORDINARY_VISIT_TURNS: usize = 2;
+/// How many visits run at once, including lookups. A service may ask for the leader in each request that it handles.
+pub(crate) const VISIT_TURNS: usize = 4;
+/// How many more sessions visits occupy after their callers have given up. One lets a retry get past silent
+/// connections.
+pub(crate) const EXTRA_VISITED_SESSIONS: usize = 1;
 /// How long a visit waits for a busy session without holds before it shares one, unless the operation timeout is short.
 /// The attempts on that session may become holds, which a slow query would cost.
 pub(crate) const SHARE_SESSION_AFTER: Duration = Duration::from_millis(500);

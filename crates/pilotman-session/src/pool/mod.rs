@@ -35,3 +35,4 @@ mod visit_turns;
 mod waits;
 
 pub use sessions::{SessionHold, Sessions};
+pub use visit_turns::VisitKind;

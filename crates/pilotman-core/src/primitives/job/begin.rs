@@ -111,7 +111,8 @@ impl Job {
                         break (Ok(last), None);
                     }
                     Ok(_) => {
-                        let holder = mutex_holders(&self.mutex).await.ok().and_then(|all| all.into_iter().next());
+                        let holders = mutex_holders(&self.mutex, RecordKind::Job).await;
+                        let holder = holders.ok().and_then(|all| all.into_iter().next());
                         return Ok(BeginOutcome::Skipped(JobOutcome::SkippedHeld(holder)));
                     }
                     Err(error) => (error, None),

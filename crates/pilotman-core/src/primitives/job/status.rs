@@ -158,7 +158,7 @@ pub(super) async fn read_history(mutex: &Mutex) -> Result<(Option<Record>, Histo
             return Ok((record, history.with_unfinished_as(JobState::Crashed)));
         };
         let is_local = mutex.engine().capabilities.local;
-        let state = match mutex_holders(mutex).await {
+        let state = match mutex_holders(mutex, RecordKind::Job).await {
             Ok(holders) if holders.iter().any(|holder| may_have_written(holder, start, is_local)) => JobState::Running,
             // The run may have ended just after the read.
             Ok(_) => match records.read().await? {

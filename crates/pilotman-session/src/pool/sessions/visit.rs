@@ -9,6 +9,7 @@ use super::Sessions;
 use crate::driver::{Driver, Request, Session};
 use crate::pool::session_handle::{Command, VisitReply};
 use crate::pool::state::Pool;
+use crate::pool::visit_turns::VisitKind;
 use crate::row_lock::is_blocked;
 
 impl<D: Driver> Sessions<D> {
@@ -33,26 +34,61 @@ impl<D: Driver> Sessions<D> {
         T: Send + 'static,
         F: for<'a> FnOnce(&'a mut D::Session) -> BoxFuture<'a, Result<T>> + Send + 'static,
     {
+        self.in_turn(VisitKind::Ordinary, self.visit_checked(VisitKind::Ordinary, visit)).await
+    }
+
+    /// Like [`Self::visit`], but saves the round trip that checks the session. The function must be safe to repeat: if
+    /// it fails as `Unavailable`, it runs again after that check. It has the arguments of [`Self::visit_holder`].
+    #[doc(hidden)]
+    pub async fn query<T, F>(&self, kind: VisitKind, query: F) -> Result<T>
+    where
+        T: Send + 'static,
+        F: for<'a> FnOnce(&'a mut D::Session, bool) -> BoxFuture<'a, Result<T>> + Clone + Send + 'static,
+    {
+        let work = async move {
+            let permits = self.0.permits_to_visit(kind).await?;
+            let (handle, _) = self.0.session_to_visit().await?;
+            let (command, answer) = unchecked_command(query.clone(), permits);
+            let caller = handle.callers.join();
+            handle.send(command);
+            let answer = answer.await.map_err(|_| interrupted_error())?;
+            drop(caller);
+
+            match answer {
+                Err(error) if may_be_outage(&error) => {
+                    self.visit_checked(kind, move |session| query(session, true)).await
+                }
+                answer => answer,
+            }
+        };
+        self.in_turn(kind, work).await
+    }
+
+    /// Runs `work` once it is the caller's turn.
+    async fn in_turn<T>(&self, kind: VisitKind, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
         // The first login has its own time limit, and its failure concerns all callers at once.
         if let Some(first_login) = self.ready() {
             first_login.await?;
         }
-        let mut turn = self.0.turn_to_visit().await?;
-        let visited = self.visit_in_turn(visit).await;
+        let mut turns = self.0.turns_to_visit(kind).await?;
+        let visited = work.await;
         if !visited.as_ref().is_err_and(may_be_outage) {
-            turn.record(Some(self.0.environment.now()));
+            for turn in &mut turns {
+                turn.record(Some(self.0.environment.now()));
+            }
         }
         visited
     }
 
-    async fn visit_in_turn<T, F>(&self, mut visit: F) -> Result<T>
+    /// Runs a function on the first session that passes its check.
+    async fn visit_checked<T, F>(&self, kind: VisitKind, mut visit: F) -> Result<T>
     where
         T: Send + 'static,
         F: for<'a> FnOnce(&'a mut D::Session) -> BoxFuture<'a, Result<T>> + Send + 'static,
     {
         let mut skipped = 0;
         loop {
-            let permit = self.0.permit_to_visit().await?;
+            let permits = self.0.permits_to_visit(kind).await?;
             let (handle, is_idle) = self.0.session_to_visit().await?;
             let (reply, answer) = oneshot::channel();
             let _caller = handle.callers.join();
@@ -65,7 +101,7 @@ impl<D: Driver> Sessions<D> {
                         Err(error) => Err((visit, error)),
                     };
                     Box::new(move || {
-                        drop(permit);
+                        drop(permits);
                         drop(reply.send(answer));
                     }) as VisitReply
                 })
@@ -117,14 +153,7 @@ impl<D: Driver> Sessions<D> {
     {
         let mut has_no_effect = true;
         if let Some(lock) = lock {
-            let (reply, answer) = oneshot::channel();
-            let unchecked = visit.clone();
-            let command = Command::Visit(Box::new(move |session: &mut D::Session| {
-                Box::pin(async move {
-                    let answer = unchecked(session, false).await;
-                    Box::new(move || drop(reply.send(answer))) as VisitReply
-                })
-            }));
+            let (command, answer) = unchecked_command(visit.clone(), Vec::new());
             let holder = self.0.registry.handles().iter().find(|handle| handle.state().holds_only(&lock)).cloned();
             if let Some(holder) = holder {
                 let _caller = holder.callers.join();
@@ -143,20 +172,55 @@ impl<D: Driver> Sessions<D> {
 
 impl<D: Driver> Pool<D> {
     /// Waits behind the other visits. That is no outage as long as they get answers.
-    async fn turn_to_visit(&self) -> Result<SlotPermit<'_>> {
+    async fn turns_to_visit(&self, kind: VisitKind) -> Result<Vec<SlotPermit<'_>>> {
+        let arrival = self.environment.now();
+        let pass_queues = async {
+            let mut turns = Vec::new();
+            for queue in self.visit_turns.queues(kind) {
+                turns.push(queue.turns.acquire(arrival).await?);
+            }
+            Ok(turns)
+        };
         tokio::select! {
             biased;
-            turn = self.visit_turns.turns.acquire(self.environment.now()) => turn,
+            turns = pass_queues => turns,
             // The visits ahead may have to log in first.
             never = self.allow_for_login() => match never {},
         }
     }
 
     /// Waits for the right to occupy a session.
-    async fn permit_to_visit(&self) -> Result<OwnedSemaphorePermit> {
-        let permit = Budget::current().wait_in_line(self.visit_turns.sessions.clone().acquire_owned()).await?;
-        permit.map_err(|_| self.closed_error())
+    async fn permits_to_visit(&self, kind: VisitKind) -> Result<Vec<OwnedSemaphorePermit>> {
+        let mut permits = Vec::new();
+        for queue in self.visit_turns.queues(kind) {
+            let permit = Budget::current().wait_in_line(queue.sessions.clone().acquire_owned()).await?;
+            permits.push(permit.map_err(|_| self.closed_error())?);
+        }
+        Ok(permits)
     }
+}
+
+/// Returns a command that runs a function without checking the session, and the receiver of its result.
+fn unchecked_command<S, T, F>(
+    visit: F,
+    permits: Vec<OwnedSemaphorePermit>,
+) -> (Command<S>, oneshot::Receiver<Result<T>>)
+where
+    S: Session,
+    T: Send + 'static,
+    F: for<'a> FnOnce(&'a mut S, bool) -> BoxFuture<'a, Result<T>> + Send + 'static,
+{
+    let (reply, answer) = oneshot::channel();
+    let command = Command::Visit(Box::new(move |session: &mut S| {
+        Box::pin(async move {
+            let answer = visit(session, false).await;
+            Box::new(move || {
+                drop(permits);
+                drop(reply.send(answer));
+            }) as VisitReply
+        })
+    }));
+    (command, answer)
 }
 
 /// Returns whether the session or its server may be at fault. A locked row is locked for every session.
