@@ -1,6 +1,6 @@
 //! Opens connections and logs in.
 
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pilotman_core::unstable::explain_refusal;
 use pilotman_core::{Error, Result};
-use pilotman_session::{EnvironmentCell, Host, Tokens, catch_panic, connect_any};
+use pilotman_session::{EnvironmentCell, Host, QueueTimer, Tokens, catch_panic, connect_any};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio_postgres::config::SslMode;
@@ -110,15 +110,29 @@ impl Connector {
     }
 
     /// Connects to the first host that accepts a session.
-    pub(crate) async fn connect_to_any_host(self: &Arc<Self>) -> Result<(Host, Connection, Identity)> {
+    pub(crate) async fn connect_to_any_host(
+        self: &Arc<Self>,
+        timer: Option<QueueTimer>,
+    ) -> Result<(Host, Connection, Identity)> {
         let connector = self.clone();
-        let open = move |host, address| connector.clone().open(host, address);
+        let open = move |host, address| connector.clone().open(host, address, timer.clone());
         connect_any(&self.environment.get()?.clock, &self.postgres.hosts, self.postgres.connect_timeout, open).await
     }
 
-    async fn open(self: Arc<Self>, host: Host, address: Option<SocketAddr>) -> Result<(Host, Connection, Identity)> {
+    async fn open(
+        self: Arc<Self>,
+        host: Host,
+        address: Option<SocketAddr>,
+        timer: Option<QueueTimer>,
+    ) -> Result<(Host, Connection, Identity)> {
         let (connection, key, address) = self.dial(&host, address).await?;
-        let identity = self.set_up_session(&host, &connection, key, address).await?;
+        // A full PgBouncer accepts the login, and then queues the first statement for two minutes.
+        let queued = timer.map_or_else(|| Box::pin(pending()) as _, |start| start());
+        let identity = tokio::select! {
+            biased;
+            identity = self.set_up_session(&host, &connection, key, address) => identity?,
+            () = queued => return Err(failure::queued_login(&host)),
+        };
         Ok((host, connection, identity))
     }
 

@@ -153,6 +153,14 @@ pub(crate) fn connection_error(error: tokio_postgres::Error) -> Error {
     Error::unavailable("the connection to the server has failed").with_source(error).may_have_taken_effect()
 }
 
+/// Returns the error for a new session that waits for one of a pooler's server connections.
+pub(crate) fn queued_login(host: impl Display) -> Error {
+    Error::unavailable(format!("the pooler at {host} has no connection left"))
+        .with_source(ConnectionLimit("it answers an open session, but not a new one".to_owned()))
+        .with_advice("raise the pooler's pool_size, or give the locks a user of their own")
+        .no_effect(true)
+}
+
 /// Converts an error that occurred while connecting to this host.
 pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error) -> Error {
     if let Some(cause) = tls_cause(&error) {

@@ -9,7 +9,7 @@ use futures_util::future::{join, join_all};
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
-use pilotman_session::{Attempted, Driver, Granted, Session, Stop};
+use pilotman_session::{Attempted, Driver, Granted, QueueTimer, Session, Stop};
 use tokio_postgres::error::SqlState;
 
 use crate::connect::{Connector, Identity};
@@ -40,6 +40,12 @@ impl Driver for PostgresDriver {
 
     fn connect(&self) -> BoxFuture<'_, Result<PostgresSession>> {
         Box::pin(PostgresSession::open(&self.0))
+    }
+
+    fn connect_unless_queued(&self, timer: QueueTimer) -> BoxFuture<'_, Result<PostgresSession>> {
+        // A hold that needs its own session can't do with the open ones, so it keeps its place in the pooler's queue.
+        let leaves_queue = self.0.postgres.trusts_pooler && self.shares_sessions();
+        Box::pin(PostgresSession::open_unless_queued(&self.0, leaves_queue.then_some(timer)))
     }
 
     fn shares_sessions(&self) -> bool {

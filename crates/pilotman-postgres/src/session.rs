@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, Result};
-use pilotman_session::{Host, Stop};
+use pilotman_session::{Host, QueueTimer, Stop};
 use tokio::sync::Notify;
 use tokio_postgres::SimpleQueryMessage;
 
@@ -57,7 +57,11 @@ pub(crate) type Cookie = u32;
 
 impl PostgresSession {
     pub(crate) async fn open(connector: &Arc<Connector>) -> Result<Self> {
-        let (host, connection, identity) = connector.connect_to_any_host().await?;
+        Self::open_unless_queued(connector, None).await
+    }
+
+    pub(crate) async fn open_unless_queued(connector: &Arc<Connector>, timer: Option<QueueTimer>) -> Result<Self> {
+        let (host, connection, identity) = connector.connect_to_any_host(timer).await?;
         Ok(Self {
             connector: connector.clone(),
             host,

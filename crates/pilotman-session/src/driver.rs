@@ -4,11 +4,17 @@ use std::fmt;
 use std::future::Future;
 use std::hash::Hash;
 use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, Result};
 use tokio::sync::watch;
+
+/// Starts a timer for a new session's setup. The future completes once the setup is overdue, although another session
+/// of the pool gets answers.
+#[doc(hidden)]
+pub type QueueTimer = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// Opens database sessions.
 pub trait Driver: fmt::Debug + Send + Sync + 'static {
@@ -21,6 +27,14 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
     ///
     /// `Unavailable` or `Misconfigured`, with advice.
     fn connect(&self) -> BoxFuture<'_, Result<Self::Session>>;
+
+    /// Like [`Self::connect`], for a server that queues new sessions in silence when it is full. If the timer completes
+    /// first, the driver fails with a [`ConnectionLimit`](crate::ConnectionLimit).
+    #[doc(hidden)]
+    fn connect_unless_queued(&self, timer: QueueTimer) -> BoxFuture<'_, Result<Self::Session>> {
+        let _ = timer;
+        self.connect()
+    }
 
     /// Returns whether one session can carry several holds that are released one by one. If not, each hold needs its
     /// own session. In that case waiters poll instead of occupying a session, their order is unspecified, and

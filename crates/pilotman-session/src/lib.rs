@@ -88,7 +88,7 @@ mod tokens;
 mod url;
 
 pub use connection_limit::ConnectionLimit;
-pub use driver::{Attempted, Driver, Granted, Request, Session, Stop, allow_inline};
+pub use driver::{Attempted, Driver, Granted, QueueTimer, Request, Session, Stop, allow_inline};
 pub use environment::EnvironmentCell;
 pub use object_name::ObjectNames;
 pub use options::SessionOptions;

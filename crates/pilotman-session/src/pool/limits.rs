@@ -64,6 +64,12 @@ pub(crate) const VISIT_SESSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 // A full server
 
+/// How long a new session may be silent before the pool suspects a full pooler, unless the operation timeout is short.
+/// The caller needs most of that timeout to go on with another session.
+pub(crate) const QUEUED_LOGIN_AFTER: Duration = Duration::from_millis(500);
+/// How many pings another session must then answer. The setup takes fewer round trips, so a slow network isn't taken
+/// for a full pooler.
+pub(crate) const QUEUED_LOGIN_PINGS: usize = 3;
 /// How long the pool doesn't try to grow after a refused login. Each refusal costs the server work and a line of log.
 pub(crate) const LOGIN_PAUSE: Duration = Duration::from_secs(1);
 /// How long a shortage lasts after a refused login. A server that was full is likely to be full again soon.

@@ -9,13 +9,16 @@ use std::time::Duration;
 
 use pilotman_connect::catch_connect_panic;
 use pilotman_core::backend::Budget;
+use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::ConnectionLimit;
-use crate::driver::Driver;
+use crate::driver::{Driver, QueueTimer, Session};
+use crate::pool::choice::Activity;
+use crate::pool::limits::{QUEUED_LOGIN_AFTER, QUEUED_LOGIN_PINGS};
 use crate::pool::registry::SessionDropGuard;
-use crate::pool::session_handle::{Command, SessionHandle};
+use crate::pool::session_handle::{Command, SessionHandle, State, VisitReply};
 use crate::pool::state::Pool;
 use crate::pool::task::Task;
 
@@ -65,7 +68,7 @@ impl<D: Driver> Pool<D> {
             if !pool.driver.shares_sessions() && pool.has_open_session() {
                 permit.admit_next();
             }
-            match catch_connect_panic(async { pool.driver.connect().await }).await {
+            match catch_connect_panic(async { pool.driver.connect_unless_queued(pool.queue_timer()).await }).await {
                 Ok(session) => pool.add(session).map(|()| None),
                 Err(error) => {
                     permit.record_failure(&error);
@@ -82,6 +85,50 @@ impl<D: Driver> Pool<D> {
             never = self.allow_for_login() => match never {},
         };
         opened.unwrap_or_else(|_| Err(Error::new(ErrorKind::Internal, "the task that opens a session was cancelled")))
+    }
+
+    fn queue_timer(self: &Arc<Self>) -> QueueTimer {
+        let pool = self.clone();
+        Arc::new(move || Box::pin(pool.clone().until_login_is_queued()))
+    }
+
+    /// Implements [`QueueTimer`]. If no other session answers, the silence may be an outage, and this never completes.
+    async fn until_login_is_queued(self: Arc<Self>) {
+        let Ok(environment) = self.environment.get() else { return std::future::pending().await };
+        let patience = QUEUED_LOGIN_AFTER.min(environment.operation_timeout() / 4);
+        Sleep::new(environment.clock.clone(), patience).await;
+
+        let mut answers = 0;
+        while answers < QUEUED_LOGIN_PINGS {
+            if self.ping_any_session().await {
+                answers += 1;
+            } else {
+                Sleep::new(environment.clock.clone(), patience).await;
+            }
+        }
+    }
+
+    /// Waits for a session that can take a ping, and returns whether it answers.
+    async fn ping_any_session(&self) -> bool {
+        let takes_ping = |state: &State<D::Session>| {
+            let session = state.snapshot(None, self.driver.shares_sessions(), self.environment.now());
+            session.is_some_and(|session| matches!(session.activity, Activity::Idle | Activity::Shared))
+        };
+        loop {
+            let freed = self.registry.freed.notified();
+            let (reply, answer) = oneshot::channel();
+            let ping = Command::Visit(Box::new(move |session: &mut D::Session| {
+                Box::pin(async move {
+                    let pinged = session.ping().await;
+                    Box::new(move || drop(reply.send(pinged))) as VisitReply
+                })
+            }));
+            let handle = self.registry.handles().iter().find(|handle| takes_ping(&handle.state())).cloned();
+            if handle.is_some_and(|handle| handle.send_if(takes_ping, ping)) {
+                return matches!(answer.await, Ok(Ok(())));
+            }
+            freed.await;
+        }
     }
 
     /// Makes the pool get by with the sessions that it has, if it has any, and closes those that it can spare.
