@@ -111,6 +111,8 @@ pub(crate) enum Cause {
     Unsettled,
     /// The lock had room, but so many processes wrote its record that this one lost every race.
     Crowded,
+    /// The server is up, but the client can get no further connection until one of its own is free.
+    PoolFull,
     Silence,
 }
 
@@ -188,6 +190,13 @@ impl Error {
     #[must_use]
     pub fn silent(self) -> Self {
         self.with_cause(Cause::Silence).may_have_taken_effect()
+    }
+
+    /// Records that the client's connections are all in use, and that it can't open another.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn pool_full(self) -> Self {
+        self.with_cause(Cause::PoolFull)
     }
 
     pub(crate) fn known_cause(&self) -> Option<Cause> {

@@ -13,6 +13,7 @@ mod exclusion;
 mod faults;
 mod fence;
 mod frozen;
+mod full_pool;
 mod inspection;
 mod physical;
 mod pooler;

@@ -64,8 +64,9 @@ impl<D: Driver> Pool<D> {
                 return Err(pool.full_error());
             }
             // The next caller can't use this session if each hold needs its own. The first login runs alone, so that a
-            // server that is down or refuses it gets one request.
-            if !pool.driver.shares_sessions() && pool.has_open_session() {
+            // server that is down or refuses it gets one request. So do the logins at a server that has been full.
+            let was_full = pool.registry.shortage.lasts_at(pool.environment.now());
+            if !pool.driver.shares_sessions() && pool.has_open_session() && !was_full {
                 permit.admit_next();
             }
             match catch_connect_panic(async { pool.driver.connect_unless_queued(pool.queue_timer()).await }).await {
@@ -188,12 +189,13 @@ impl<D: Driver> Pool<D> {
         if self.room() > 0
             && let Some(refusal) = self.registry.shortage.latest_error()
         {
-            return refusal;
+            return refusal.pool_full();
         }
         Error::unavailable("can't open another session")
             .with_source(PoolFull(self.options.max_sessions))
             .with_advice("raise max-sessions, or hold fewer locks at the same time")
             .no_effect(true)
+            .pool_full()
     }
 
     fn add(self: &Arc<Self>, session: D::Session) -> Result<()> {

@@ -103,7 +103,9 @@ impl StartRetries {
         }
         let is_first = !std::mem::replace(&mut self.has_failed, true);
         let has_unanswered = engine.unanswered() > self.unanswered;
-        if self.first_error.is_none() && !self.has_won && !may_have_won(error, has_unanswered) {
+        // The jobs that have taken the connections free them when they end.
+        let awaits_connection = error.known_cause() == Some(Cause::PoolFull);
+        if self.first_error.is_none() && !self.has_won && !awaits_connection && !may_have_won(error, has_unanswered) {
             // Nobody has skipped for this job. If the login has failed, the server is down. Otherwise one more attempt
             // tells a bad reply from an outage.
             return (is_first && engine.backend.ready_to_read().is_none()).then(|| requested_pause(error));
