@@ -46,6 +46,7 @@ fn guarantees(backend: &Backend, fault: Fault) -> Guarantees {
         recovery: linger + pause + cleanup,
         reaction,
         repair: linger,
+        overtaking: None,
         is_overloaded: false,
     }
 }

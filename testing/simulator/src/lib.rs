@@ -16,6 +16,7 @@
 //! | `workload` | the programs that use the locks |
 //! | `schedules` | the program that runs a job's loop |
 //! | `crowd` | many processes on one lock of a store |
+//! | `standbys` | processes that wait for many names on a database, and want busy locks |
 //! | `defects` | deliberate defects, which test the checkers |
 //! | `known` | the seeds that are known to fail |
 //!
@@ -34,6 +35,7 @@ mod process;
 mod schedules;
 mod services;
 mod simulation;
+mod standbys;
 mod workload;
 mod world;
 
@@ -73,6 +75,11 @@ pub fn has_long_outages(seed: u64) -> bool {
 /// as much as crowds.
 pub fn is_burst(seed: u64) -> bool {
     seed % 100 == 86
+}
+
+/// Returns whether the processes of this seed stand by for many names on a database, and want busy locks too.
+pub fn has_standbys(seed: u64) -> bool {
+    !is_store(seed) && seed % 50 == 19
 }
 
 thread_local! {

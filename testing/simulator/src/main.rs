@@ -6,7 +6,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
 
-use pilotman_simulator::{DEFAULT_SEEDS, Defect, Run, has_long_outages, is_burst, is_crowd, is_store};
+use pilotman_simulator::{DEFAULT_SEEDS, Defect, Run, has_long_outages, has_standbys, is_burst, is_crowd, is_store};
 
 const USAGE: &str = "\
 Usage: cargo xtask simulate [OPTIONS]
@@ -15,7 +15,7 @@ Usage: cargo xtask simulate [OPTIONS]
   --seeds COUNT   run this many seeds (default: those of the tests)
   --minutes M     run seeds for this long, from one that the time of day chooses
   --from N        begin with this seed
-  --only KIND     run only the seeds with `stores` but no crowd, or those with `crowds`, long `outages` or `bursts`
+  --only KIND     run only the seeds with `stores` but no crowd, or with `crowds`, long `outages`, `bursts` or `standbys`
   --defect NAME   inject a deliberate defect";
 
 #[derive(Default)]
@@ -42,7 +42,12 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--only" if value == "crowds" => options.only = Some(is_crowd),
             "--only" if value == "outages" => options.only = Some(has_long_outages),
             "--only" if value == "bursts" => options.only = Some(is_burst),
-            "--only" => return Err(format!("--only needs `stores`, `crowds`, `outages` or `bursts`, not {value:?}")),
+            "--only" if value == "standbys" => options.only = Some(has_standbys),
+            "--only" => {
+                return Err(format!(
+                    "--only needs `stores`, `crowds`, `outages`, `bursts` or `standbys`, not {value:?}"
+                ));
+            }
             "--defect" => {
                 let known: Vec<_> = Defect::ALL.iter().map(|(defect, _)| *defect).chain([Defect::None]).collect();
                 let defect = known.iter().find(|defect| format!("{defect:?}") == value);

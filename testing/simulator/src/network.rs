@@ -48,6 +48,8 @@ impl Network {
         let latency = match &self.plan.crowd {
             Some(crowd) => crowd.round_trip(process) / 2,
             None if self.plan.is_quiet => latencies[process % 2],
+            None if self.plan.is_rival(process) => latencies[1],
+            None if self.plan.standbys.is_some() => latencies[0],
             None => self.world.pick(&latencies),
         };
         Arc::new(Link { world: self.world.clone(), network: self.clone(), process, clock, latency })
@@ -76,7 +78,8 @@ impl Link {
     fn message_fault(&self, percent: u64, longest: Duration) -> Option<Duration> {
         let plan = &self.network.plan;
         let now = self.world.now();
-        (now + MAX_DELAY < plan.healed() && !plan.is_calm(now) && self.world.chance(percent)).then(|| {
+        let is_spared = now + MAX_DELAY >= plan.healed() || plan.is_calm(now) || plan.is_rival(self.process);
+        (!is_spared && self.world.chance(percent)).then(|| {
             let length = self.world.up_to(longest / self.world.pick(&[1, 5]));
             self.world.fault(Some(self.process), Fault::Message, length);
             length
@@ -104,6 +107,10 @@ impl Link {
     /// Decides whether the client's end is reset at the next message. Returns how long the server's end then stays open.
     pub(crate) fn reset(&self) -> Option<Duration> {
         self.message_fault(self.network.plan.reset_percent, MAX_RESET_DELAY)
+    }
+
+    pub(crate) fn is_rival(&self) -> bool {
+        self.network.plan.is_rival(self.process)
     }
 
     pub(crate) fn rejects_waits(&self) -> bool {

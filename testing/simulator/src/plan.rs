@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::crowd::Crowd;
 use crate::schedules::{LONGEST_WORK, PERIOD};
+use crate::standbys::{self, RIVALS, Standbys};
 use crate::world::{World, ms};
 
 /// In most runs, pauses, crashes and outages begin before this time.
@@ -43,6 +44,7 @@ pub(crate) enum Workload {
     /// Each process asks for [`BURST_SIZE`] mutexes at once.
     Burst,
     Crowd,
+    Standbys,
 }
 
 /// A fault that the simulator injects, or a clean exit.
@@ -73,6 +75,7 @@ pub(crate) struct Plan {
     /// deadlines and renewals rarely show in other runs.
     pub(crate) is_quiet: bool,
     pub(crate) crowd: Option<Crowd>,
+    pub(crate) standbys: Option<Standbys>,
     /// The lease of all calls, unless their workload chooses one.
     pub(crate) lease: Duration,
     pub(crate) processes: usize,
@@ -107,6 +110,7 @@ impl Plan {
         match seed % 20 {
             _ if crate::is_crowd(seed) => Self::crowd(world),
             _ if crate::is_burst(seed) => Self::burst(world),
+            _ if crate::has_standbys(seed) => Self::standbys(world),
             _ if crate::has_long_outages(seed) => Self::long_outages(world, 4),
             1..=6 | 8 => Self::quiet(world),
             11..=12 => Self::restarts(world),
@@ -121,6 +125,7 @@ impl Plan {
         Self {
             is_quiet: true,
             crowd: None,
+            standbys: None,
             lease: LEASE,
             processes: 2,
             workloads: vec![Workload::Mutexes],
@@ -230,6 +235,29 @@ impl Plan {
         Self { workloads: vec![Workload::Schedules], jobs, ..outages }
     }
 
+    /// A third of these runs have no faults, apart from a full server.
+    fn standbys(world: &World) -> Self {
+        let standbys = Standbys::choose(world);
+        let faults =
+            if world.chance(33) { Self { disruptions: Vec::new(), ..Self::quiet(world) } } else { Self::mixed(world) };
+        Self {
+            is_quiet: false,
+            processes: standbys.processes,
+            standbys: Some(standbys),
+            workloads: vec![Workload::Standbys],
+            // The longer a cancel travels, the more often a grant crosses it.
+            latency: world.pick(&[ms(1), ms(5), ms(20)]),
+            rejects_waits: false,
+            faults_end: standbys::FAULTS_END,
+            disruptions: faults
+                .disruptions
+                .iter()
+                .map(|(_, kind)| (world.up_to(standbys::FAULTS_END), *kind))
+                .collect(),
+            ..faults
+        }
+    }
+
     fn single_waits(world: &World) -> Self {
         Self {
             processes: 2,
@@ -252,6 +280,7 @@ impl Plan {
         Self {
             is_quiet: false,
             crowd: None,
+            standbys: None,
             lease: LEASE,
             processes: world.pick(&[2, 2, 3, 4]),
             workloads,
@@ -270,6 +299,11 @@ impl Plan {
             faults_end: FAULTS_END,
             disruptions: (0..world.below(6)).map(|_| (world.up_to(FAULTS_END), world.pick(&kinds))).collect(),
         }
+    }
+
+    /// Returns whether this process is a rival of standbys, which has no faults of its own.
+    pub(crate) fn is_rival(&self, process: usize) -> bool {
+        self.standbys.is_some() && process < RIVALS
     }
 
     /// Returns the length of the longest pause or outage.

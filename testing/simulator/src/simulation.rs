@@ -13,6 +13,7 @@ use crate::network::Network;
 use crate::plan::{Disruption, LEASE, Plan};
 use crate::process::Process;
 use crate::services::{self, Service};
+use crate::standbys::Finish;
 use crate::workload::{Program, Resource, fenced_resource};
 use crate::world::{ProcessClock, Timer, World, ms};
 
@@ -54,6 +55,7 @@ pub(crate) struct Simulation {
     resource: Resource,
     chores: BTreeMap<(Duration, u64), Chore>,
     last_round: Duration,
+    finish: Arc<Finish>,
     /// When an inspection first found all tasks finished.
     finished_at: Option<Duration>,
 }
@@ -73,6 +75,7 @@ impl Simulation {
             service,
             resource: fenced_resource(defect == Some(Defect::FenceForgets)),
             chores: BTreeMap::new(),
+            finish: Arc::new(Finish::new()),
             finished_at: None,
         };
         let stagger = if plan.is_quiet { HEAD_START } else { Duration::ZERO };
@@ -114,7 +117,7 @@ impl Simulation {
             let (index, parts) = self.world.pick(&ready);
             self.step(index, parts);
             steps += 1;
-            if steps == MAX_STEPS * if self.plan.crowd.is_some() { 10 } else { 1 } {
+            if steps == MAX_STEPS * if self.plan.crowd.is_some() || self.plan.standbys.is_some() { 10 } else { 1 } {
                 return Err(format!("the processes are still busy after {steps} steps"));
             }
         }
@@ -191,6 +194,7 @@ impl Simulation {
             clock: ProcessClock::exact(world, index),
             last_round: self.last_round,
             resource: self.resource.clone(),
+            finish: self.finish.clone(),
         };
         program.tasks().into_iter().for_each(|task| process.spawn(task));
         self.members.push(Member { process, program, trap: None, is_exiting: false, has_ended: false });
@@ -199,7 +203,7 @@ impl Simulation {
     /// Chooses a running process. Prefers holders, because they have something to lose.
     fn choose_victim(&self) -> Option<usize> {
         let holders = self.service.holders().into_iter().flat_map(|(_, process)| [process; 4]);
-        let candidates = holders.chain(0..self.members.len());
+        let candidates = holders.chain(0..self.members.len()).filter(|index| !self.plan.is_rival(*index));
         let running: Vec<_> = candidates.filter(|index| !self.members[*index].has_ended).collect();
         (!running.is_empty()).then(|| self.world.pick(&running))
     }
@@ -248,16 +252,29 @@ impl Simulation {
         }
     }
 
+    /// Returns when the rivals of standbys stop at the latest. By then, the history shows a waiter that starves.
+    fn latest_finish(&self) -> Duration {
+        let Some(standbys) = &self.plan.standbys else { return self.last_round };
+        self.last_round + standbys.time_to_show_starvation(self.plan.cleanup())
+    }
+
     /// Records the server's holders. Repeats that until the tasks have finished and their releases have had time.
     fn inspect(&mut self) {
         let now = self.world.now();
         for (lock, process) in self.service.holders() {
             self.world.record(Some(process), Event::Found(lock));
         }
+
+        let latest_finish = self.latest_finish();
+        let is_served = |member: &Member| member.has_ended || self.finish.is_served(member.program.process);
+        if now > latest_finish || (now > self.last_round && self.members.iter().all(is_served)) {
+            self.finish.announce();
+        }
+
         if now > self.last_round && self.members.iter().all(|member| member.has_ended || !member.process.has_tasks()) {
             self.finished_at.get_or_insert(now);
         }
-        let end = self.finished_at.map_or(self.last_round + LAST_ROUND_LIMIT, |at| at + self.guarantees().cleanup);
+        let end = self.finished_at.map_or(latest_finish + LAST_ROUND_LIMIT, |at| at + self.guarantees().cleanup);
         if now <= end {
             self.after(self.plan.lease / INSPECTIONS_PER_LEASE, Chore::Inspect);
         }

@@ -15,6 +15,7 @@ use pilotman_core::{Fence, FenceGate, Guard, Held, HoldState, Lock, Locks, LossR
 
 use crate::history::{Answer, Event, Mode};
 use crate::plan::{BURST_SIZE, Plan, TICK_SPREAD, WORK_END, Workload};
+use crate::standbys::Finish;
 use crate::world::{Timer, World, lock, ms};
 
 const PERMITS: u32 = 2;
@@ -93,6 +94,7 @@ pub(crate) struct Program {
     /// When the effects of all faults are over, and each task makes one more call.
     pub(crate) last_round: Duration,
     pub(crate) resource: Resource,
+    pub(crate) finish: Arc<Finish>,
 }
 
 /// Returns a resource that checks its writes with a gate.
@@ -107,7 +109,7 @@ pub(crate) fn fenced_resource(forgets: bool) -> Resource {
 }
 
 /// Spreads `count` futures over a few tasks, because a simulated process has fewer tasks than the engine has slots.
-fn share_tasks<F>(count: usize, future: impl Fn(usize) -> F) -> Vec<BoxFuture<'static, ()>>
+pub(crate) fn share_tasks<F>(count: usize, future: impl Fn(usize) -> F) -> Vec<BoxFuture<'static, ()>>
 where
     F: Future<Output = ()> + Send + 'static,
 {
@@ -117,6 +119,17 @@ where
         futures.collect::<()>().boxed()
     };
     (0..count.min(TASKS)).map(task).collect()
+}
+
+async fn work_until_lost(
+    work: impl Future<Output = ()> + Send,
+    lost: impl Future<Output = LossReason> + Send,
+) -> Option<LossReason> {
+    tokio::select! {
+        biased;
+        reason = lost => Some(reason),
+        () = work => None,
+    }
 }
 
 impl Program {
@@ -139,6 +152,7 @@ impl Program {
                 }
                 Workload::Burst => tasks.extend(share_tasks(BURST_SIZE, |caller| self.clone().join_burst(caller))),
                 Workload::Crowd => tasks.push(Box::pin(self.clone().join_crowd())),
+                Workload::Standbys => tasks.extend(self.standby_tasks()),
                 Workload::Private => tasks.push(Box::pin(self.clone().work(workload))),
                 _ => (0..self.plan.tasks).for_each(|_| tasks.push(Box::pin(self.clone().work(workload)))),
             }
@@ -201,7 +215,7 @@ impl Program {
         .await
     }
 
-    fn choose_limit(&self) -> Option<Duration> {
+    pub(crate) fn choose_limit(&self) -> Option<Duration> {
         let timed = Some(ms(1) + self.world.any_up_to(ms(3000)));
         self.world
             .pick(&[None, None, Some(Duration::ZERO), timed])
@@ -285,12 +299,22 @@ impl Program {
     }
 
     pub(crate) async fn acquire_and_hold(&self, lock: &Lock, mode: Mode, limit: Option<Duration>) {
+        self.acquire_and_work(lock, mode, limit, || self.sleep(self.hold_time())).await;
+    }
+
+    pub(crate) async fn acquire_and_work<F: Future<Output = ()> + Send>(
+        &self,
+        lock: &Lock,
+        mode: Mode,
+        limit: Option<Duration>,
+        work: impl FnOnce() -> F + Send,
+    ) {
         let mut call = self.call(lock.name(), mode, limit);
         let result = self.unless_dropped(lock.try_acquire_for(limit.unwrap_or(Duration::MAX))).await;
         let Some(guard) = call.answer_with(result, Guard::token) else { return };
         let fence = guard.fence().filter(|_| mode == Mode::Exclusive);
         self.write(&call, fence.clone());
-        let loss = self.hold(guard.lost()).await;
+        let loss = work_until_lost(work(), guard.lost()).await;
         // A careless holder writes without checking its lock.
         self.write(&call, fence);
         call.end(loss);
@@ -301,11 +325,7 @@ impl Program {
 
     /// Works for a while, or until the lock is lost.
     async fn hold(&self, lost: impl Future<Output = LossReason> + Send) -> Option<LossReason> {
-        tokio::select! {
-            biased;
-            reason = lost => Some(reason),
-            () = self.sleep(self.hold_time()) => None,
-        }
+        work_until_lost(self.sleep(self.hold_time()), lost).await
     }
 
     /// Sends a fenced write, which may reach the resource after the hold has ended.

@@ -94,6 +94,12 @@ pub(super) struct FaultSpan {
     pub(super) to: Duration,
 }
 
+pub(super) struct RefusedLogin {
+    process: Option<usize>,
+    pub(super) at: Duration,
+    pub(super) has_session: bool,
+}
+
 pub(super) struct Calls<'a> {
     pub(super) history: &'a History,
     pub(super) guarantees: Guarantees,
@@ -103,6 +109,7 @@ pub(super) struct Calls<'a> {
     positions: BTreeMap<u64, (&'a str, usize)>,
     /// In the order in which they began.
     pub(super) faults: Vec<FaultSpan>,
+    refusals: Vec<RefusedLogin>,
     pub(super) server: ServerView<'a>,
     round_trips: BTreeMap<usize, Duration>,
     /// When each process crashed or had closed its locks.
@@ -111,9 +118,18 @@ pub(super) struct Calls<'a> {
 
 impl<'a> Calls<'a> {
     pub(super) fn new(history: &'a History) -> Self {
-        let (by_lock, positions, faults, server, round_trips, exits) = Default::default();
-        let mut calls =
-            Self { history, guarantees: history.guarantees, by_lock, positions, faults, server, round_trips, exits };
+        let (by_lock, positions, faults, refusals, server, round_trips, exits) = Default::default();
+        let mut calls = Self {
+            history,
+            guarantees: history.guarantees,
+            by_lock,
+            positions,
+            faults,
+            refusals,
+            server,
+            round_trips,
+            exits,
+        };
         for entry in &history.entries {
             calls.add(entry.at, entry.process, &entry.event);
         }
@@ -156,6 +172,7 @@ impl<'a> Calls<'a> {
             &Event::Concluded { call, is_lost } => self.get_mut(call).conclusion = Some(Conclusion { at, is_lost }),
             Event::Claims(lock, claims) => self.server.add(at, lock, claims),
             Event::RoundTrip(time) => self.round_trips.extend(process.map(|process| (process, *time))),
+            &Event::LoginRefused { has_session } => self.refusals.push(RefusedLogin { process, at, has_session }),
             Event::Closed(_) => self.exits.extend(process.map(|process| (process, at))),
             Event::Answered(id, answer) => {
                 let call = self.get_mut(*id);
@@ -219,6 +236,18 @@ impl<'a> Calls<'a> {
         to: Duration,
     ) -> impl Iterator<Item = &FaultSpan> {
         self.faults_of(process).filter(move |fault| fault.from <= to && fault.to >= from)
+    }
+
+    /// Returns the logins of `process` that a full server refused from `from` to `to`.
+    pub(super) fn refused_logins(
+        &self,
+        process: usize,
+        from: Duration,
+        to: Duration,
+    ) -> impl Iterator<Item = &RefusedLogin> {
+        self.refusals
+            .iter()
+            .filter(move |refusal| refusal.process == Some(process) && (from..=to).contains(&refusal.at))
     }
 
     pub(super) fn are_records_lost(&self, from: Duration, to: Duration) -> bool {

@@ -10,6 +10,7 @@ mod safety;
 mod schedules;
 mod server;
 mod ticks;
+mod turns;
 
 use std::fmt;
 use std::time::Duration;
@@ -42,6 +43,8 @@ pub struct Guarantees {
     pub reaction: Duration,
     /// How long a process may take to notice a bad reply, and to repeat or undo its request.
     pub repair: Duration,
+    /// How much later than a waiter a call may begin, and still get the lock first. `None` promises no order.
+    pub overtaking: Option<Duration>,
     /// Whether a store's locks have more processes than their capacity. Lost races may then cost a hold.
     pub is_overloaded: bool,
 }
@@ -104,6 +107,11 @@ pub enum Event {
     WaitRejected(&'static str),
     /// Whether the process now has as many sessions as it may open.
     PoolFull(bool),
+    /// The server has refused a login of the process, because it has no connection to spare.
+    LoginRefused {
+        /// Whether the process has another session.
+        has_session: bool,
+    },
     /// The longest round trip of the process without a fault. The default is an eighth of [`Guarantees::cleanup`].
     RoundTrip(Duration),
     /// A store has refused the process's write to this lock, because another write came first.
@@ -203,6 +211,8 @@ pub enum Checker {
     Losses,
     /// Every waiter is served, and a call fails only after a fault.
     Served,
+    /// No waiter is passed over without end.
+    Turns,
     /// Candidates keep campaigning, and one leads after the faults end.
     Leader,
     /// Nothing stays held.
@@ -235,7 +245,7 @@ impl History {
     /// If an event refers to a call that has not begun, or a call belongs to no process.
     pub fn check(&self) -> Vec<Violation> {
         type Check = fn(&Calls<'_>) -> Vec<String>;
-        let checks: [(Checker, Check); 13] = [
+        let checks: [(Checker, Check); 14] = [
             (Checker::Overlap, safety::overlap),
             (Checker::Tokens, safety::tokens),
             (Checker::Fence, safety::fence),
@@ -243,6 +253,7 @@ impl History {
             (Checker::Contention, contention::contention),
             (Checker::Losses, progress::losses),
             (Checker::Served, progress::served),
+            (Checker::Turns, turns::turns),
             (Checker::Leader, progress::leader),
             (Checker::Leftovers, progress::leftovers),
             (Checker::Ticks, ticks::ticks),

@@ -6,6 +6,9 @@ use super::calls::{Call, Calls};
 use super::safety::drift;
 use super::{Answer, Event, Fault, Guarantees, Mode};
 
+/// After a refused login, a pool asks for no other one for this long.
+const LOGIN_PAUSE: Duration = Duration::from_secs(1);
+
 pub(super) fn losses(calls: &Calls<'_>) -> Vec<String> {
     let lost = calls.all().filter(|call| call.is_lost && !may_be_lost(calls, call));
     lost.map(|call| format!("{call} lost its lock at {:?} without sufficient cause", call.ended)).collect()
@@ -60,6 +63,9 @@ fn may_fail(calls: &Calls<'_>, call: &Call<'_>, error: &str) -> bool {
         .filter(|event| matches!(event, Event::PoolFull(_)))
         .last();
     let is_pool_full = pool_before.into_iter().chain(events(call.begun)).any(|event| *event == Event::PoolFull(true));
+    let pause_from = call.begun.saturating_sub(LOGIN_PAUSE + drift(LOGIN_PAUSE));
+    let mut refusals = calls.refused_logins(call.process, pause_from, call.answered);
+    let lacks_connection = refusals.any(|refusal| needs_session_now || !refusal.has_session);
     // A refusal proves nothing until the process's earlier requests are settled or have lapsed.
     let may_be_refused = calls.by_lock[call.lock].iter().any(|other| {
         other.id != call.id
@@ -69,6 +75,7 @@ fn may_fail(calls: &Calls<'_>, call: &Call<'_>, error: &str) -> bool {
     is_too_short
         || is_crowded_out
         || (needs_session_now && is_pool_full)
+        || lacks_connection
         || events(call.begun).any(|event| matches!(event, Event::WaitRejected(message) if error.contains(message)))
         || calls.faults_during(call.process, affected_from, call.answered).next().is_some()
 }

@@ -145,6 +145,7 @@ impl Service for LeaseService {
             recovery: linger + self.cleanup,
             reaction: ms(2),
             repair: repair_time(lease),
+            overtaking: None,
             is_overloaded: false,
         }
     }

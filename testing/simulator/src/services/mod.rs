@@ -47,7 +47,7 @@ pub(crate) fn choose(world: &Arc<World>, plan: &Plan, seed: u64, defect: Option<
     if crate::is_store(seed) {
         return Box::new(store::StoreService::new(world, plan, defect));
     }
-    if world.chance(60) {
+    if plan.standbys.is_none() && world.chance(60) {
         Box::new(leases::LeaseService::new(world, plan))
     } else {
         Box::new(sessions::SessionService::new(world, plan))

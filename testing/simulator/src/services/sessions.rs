@@ -11,7 +11,7 @@ use pilotman_core::backend::{
 };
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Name, Primitive, Result, Target, Waiting};
-use pilotman_session::{Attempted, Driver, Granted, Request, Session, SessionOptions, Sessions, Stop};
+use pilotman_session::{Attempted, ConnectionLimit, Driver, Granted, Request, Session, SessionOptions, Sessions, Stop};
 
 use super::Service;
 use super::connection::{Connection, Database, KEEPALIVE_HEARTBEATS};
@@ -19,6 +19,7 @@ use super::table::{Claim, Table};
 use crate::history::{Event, Fault, Guarantees};
 use crate::network::{Link, MAX_RESET_DELAY};
 use crate::plan::Plan;
+use crate::standbys::Shortage;
 use crate::world::{Mailbox, World, lock, ms};
 
 const CONNECT_TIMEOUT: Duration = ms(1500);
@@ -26,6 +27,8 @@ const CONNECT_TIMEOUT: Duration = ms(1500);
 const UPGRADE_INTERVAL: Duration = ms(200);
 /// A pool of this size runs out of sessions.
 const FEW_SESSIONS: usize = 4;
+/// A pool of this size has a place for each wait of a rival.
+const RIVAL_SESSIONS: usize = 100;
 
 /// The ways in which the real drivers differ.
 #[derive(Debug, Clone)]
@@ -43,16 +46,23 @@ pub(super) struct SessionService {
     database: Arc<Mutex<Database>>,
     settings: Settings,
     cleanup: Duration,
+    overtaking: Option<Duration>,
+    shortage: Option<Shortage>,
 }
 
 impl SessionService {
     pub(super) fn new(world: &Arc<World>, plan: &Plan) -> Self {
         let mut options = SessionOptions::default();
-        let shares_sessions = world.chance(85);
+        // The waiters of a driver that shares no sessions only poll, so it promises them no turn.
+        let shares_sessions = plan.standbys.is_some() || world.chance(85);
         options.heartbeat = if plan.is_quiet { ms(1000) } else { world.pick(&[ms(1000), ms(1000), ms(3000)]) };
         options.max_sessions = if shares_sessions && world.chance(25) { FEW_SESSIONS } else { options.max_sessions };
         options.max_waiting = world.pick(&[1, options.max_waiting, options.max_waiting]);
         options.idle = world.pick(&[ms(2000), options.idle]);
+        if let Some(standbys) = &plan.standbys {
+            options.max_waiting = standbys.max_waiting;
+            options.max_sessions = standbys.max_sessions;
+        }
         let settings = Settings {
             options,
             shares_sessions,
@@ -66,6 +76,8 @@ impl SessionService {
             database: Arc::new(Mutex::new(Database::new(world))),
             settings,
             cleanup: plan.cleanup(),
+            overtaking: plan.standbys.as_ref().map(|standbys| standbys.overtaking(plan.cleanup())),
+            shortage: plan.standbys.as_ref().and_then(|standbys| standbys.shortage.clone()),
         }
     }
 
@@ -96,19 +108,23 @@ impl Service for SessionService {
             reaction: ms(2),
             // A statement may take a heartbeat, and a tenth more.
             repair: OPERATION_LIMIT.max(options.heartbeat) * 9 / 8,
+            overtaking: self.overtaking,
             is_overloaded: false,
         }
     }
 
     fn backend(&self, link: Arc<Link>) -> Arc<dyn Backend> {
         link.record_round_trip(Duration::ZERO);
-        let driver = SimulatedDriver {
-            database: self.database.clone(),
-            link,
-            open: Arc::default(),
-            settings: self.settings.clone(),
-        };
-        let sessions = Sessions::new(driver, self.settings.options.clone()).expect("the options are valid");
+        let mut settings = self.settings.clone();
+        if link.is_rival() {
+            settings.options.max_waiting = RIVAL_SESSIONS;
+            settings.options.max_sessions = RIVAL_SESSIONS;
+        }
+        let options = settings.options.clone();
+        let shortage = self.shortage.clone().filter(|_| !link.is_rival());
+        let driver =
+            SimulatedDriver { database: self.database.clone(), link, open: Arc::default(), settings, shortage };
+        let sessions = Sessions::new(driver, options).expect("the options are valid");
         Arc::new(SessionBackend { sessions })
     }
 
@@ -159,6 +175,27 @@ struct SimulatedDriver {
     /// The number of sessions that this process has.
     open: Arc<AtomicUsize>,
     settings: Settings,
+    shortage: Option<Shortage>,
+}
+
+impl SimulatedDriver {
+    fn is_server_full(&self) -> bool {
+        let Some(shortage) = &self.shortage else { return false };
+        let used = lock(&self.database).sessions.values().filter(|connection| !connection.link.is_rival()).count();
+        shortage.time.contains(&self.link.world.now()) && used >= shortage.connections
+    }
+
+    /// Fails, after a round trip, if the server has no connection to spare.
+    async fn check_room(&self) -> Result<()> {
+        if !self.is_server_full() {
+            return Ok(());
+        }
+        Sleep::new(self.link.clock.clone(), self.link.latency * 2).await;
+        let has_session = self.open.load(Relaxed) > 0;
+        self.link.world.record(Some(self.link.process), Event::LoginRefused { has_session });
+        let cause = ConnectionLimit("too many connections".to_owned());
+        Err(Error::unavailable("the server refused the login").with_source(cause).no_effect(true))
+    }
 }
 
 impl fmt::Debug for SimulatedDriver {
@@ -173,6 +210,7 @@ impl Driver for SimulatedDriver {
     fn connect(&self) -> BoxFuture<'_, Result<SimulatedSession>> {
         Box::pin(async {
             self.link.check_accepted().await?;
+            self.check_room().await?;
             let connection = Connection::open(&self.database, &self.link, self.settings.options.heartbeat);
             let session = SimulatedSession {
                 connection,
@@ -273,20 +311,24 @@ impl Session for SimulatedSession {
                 grant_now();
             }
         });
-        let is_granted = tokio::select! {
-                    biased;
-                    is_granted = connection.receive(&reply) => is_granted?,
-                    () = stop.requested() => {
+        let granted = Granted { cookie: id, token: None };
+        tokio::select! {
+            biased;
+            is_granted = connection.receive(&reply) => return Ok(is_granted?.then_some(granted)),
+            () = stop.requested() => {}
+        }
+
         connection.begin("cancel");
-                        connection.send_to_server(move |database| {
-                            if !database.table.remove(|claim| claim.id == id && !claim.is_hold(), Duration::MAX).is_empty() {
-                                cancel();
-                            }
-                        });
-                        connection.receive(&reply).await?
-                    }
-                };
-        Ok(is_granted.then_some(Granted { cookie: id, token: None }))
+        connection.send_to_server(move |database| {
+            if !database.table.remove(|claim| claim.id == id && !claim.is_hold(), Duration::MAX).is_empty() {
+                cancel();
+            }
+        });
+        let is_granted = connection.receive(&reply).await?;
+        if is_granted {
+            connection.link.note(format_args!("the wait of session {} was granted despite its cancel", connection.id));
+        }
+        Ok(is_granted.then_some(granted))
     }
 
     async fn complete_wait(&mut self, request: &LockRequest, granted: Granted<u128>) -> Result<Granted<u128>> {

@@ -201,6 +201,7 @@ impl Service for StoreService {
             recovery: linger + self.cleanup + ms(3000),
             reaction: ms(2),
             repair: self.repair,
+            overtaking: None,
             is_overloaded: self.is_overloaded,
         }
     }

@@ -16,6 +16,7 @@ const GUARANTEES: Guarantees = Guarantees {
     recovery: ms(4000),
     reaction: ms(10),
     repair: ms(1000),
+    overtaking: None,
     is_overloaded: false,
 };
 const SESSIONS: Guarantees = Guarantees { lease: None, loss_notice: ms(2000), ..GUARANTEES };
@@ -212,6 +213,49 @@ fn error_without_a_fault_needs_a_full_pool_a_rejection_or_a_short_timeout() {
     expect(served, &[failed.clone(), event(0, 150, Event::WaitRejected("another message"))]);
     expect(None, &[failed.clone(), event(0, 0, Event::RoundTrip(ms(26)))]);
     expect(served, &[failed, event(0, 0, Event::RoundTrip(ms(25))), event(1, 0, Event::RoundTrip(ms(26)))]);
+}
+
+#[test]
+fn refused_login_fails_a_waiter_only_if_its_process_has_no_session() {
+    let served = Some(Checker::Served);
+    let failed = |limit| call(0, Mode::Exclusive, limit, (2000, 2010), down());
+    let refusal = |process, at, has_session| event(process, at, Event::LoginRefused { has_session });
+    expect(None, &[failed(None), refusal(0, 2005, false)]);
+    expect(served, &[failed(None), refusal(0, 2005, true)]);
+    expect(served, &[failed(None), refusal(1, 2005, false)]);
+    expect(None, &[failed(Some(0)), refusal(0, 1000, true)]);
+    expect(served, &[failed(Some(0)), refusal(0, 900, true)]);
+}
+
+const ORDERED: Guarantees = Guarantees { overtaking: Some(ms(1000)), ..SESSIONS };
+
+#[test]
+fn waiter_is_passed_over_only_for_a_limited_time() {
+    for answer in [Answer::Acquired(None), Answer::Cancelled] {
+        let waiter = call(0, Mode::Exclusive, None, (100, 9000), answer);
+        expect_with(ORDERED, None, &[waiter.clone(), mutex(1, 0, 9000), refused(2, 5000)]);
+        expect_with(ORDERED, None, &[waiter.clone(), mutex(1, 1100, 9000)]);
+        expect_with(ORDERED, Some(Checker::Turns), &[waiter.clone(), mutex(1, 1101, 9000)]);
+        expect_with(SESSIONS, None, &[waiter, mutex(1, 1101, 9000)]);
+    }
+    let next_in_queue = call(1, Mode::Exclusive, None, (5000, 9001), Answer::Acquired(None));
+    expect_with(ORDERED, None, &[call(0, Mode::Exclusive, None, (100, 9000), Answer::Cancelled), next_in_queue]);
+}
+
+#[test]
+fn fault_or_full_server_keeps_a_waiter_out_only_while_it_lasts() {
+    let waiter = call(0, Mode::Exclusive, None, (0, 9000), Answer::Cancelled);
+    let refusal = |process, at| event(process, at, Event::LoginRefused { has_session: true });
+    for (hindrance, last_moment) in [
+        (refusal(0, 2000), 3000),
+        (refusal(0, 8000), 1000),
+        (refusal(2, 500), 1000),
+        (fault(0, Fault::Unreachable, 500, 1000), 5500),
+        (fault(2, Fault::Unreachable, 500, 1000), 1000),
+    ] {
+        expect_with(ORDERED, None, &[waiter.clone(), hindrance.clone(), mutex(1, last_moment, 9000)]);
+        expect_with(ORDERED, Some(Checker::Turns), &[waiter.clone(), hindrance, mutex(1, last_moment + 1, 9000)]);
+    }
 }
 
 #[test]

@@ -6,3 +6,4 @@ mod crowds;
 mod defects;
 mod determinism;
 mod seeds;
+mod standbys;
