@@ -1,11 +1,13 @@
 //! Tests that a busy program gets and keeps its locks, on every backend that has a server.
 //!
-//! A new backend needs one line in `backends!`.
+//! A new backend needs one line in `backends!`, and one in `ordered_backends!` if it promises an order.
 #![cfg(all(target_os = "linux", feature = "redis"))]
 
 mod contended;
 mod crowd;
 mod server;
+mod turns;
+mod whole_service;
 
 use std::time::Duration;
 
@@ -60,6 +62,36 @@ backends! {
     "redis" redis: Server::redis(), 1 s, "lease=3s", Cold;
     "s3" s3: Server::s3(), 2 s, "lease=6s";
     "zookeeper" zookeeper: Server::shared("zookeeper", "directory=/{unique}"), 1 s, "session-timeout=3s", Cold;
+}
+
+/// Defines the test of a whole service for each backend that promises an order. Its URLs have no tuning options.
+macro_rules! ordered_backends {
+    ($($feature:literal $module:ident: $server:expr;)*) => {
+        mod ordered {$(
+            #[cfg(feature = $feature)]
+            mod $module {
+                use crate::{Server, turns};
+
+                #[test]
+                fn each_replica_of_a_service_gets_its_turns_in_real_time() {
+                    if let Some(server) = $server {
+                        turns::each_replica_gets_a_quarter(&server);
+                    }
+                }
+            }
+        )*}
+    };
+}
+
+ordered_backends! {
+    "etcd" etcd: Server::etcd();
+    "memory" memory: Server::memory();
+    "mssql" mssql: Server::mssql();
+    "mysql" mariadb: Server::shared("mariadb", "");
+    "postgres" postgres: Server::shared("postgres", "");
+    "redis" quorum: Server::quorum();
+    "redis" redis: Server::redis();
+    "zookeeper" zookeeper: Server::shared("zookeeper", "directory=/{unique}");
 }
 
 #[cfg(feature = "zookeeper")]

@@ -87,6 +87,11 @@ impl Server {
         Some(Self::new(ports, url, ()))
     }
 
+    #[cfg(feature = "memory")]
+    pub(crate) fn memory() -> Option<Self> {
+        Some(Self::at(format!("memory://{}", unique()), ()))
+    }
+
     #[cfg(feature = "mssql")]
     pub(crate) fn mssql() -> Option<Self> {
         let server = pilotman_testkit_mssql::StandIn::start().unwrap();
