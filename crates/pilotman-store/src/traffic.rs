@@ -170,6 +170,8 @@ impl Record {
 
     /// Returns whether other processes are likely to write.
     pub(crate) fn is_shared(&self) -> bool {
-        !self.queue.is_empty() || self.holds.iter().any(|hold| hold.owner != self.holds[0].owner)
+        // Every replica takes the lock of a job, if only to skip the run.
+        let is_idle_job = self.job.is_some() && self.holds.is_empty();
+        is_idle_job || !self.queue.is_empty() || self.holds.iter().any(|hold| hold.owner != self.holds[0].owner)
     }
 }

@@ -52,6 +52,21 @@ async fn a_new_name_takes_three_requests_and_a_known_one_two() {
 }
 
 #[tokio::test]
+async fn a_replica_sends_no_doomed_write_for_a_job_that_another_has_run() {
+    let store = Memory::default();
+    let [first, second] = [store.locks(), store.locks()].map(|locks| locks.mutex("x").job());
+    let start = std::time::Instant::now();
+    assert!(!first.clone().tick("monday").run(|_| async {}).await.unwrap().is_skipped());
+    // A state that is younger than a round trip counts as fresh.
+    tokio::time::sleep(start.elapsed()).await;
+    assert!(!second.tick("tuesday").run(|_| async {}).await.unwrap().is_skipped());
+    store.server().requests.clear();
+
+    assert!(first.tick("tuesday").run(|_| async {}).await.unwrap().is_skipped());
+    assert_eq!(requests(&store), ["get", "put", "get", "put"]);
+}
+
+#[tokio::test]
 async fn a_write_whose_reply_is_lost_is_found_by_a_read() {
     let store = Memory::default();
     let locks = store.locks();
