@@ -14,6 +14,7 @@ use sqlx::postgres::PgPoolOptions;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 
+use crate::backends::postgres;
 use crate::comparison::Length;
 use crate::figure::{Figure, quantile};
 use crate::{Options, Result};
@@ -29,8 +30,6 @@ const STARTS_PER_SECOND: usize = 400;
 const TIMEOUT: Duration = Duration::from_secs(180);
 /// The size that the page of `pilotman-sqlx` shows.
 const POOL_SIZE: u32 = 4;
-/// The server's own defaults, which the test kit changes.
-const POSTGRES_DEFAULTS: [&str; 4] = ["fsync=on", "full_page_writes=on", "max_connections=100", "shared_buffers=128MB"];
 
 type Report = pilotman::Result<JobOutcome<()>>;
 
@@ -40,12 +39,12 @@ pub(crate) async fn on_redis(options: Options) -> Result<Vec<Figure>> {
 }
 
 pub(crate) async fn on_sessions(options: Options) -> Result<Vec<Figure>> {
-    let server = Postgres::start(&POSTGRES_DEFAULTS)?;
+    let server = Postgres::start(&postgres::DEFAULTS)?;
     measure(options, async || Ok(Locks::connect(&server.url()).await?)).await
 }
 
 pub(crate) async fn on_sqlx(options: Options) -> Result<Vec<Figure>> {
-    let server = Postgres::start(&POSTGRES_DEFAULTS)?;
+    let server = Postgres::start(&postgres::DEFAULTS)?;
     let connect = async || {
         let pool = PgPoolOptions::new().max_connections(POOL_SIZE).connect(&server.url()).await?;
         Ok(Locks::builder().use_backend(table_backend(pool)).build()?)

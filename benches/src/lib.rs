@@ -13,6 +13,7 @@ mod distance;
 mod figure;
 mod jobs;
 mod network;
+mod replicas;
 mod rows;
 mod scale;
 mod service;

@@ -7,6 +7,7 @@ use crate::backends::redis::NO_TOKENS;
 use crate::backends::{azure, etcd, kubernetes, local, mariadb, mongodb, postgres, redis, s3, zookeeper};
 use crate::figure::Figure;
 use crate::network::FAR;
+use crate::replicas::{self, Leader};
 use crate::workload::Workload::{Contention, Pair, Tasks};
 use crate::{Options, Result, burst, counts, distance, jobs, scale, service};
 
@@ -69,6 +70,8 @@ const ROWS: &[Row] = &[
     row("jobs-redis", REDIS, |o| Box::pin(jobs::on_redis(o))),
     row("jobs-postgres", POSTGRES, |o| Box::pin(jobs::on_sessions(o))),
     row("jobs-sqlx", POSTGRES, |o| Box::pin(jobs::on_sqlx(o))),
+    row("replicas-postgres-standing", POSTGRES, |o| Box::pin(replicas::on_postgres(o, Leader::Outsider))),
+    row("replicas-postgres-leading", POSTGRES, |o| Box::pin(replicas::on_postgres(o, Leader::Replica))),
     Row { tools: counts::TOOLS, ..row("counts-redis-one", REDIS, |o| Box::pin(counts::on_redis(o, 1))) },
     Row { tools: counts::TOOLS, ..row("counts-redis-many", REDIS, |o| Box::pin(counts::on_redis(o, 64))) },
     row("contention-file", None, |o| Box::pin(local::file(o, Contention(16)))),

@@ -10,6 +10,10 @@ use crate::workload::Workload::Pair;
 use crate::workload::{Client, Workload};
 use crate::{Options, Result};
 
+/// The server's own defaults, which the test kit changes.
+pub(crate) const DEFAULTS: [&str; 4] =
+    ["fsync=on", "full_page_writes=on", "max_connections=100", "shared_buffers=128MB"];
+
 pub(crate) fn start() -> Result<Postgres> {
     Ok(Postgres::start(&["max_connections=200"])?)
 }
@@ -19,7 +23,7 @@ pub(crate) fn url_at(server: &Postgres, port: u16) -> String {
     server.url().replace(&format!(":{}/", server.port()), &format!(":{port}/"))
 }
 
-async fn connect(url: &str) -> Result<tokio_postgres::Client> {
+pub(crate) async fn connect(url: &str) -> Result<tokio_postgres::Client> {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
     tokio::spawn(connection);
     Ok(client)
