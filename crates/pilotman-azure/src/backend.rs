@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use pilotman_core::backend::{
     Attempt, AttemptId, Backend, BoxFuture, DirectBackend, Environment, Finding, Grant, Holder, Holding, Identity,
-    Inspection, Leftover, ListedJob, LocalBackend, NewRecord, Outcome, Page, Prepared, Record, RecordKey, RecordStore,
-    RecordVersion, Released, Renewal, Spec, Watch,
+    Inspection, Leftover, ListedJob, LocalBackend, NewRecord, Outcome, Page, Prepared, Record, RecordKey, RecordKind,
+    RecordStore, RecordVersion, Released, Renewal, Spec, Watch,
 };
 use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Primitive, Result, Target, Votes};
 use pilotman_store::StoreBackend;
@@ -141,5 +141,6 @@ impl RecordStore for AzureBackend {
         fn changed<'a>(key: &'a RecordKey, seen: Option<RecordVersion>) -> Reply<'a, ()>;
         fn list_jobs() -> Reply<'_, Vec<ListedJob>>;
         fn read_limit() -> Option<usize>;
+        fn inspect_mutex<'a>(mutex: &'a Target, kind: RecordKind) -> Option<Reply<'a, Inspection>>;
     }
 }
