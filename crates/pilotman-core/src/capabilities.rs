@@ -73,7 +73,7 @@ pub struct Capabilities {
     /// A waiting writer keeps new readers out.
     pub writer_preference: bool,
     /// Waiters in different processes get the lock in arrival order. On database sessions, that holds while a process
-    /// waits for at most `max-waiting` names.
+    /// waits for at most `max-waiting` names, and keeps few locks that it has waited for.
     pub fifo: bool,
     /// When the backend issues fencing tokens.
     pub fencing: Fencing,

@@ -241,6 +241,10 @@ impl Session for MySqlSession {
     }
 
     fn terminate(&self) -> BoxFuture<'static, bool> {
+        if self.has_left_full_server {
+            // Further logins would be refused too. The session has no holds, and its idle timeout takes back a grant.
+            return Box::pin(async { false });
+        }
         Box::pin(control::end_session(self.connector.clone(), self.server.clone(), self.identity.clone()))
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row, Statement};
 use pilotman_core::{Error, Result};
-use pilotman_session::{CachedStatement, Stop, hex};
+use pilotman_session::{CachedStatement, ConnectionLimit, Stop, hex};
 
 use crate::connect::{Connector, Identity, Server, TokenHistory};
 use crate::control::{self, ControlConnection};
@@ -23,6 +23,8 @@ pub(crate) struct MySqlSession {
     pub(crate) identity: Identity,
     /// Whether the session is unusable, for example because it is unknown which locks it holds.
     pub(crate) is_lost: bool,
+    /// Whether a wait had to end with its session, because the server had no connection left to cancel it.
+    pub(crate) has_left_full_server: bool,
     /// Whether this session has created a fencing token.
     has_issued_token: bool,
     /// One statement for each [`LockStatement`].
@@ -68,6 +70,7 @@ impl MySqlSession {
             conn,
             identity,
             is_lost: false,
+            has_left_full_server: false,
             has_issued_token: false,
             statements: Default::default(),
         })
@@ -197,7 +200,10 @@ impl MySqlSession {
                         (answer, true)
                     }
                     // Without a second connection, end the wait by closing the waiting connection.
-                    Err(error) => (Err(mysql_async::Error::Other(error.to_string().into())), false),
+                    Err(error) => {
+                        self.has_left_full_server = ConnectionLimit::is_cause_of(&error);
+                        (Err(mysql_async::Error::Other(error.to_string().into())), false)
+                    }
                 },
             }
         };

@@ -8,6 +8,7 @@ use pilotman_core::{Error, Locks, Primitive};
 use pilotman_mysql::{MySql, MySqlBackend, SessionOptions, TlsMode};
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
+use pilotman_testkit::wait::within;
 
 use crate::common::{
     SqlSession, TIMEOUT, is_timeout, locks, locks_with, mariadb, options, server_ports, unique, until, with_timeout,
@@ -327,4 +328,41 @@ async fn wait_outlasts_a_slow_query_on_the_only_connection() {
     let (inspection, guard) = tokio::join!(locks.inspect("other", Primitive::Mutex), acquire);
     assert_eq!(inspection.unwrap().holders.len(), 1);
     guard.unwrap().release().await.unwrap();
+}
+
+/// A full server has no connection for `KILL QUERY`, so each displacement costs a session.
+#[ignore = "long: the displacements are paced"]
+#[tokio::test(flavor = "multi_thread")]
+async fn standby_on_a_full_server_gets_turns_with_few_refused_logins_in_real_time() {
+    let server = Server::start(Flavour::MariaDb, &[]).unwrap();
+    let port = server.port();
+    let mut admin = SqlSession::admin(port).await;
+    admin.value("CREATE USER few@'127.0.0.1' IDENTIFIED BY 'pw' WITH MAX_USER_CONNECTIONS 5").await;
+    let replica = locks_with(MySql::host(format!("127.0.0.1:{port}")).unwrap().user("few").password("pw"));
+    let began = Instant::now();
+
+    let mut tasks = tokio::task::JoinSet::new();
+    for nth in 0..10 {
+        admin.value(&format!("DO GET_LOCK('standby-{nth}',0)")).await;
+        let mutex = replica.mutex(format!("standby-{nth}"));
+        tasks.spawn(async move { drop(mutex.acquire().await.unwrap()) });
+    }
+    let take_turns = async |locks: Locks, turns: usize| {
+        for _ in 0..turns {
+            let guard = locks.mutex("busy").acquire().await.unwrap();
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            guard.release().await.unwrap();
+        }
+    };
+    tasks.spawn(take_turns(locks(port), usize::MAX));
+    tasks.spawn(take_turns(locks(port), usize::MAX));
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    within("the replica has its turns", Duration::from_secs(300), take_turns(replica, 5)).await;
+
+    assert!(tasks.try_join_next().is_none(), "a standby or a rival has ended");
+    let sql = "SELECT VARIABLE_VALUE FROM information_schema.GLOBAL_STATUS WHERE VARIABLE_NAME='ABORTED_CONNECTS'";
+    let refused = admin.number(sql).await;
+    // The pool asks once a second. Displacements and the checks of the waits ask less often.
+    let seconds = began.elapsed().as_secs();
+    assert!((1..=3 * seconds).contains(&refused), "{refused} refused logins in {seconds} s");
 }

@@ -5,7 +5,7 @@ mod tests;
 
 use pilotman_core::clock::Time;
 
-use crate::pool::limits::EXTRA_SESSIONS_FOR_HOLDS;
+use crate::pool::limits::{EXTRA_SESSIONS_FOR_HOLDS, SMALL_POOL};
 
 /// What a caller needs a session for.
 #[derive(Debug, Clone, Copy)]
@@ -157,8 +157,9 @@ impl Snapshot {
     pub(crate) fn place_count(&self, waiters: usize) -> usize {
         let holding = self.count(|session| session.has_holds);
         let free = self.session_limit().saturating_sub(holding);
-        // Polls and other calls need one session. Only a user's own `max_sessions` can leave them none.
-        let may_take_all = self.server_limit.is_none() && (waiters <= free || self.max_sessions == 1);
+        // Polls and other calls need one session, unless the user has made the pool too small to spare it.
+        let is_small = self.server_limit.is_none() && self.max_sessions <= SMALL_POOL;
+        let may_take_all = is_small && (waiters <= free || self.max_sessions == 1);
         let spare = usize::from(holding == 0 && !may_take_all);
         free.saturating_sub(spare).min(self.max_waiting)
     }

@@ -32,8 +32,10 @@ pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) const FIRST_STAY: Duration = Duration::from_millis(250);
 /// The factor from one stay to the next. It is large because each displacement cancels a statement on the server.
 pub(crate) const STAY_GROWTH: u32 = 4;
-/// A waiter with such a stay is probably a standby. Only in the rotating place may it keep others out for that long.
-pub(crate) const STANDBY_STAY: Duration = Duration::from_secs(120);
+/// A waiter with a longer stay is probably a standby. Only in the rotating place may it keep shorter waits out.
+pub(crate) const LONG_SAFE_STAY: Duration = Duration::from_secs(120);
+/// The same for every other such place, because standbys take many minutes to outgrow [`LONG_SAFE_STAY`].
+pub(crate) const SHORT_SAFE_STAY: Duration = Duration::from_secs(5);
 /// How long a wait counts as new. It can outwait a first stay, but a burst of standbys is soon out of the way.
 pub(crate) const NEW_WAIT_AGE: Duration = FIRST_STAY.saturating_mul(2);
 /// How long places stay free for new waits once all waiters fit. Otherwise a standby would take the place of a busy
@@ -42,6 +44,8 @@ pub(crate) const CROWD_MEMORY: Duration = Duration::from_secs(5);
 /// How many sessions waits and holds may have beyond `max_waiting`. A lock stays on the session that has waited for it,
 /// so each grant would add a session. Past this bound, a grant moves to a shared session, unless its lock is busy.
 pub(crate) const EXTRA_SESSIONS_FOR_HOLDS: usize = 3;
+/// Up to this `max_sessions`, waits that fit may take every session. A spare one would cost them much of their order.
+pub(crate) const SMALL_POOL: usize = 4;
 /// How many busy locks the pool remembers. Forgetting one costs it only a turn.
 pub(crate) const MAX_BUSY_LOCKS: usize = 256;
 
@@ -72,6 +76,9 @@ pub(crate) const QUEUED_LOGIN_AFTER: Duration = Duration::from_millis(500);
 pub(crate) const QUEUED_LOGIN_PINGS: usize = 3;
 /// How long the pool doesn't try to grow after a refused login. Each refusal costs the server work and a line of log.
 pub(crate) const LOGIN_PAUSE: Duration = Duration::from_secs(1);
+/// The pause after a displacement that has cost a session. The server needs about a second to free its connection, and
+/// the pool another to ask for it.
+pub(crate) const DISPLACEMENT_PAUSE: Duration = Duration::from_secs(2);
 /// How long a shortage lasts after a refused login. A server that was full is likely to be full again soon.
 pub(crate) const SHORTAGE_DURATION: Duration = Duration::from_secs(30);
 /// How long a session stays idle during a shortage. Other clients need its connection.

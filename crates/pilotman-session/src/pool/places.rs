@@ -17,7 +17,7 @@ use std::time::Duration;
 use pilotman_core::clock::Time;
 use tokio::sync::watch;
 
-use crate::pool::limits::{CROWD_MEMORY, FIRST_STAY, NEW_WAIT_AGE, STANDBY_STAY, STAY_GROWTH};
+use crate::pool::limits::{CROWD_MEMORY, FIRST_STAY, LONG_SAFE_STAY, NEW_WAIT_AGE, SHORT_SAFE_STAY, STAY_GROWTH};
 
 pub(crate) type WaiterId = u64;
 
@@ -26,8 +26,9 @@ pub(crate) type WaiterId = u64;
 enum Role {
     /// Only waits that have just begun. Most of those end soon, and shouldn't have to displace a standby first.
     New,
-    /// The waiter with the shortest stay, so that a wait of some seconds gets ahead of the standbys.
-    Shortest,
+    /// The waiter with the shortest stay, so that a wait of some seconds gets ahead of the standbys. A stay of more than
+    /// `safe_stay` is cut short for a shorter one.
+    Shortest { safe_stay: Duration },
     /// All waiters in turn, each for its whole stay. This place alone ensures that nobody starves.
     Rotating,
 }
@@ -37,7 +38,8 @@ impl Role {
         match place {
             0 => Self::Rotating,
             _ if place % 2 == 1 => Self::New,
-            _ => Self::Shortest,
+            _ if place % 4 == 2 => Self::Shortest { safe_stay: LONG_SAFE_STAY },
+            _ => Self::Shortest { safe_stay: SHORT_SAFE_STAY },
         }
     }
 }
@@ -188,7 +190,7 @@ impl Places {
                 let mut from_new = self.line_by_stay.range((FIRST_STAY, now.before(NEW_WAIT_AGE), 0)..);
                 from_new.next().filter(|(stay, ..)| *stay == FIRST_STAY)
             }
-            Role::Shortest => shortest,
+            Role::Shortest { .. } => shortest,
             Role::Rotating if now < self.pause_ends => shortest.filter(|(stay, ..)| *stay < self.pause_length),
             Role::Rotating => return first_in_line,
         };
@@ -201,8 +203,8 @@ impl Places {
         let used = occupant.used_stay(now);
         match role {
             Role::New => used >= FIRST_STAY,
-            Role::Shortest if occupant.stay >= STANDBY_STAY => used >= occupant.stay.min(next.stay),
-            Role::Shortest | Role::Rotating => used >= occupant.stay,
+            Role::Shortest { safe_stay } if occupant.stay > safe_stay => used >= occupant.stay.min(next.stay),
+            Role::Shortest { .. } | Role::Rotating => used >= occupant.stay,
         }
     }
 
@@ -214,6 +216,12 @@ impl Places {
         if came_by_rotation && stay > FIRST_STAY {
             self.pause_length = stay;
             self.pause_ends = now.after(stay);
+        }
+
+        // A standby may have had a place for new waits for long. It needn't repeat the short stays ahead of others.
+        let waiter = self.waiter(id);
+        while role == Role::New && waiter.stay * STAY_GROWTH <= waiter.used_stay(now).min(LONG_SAFE_STAY) {
+            waiter.stay *= STAY_GROWTH;
         }
         self.enter_line(id, now);
     }

@@ -32,9 +32,9 @@ pub(crate) struct Pool<D: Driver> {
     pub(crate) environment: EnvironmentCell,
     pub(crate) registry: Arc<Registry<D::Session>>,
     places: Mutex<Places>,
-    /// Held while a displaced wait leaves the server's queue. Cancelling one can take an extra connection, so they leave
-    /// one at a time.
-    pub(crate) displacing: tokio::sync::Mutex<()>,
+    /// When the next displaced wait may leave the server's queue. Locked while one does, because cancelling a wait can
+    /// take an extra connection.
+    pub(crate) next_displacement: tokio::sync::Mutex<Time>,
     /// The locks that a rival took when their grants were moved, oldest first.
     busy_locks: Mutex<VecDeque<Key<D::Session>>>,
     /// Each caller that waits for a lock has a clone.
@@ -54,7 +54,7 @@ impl<D: Driver> Pool<D> {
     pub(crate) fn new(driver: D, options: SessionOptions) -> Self {
         Self {
             places: Mutex::default(),
-            displacing: tokio::sync::Mutex::default(),
+            next_displacement: tokio::sync::Mutex::default(),
             busy_locks: Mutex::default(),
             waiters: Arc::new(()),
             visit_turns: VisitTurns::new(),

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use pilotman_core::Result;
+use pilotman_core::clock::{Clock, Sleep, Time};
 use tokio::sync::{MutexGuard, watch};
 
 use crate::driver::Driver;
@@ -60,11 +61,18 @@ impl<'a, D: Driver> Ticket<'a, D> {
     }
 
     /// Begins the waiter's stay, and completes when it must leave the server's queue. Keep the guard until it has left.
-    pub(crate) async fn stay(&mut self) -> MutexGuard<'a, ()> {
-        self.pool.places().set_queued_at(self.id, Some(self.pool.environment.now()));
-        // This can't fail, because the sender lives as long as the ticket.
-        let _ = self.has_place.wait_for(|has_place| !has_place).await;
-        self.pool.displacing.lock().await
+    pub(crate) async fn stay(&mut self, clock: &Arc<dyn Clock>) -> MutexGuard<'a, Time> {
+        self.pool.places().set_queued_at(self.id, Some(clock.now()));
+        loop {
+            // This can't fail, because the sender lives as long as the ticket.
+            let _ = self.has_place.wait_for(|has_place| !has_place).await;
+            let next_displacement = self.pool.next_displacement.lock().await;
+            Sleep::until(clock.clone(), *next_displacement).await;
+            // The waiter may have got another place meanwhile.
+            if !*self.has_place.borrow() {
+                return next_displacement;
+            }
+        }
     }
 
     /// Records that the wait on the server has ended.

@@ -8,7 +8,7 @@ use pilotman_core::backend::{Attempt, Grant, Outcome, next_pause};
 use pilotman_core::{ErrorKind, Result};
 
 use crate::driver::{Attempted, Driver, Session};
-use crate::pool::limits::{MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};
+use crate::pool::limits::{DISPLACEMENT_PAUSE, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};
 use crate::pool::session_handle::{Command, Waited};
 use crate::pool::sessions::{Sessions, is_session_failure, timeout_error};
 use crate::pool::state::{CookieOf, HandleOf, RequestOf};
@@ -169,36 +169,36 @@ impl<D: Driver> Sessions<D> {
         ticket: &mut Ticket<'_, D>,
     ) -> Result<Waited<CookieOf<D>>> {
         let id = attempt.id;
+        let environment = self.0.environment.get()?;
         let send = |reply| _ = handle.send(Command::Wait { id, request: request.clone(), reply });
         let mut reply = pin!(self.send_attempt(handle, attempt, send));
-        let (reply, is_displaced) = tokio::select! {
+        let (reply, next_displacement) = tokio::select! {
             biased;
-            reply = &mut reply => (reply, false),
-            _leaving = ticket.stay() => {
+            reply = &mut reply => (reply, None),
+            next_displacement = ticket.stay(&environment.clock) => {
                 // The server may grant the lock before it learns of this, so only the reply says how the wait ended.
                 handle.send(Command::Displace { id });
-                (reply.await, true)
+                (reply.await, Some(next_displacement))
             }
         };
         ticket.end_stay();
 
-        let waited = match reply {
-            Some(Ok(Waited::Granted(granted))) => return Ok(Waited::Granted(granted)),
-            Some(Ok(Waited::Stopped)) if !is_displaced => Err(session_ended_error()),
-            reply => reply.unwrap_or_else(|| Err(session_ended_error())),
+        let waited = match (reply.unwrap_or_else(|| Err(session_ended_error())), next_displacement) {
+            (Ok(Waited::Granted(granted)), _) => return Ok(Waited::Granted(granted)),
+            (Ok(Waited::Stopped), None) => Err(session_ended_error()),
+            // A driver that can't cancel a wait, as on a full server, ends its session. Replacing that takes a login.
+            (Err(error), Some(mut next_displacement)) if handle.is_over() => {
+                tracing::debug!(%error, "a displaced wait has ended its session");
+                *next_displacement = environment.clock.now().after(DISPLACEMENT_PAUSE);
+                Ok(Waited::Stopped)
+            }
+            (waited, _) => waited,
         };
         self.0.registry.attempts().remove(&id);
         if !matches!(waited, Ok(Waited::Stopped)) {
-            self.0.environment.get()?.events.request_failed(id);
+            environment.events.request_failed(id);
         }
-        match waited {
-            // A driver that can't cancel a wait ends its session instead.
-            Err(error) if is_displaced && handle.is_over() => {
-                tracing::debug!(%error, "a displaced wait has ended its session");
-                Ok(Waited::Stopped)
-            }
-            waited => waited,
-        }
+        waited
     }
 
     fn should_move_grant(&self, winner: &HandleOf<D>, request: &RequestOf<D>) -> bool {
@@ -222,10 +222,11 @@ impl<D: Driver> Sessions<D> {
         match self.try_announced(&shared, attempt, request).await {
             Some(Ok(Attempted::Granted(granted))) => Ok(Some(self.grant(&shared, granted))),
             Some(Err(error)) if !is_session_failure(&error, &shared) => Err(error),
-            _ => {
+            Some(Ok(Attempted::Contended)) => {
                 self.0.note_busy(request);
                 Ok(None)
             }
+            Some(Ok(Attempted::Elsewhere) | Err(_)) | None => Ok(None),
         }
     }
 }

@@ -111,6 +111,8 @@ fn places_leave_a_session_for_polls() {
     assert_eq!(pool(&[]).place_count(100), 6);
     assert_eq!([3, 4].map(|waiters| full_pool(&[idle(); 3]).place_count(waiters)), [3, 2]);
     assert_eq!(full_pool(&[holding(), idle(), idle()]).place_count(4), 2);
+    assert_eq!(full_pool(&[idle(); 4]).place_count(4), 4);
+    assert_eq!(full_pool(&[idle(); 5]).place_count(5), 4);
     assert_eq!(full_pool(&[idle()]).place_count(2), 1);
     assert_eq!(Snapshot { server_limit: Some(1), ..pool(&[idle()]) }.place_count(1), 0);
 }

@@ -136,6 +136,18 @@ fn many_slow_locks_get_ahead_of_old_standbys() {
 }
 
 #[test]
+fn several_busy_locks_get_ahead_of_young_standbys() {
+    for minutes in 1..10 {
+        let mut process = Process::with_places(6);
+        process.add_standbys(20);
+        process.run(minutes * MINUTE);
+        process.add(6, 2 * SECOND);
+        process.run(20 * SECOND);
+        assert!(process.fewest_grants() > 0, "after {minutes} minutes");
+    }
+}
+
+#[test]
 fn oldest_waiter_is_served_among_standbys_and_endless_new_waits() {
     for count in 1..=6 {
         let mut process = Process::with_places(count);
