@@ -37,7 +37,7 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "a wait is refused because of its process's previous wait, which is still leaving the server",
         checker: Checker::Contention,
-        seeds: &[158_820, 163_450, 171_678, 191_538],
+        seeds: &[163_450, 171_678, 191_538, 2_002_910],
     },
     KnownFailure {
         cause: "an attempt is refused because of a grant that another caller in its process never takes",

@@ -105,4 +105,8 @@ fn seeds_that_found_faults_pass() {
     assert_clean([47, 107, 1047].map(Run::new));
     // Its last write was sent into the outage, and timed out when the server was back.
     assert_clean([Run::new(7927)]);
+    // The only place was reserved for new waits for ever longer times, so an older wait starved.
+    assert_clean([Run::new(419)]);
+    // A place stayed vacant for 5 s after a full server had room again.
+    assert_clean([2769, 4419].map(Run::new));
 }
