@@ -31,6 +31,8 @@ async fn assert_still_works(server: &StandIn, client: &Locks, other_client: &Loc
         let guard = loop {
             let acquired = tokio::time::timeout(TIMEOUT, client.mutex(&name).acquire()).await;
             let guard = acquired.unwrap_or_else(|_| panic!("{name}: {:?}", server.locks())).unwrap();
+            // If a probe has won the lock, the client's own wait may still be leaving the queue.
+            until("no wait is left", || !has_holders_and_waiters(server, &name, 1, 1)).await;
             if has_holders_and_waiters(server, &name, 1, 0) {
                 break guard;
             }
