@@ -249,7 +249,7 @@ impl Program {
                 () = self.sleep(hold - self.world.up_to(hold / 4)) => {}
             }
         };
-        self.acquire_and_work(&self.locks.lock(&format!("busy-{index}"), primitive), mode, limit, work).await;
+        self.acquire_and_work(&self.locks.lock(format!("busy-{index}"), primitive), mode, limit, work).await;
     }
 }
 
