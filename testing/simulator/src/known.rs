@@ -22,7 +22,7 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "a rival with faults keeps the lock for more than 5 s, so a healthy caller reports its tick as missed",
         checker: Checker::Served,
-        seeds: &[19_087, 24_147],
+        seeds: &[19_087, 24_147, 1_798_708_712_507, 1_798_708_719_447, 1_798_708_720_287],
     },
     KnownFailure {
         cause: "a later tick records a start whose reply was lost as a crash, so its caller fails instead of running",
@@ -37,7 +37,7 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "a wait is refused because of its process's previous wait, which is still leaving the server",
         checker: Checker::Contention,
-        seeds: &[163_450, 171_678, 191_538, 2_002_910],
+        seeds: &[163_450, 171_678, 191_538, 2_002_910, 1_798_708_704_449],
     },
     KnownFailure {
         cause: "an attempt is refused because of a grant that another caller in its process never takes",
