@@ -103,7 +103,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     fs::create_dir_all(target.join("bench")).context("cannot create target/bench")?;
     figures.write(&target.join("bench/figures.json"))?;
     if options.record {
-        Figures::read(&figures_path())?.updated_with(&figures)?.write(&figures_path())?;
+        Figures::read(&figures_path())?.updated_with(&figures).write(&figures_path())?;
     }
     if options.check {
         for row in &figures.rows {

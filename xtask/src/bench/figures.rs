@@ -1,9 +1,10 @@
 //! The figures that the benchmark program prints, and the file that records them.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
 pub(super) const PILOTMAN: &str = "pilotman";
@@ -23,6 +24,9 @@ pub(super) struct Figures {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Row {
     pub(super) name: String,
+    /// Where the row was measured, if not on [`Figures::machine`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) machine: Option<String>,
     /// Why the row didn't run.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) skipped: Option<String>,
@@ -116,16 +120,32 @@ impl Figures {
         self.rows.iter().find(|row| row.name == name)
     }
 
-    /// Replaces the rows that `new` has measured. The others stay, if they come from the same machine.
-    pub(super) fn updated_with(mut self, new: &Self) -> Result<Self> {
+    /// Replaces the rows that `new` has measured. If others stay, a row from another machine names that machine.
+    pub(super) fn updated_with(mut self, new: &Self) -> Self {
         let measured = || new.rows.iter().filter(|row| row.skipped.is_none());
         self.rows.retain(|old| measured().all(|row| row.name != old.name));
-        if let Some(old) = self.rows.first().filter(|_| self.machine != new.machine) {
-            bail!("{} was recorded on another machine; record all rows, with all servers installed", old.name);
+        if self.rows.is_empty() {
+            self.machine.clone_from(&new.machine);
         }
-        self.rows.extend(measured().cloned());
+        let machine = (self.machine != new.machine).then_some(&new.machine);
+        self.rows.extend(measured().map(|row| Row { machine: machine.cloned(), ..row.clone() }));
         self.rows.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(Self { machine: new.machine.clone(), rows: self.rows })
+        self
+    }
+
+    /// Returns the sentences that say where the rows were measured.
+    pub(super) fn describe_machines(&self) -> String {
+        let mut others: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        for row in &self.rows {
+            if let Some(machine) = &row.machine {
+                others.entry(machine).or_default().push(format!("`{}`", row.name));
+            }
+        }
+        let mut text = format!("Measured under {}, which also ran the servers.\n", self.machine);
+        for (machine, rows) in others {
+            text += &format!("These rows were measured under {machine}: {}.\n", rows.join(", "));
+        }
+        text
     }
 }
 
@@ -135,17 +155,21 @@ mod tests {
     use crate::bench::tests::{pair, row, skipped};
 
     #[test]
-    fn recording_replaces_only_the_measured_rows_of_one_machine() {
+    fn recording_replaces_only_the_measured_rows_and_keeps_their_machines() {
         let command = || row("command time", "µs", "flock", 1.0, 1.0);
         let figures = |machine: &str, rows| Figures { machine: machine.to_owned(), rows };
         let file = tempfile::NamedTempFile::new().unwrap();
         figures("a", vec![command(), pair(3.0)]).write(file.path()).unwrap();
         let update = |machine, rows| Figures::read(file.path()).unwrap().updated_with(&figures(machine, rows));
 
-        let updated = update("a", vec![pair(2.0), skipped("command")]).unwrap();
+        let updated = update("a", vec![pair(2.0), skipped("command")]);
         let ratios: Vec<_> = updated.rows.iter().map(|row| row.figures[0].sides[1].ratio.unwrap().0).collect();
         assert_eq!(ratios, [1.0, 2.0]);
-        assert!(update("b", vec![pair(2.0)]).is_err());
-        assert_eq!(update("b", vec![pair(2.0), command()]).unwrap().machine, "b");
+        assert_eq!(updated.describe_machines(), "Measured under a, which also ran the servers.\n");
+        assert_eq!(
+            update("b", vec![pair(2.0)]).describe_machines(),
+            "Measured under a, which also ran the servers.\nThese rows were measured under b: `pair-file`.\n"
+        );
+        assert_eq!(update("b", vec![pair(2.0), command()]).machine, "b");
     }
 }

@@ -21,7 +21,7 @@ pub(super) fn block(name: &str, budgets: &Budgets, figures: &Figures) -> Result<
         found.with_context(|| format!("{} is not recorded: run `cargo xtask bench --record`", budget.figure))
     };
     match (name, budgets.0.get(name)) {
-        ("machine", _) => Ok(format!("Measured under {}, which also ran the servers.\n", figures.machine)),
+        ("machine", _) => Ok(figures.describe_machines()),
         ("headlines", _) => {
             let rows = main_rows::all(figures)?.into_iter().filter(|row| row.is_headline);
             let lines = rows.map(|row| [row.label.to_owned(), row.ours, row.theirs, row.verdict.to_string()]);
