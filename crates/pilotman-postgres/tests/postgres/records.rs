@@ -69,6 +69,7 @@ async fn leader_keeps_up_with_sixty_calls_a_second_in_real_time() {
 }
 
 /// Makes bursts of calls until a new client has opened `expected` sessions, and checks that it opens no more.
+#[allow(clippy::future_not_send, reason = "it runs on the thread of its test")]
 async fn assert_sessions(server: &Server, expected: usize, call: impl AsyncFn(&Locks)) {
     let proxy = distant(server);
     let follower = locks(options_for_port(proxy.port()));
