@@ -165,14 +165,15 @@ impl Places {
         removed
     }
 
-    /// Returns a place, and a waiter that may have it. Vacant places come first, and the oldest occupant of a role next.
+    /// Returns a place, and a waiter that may have it. Within a role, vacant places come first, then old occupants.
     fn next_change(&self, is_crowded: bool, now: Time) -> Option<(usize, WaiterId)> {
         let changes = self.occupants.iter().enumerate().filter_map(|(place, occupant)| {
             let role = Role::of(place);
             let next = self.next_for(role, now)?;
             let is_available =
                 occupant.is_none_or(|occupant| is_crowded && self.may_displace(next, occupant, role, now));
-            let order = (occupant.is_some(), role, *occupant);
+            // A new wait displaces a standby rather than take a vacant place that the standbys will soon want back.
+            let order = (role != Role::New, occupant.is_some(), role, *occupant);
             is_available.then_some((order, place, next))
         });
         changes.min().map(|(_, place, next)| (place, next))

@@ -107,6 +107,18 @@ fn standbys_cost_a_busy_lock_no_turn() {
 }
 
 #[test]
+fn long_wait_keeps_its_place_whenever_it_begins() {
+    for seconds in 1..30 {
+        let mut process = Process::with_places(6);
+        process.add_standbys(40);
+        process.run(seconds * SECOND);
+        process.add(1, 20 * SECOND);
+        process.run(40 * SECOND);
+        assert_eq!(process.fewest_grants(), 2, "after {seconds} s");
+    }
+}
+
+#[test]
 fn busy_lock_does_not_displace_a_standby_at_each_turn() {
     let mut process = Process::with_places(6);
     process.add_standbys(6);
