@@ -11,6 +11,9 @@ pub use password::explain_refusal;
 
 pub use crate::calls::slots::{SlotPermit, Slots};
 pub use crate::error::spell_duration;
-pub use crate::primitives::{Acquisition, JobClaim, LoopRetries, is_job_record_needed};
+pub use crate::primitives::{
+    Acquisition, JobClaim, JobNotice, LoopRetries, MissCause, Refusal, RunEnd, StartOutcome, WorkEnd,
+    is_job_record_needed,
+};
 #[cfg(feature = "schedule")]
-pub use crate::primitives::{Scheduler, SchedulerStep};
+pub use crate::primitives::{NoRun, Scheduler, SchedulerStep};

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use pilotman::unstable::JobNotice;
 use pilotman::{Error, LastRun};
 use serde_json::{Value, json};
 
-use super::{millis, printable};
+use super::{escape, millis, printable};
 use crate::args::Verbosity;
 use crate::duration::format_duration;
 use crate::records::run_json;
@@ -33,8 +34,11 @@ pub(crate) enum CronEvent<'a> {
         tick: &'a str,
         error: &'a Error,
     },
-    /// News that needs no action, such as the end of an outage.
-    Info(&'a str),
+    /// What the library has to say about a job, such as the beginning or the end of an outage.
+    Notice {
+        job: &'a str,
+        notice: &'a JobNotice,
+    },
     /// No further run starts.
     Stopping {
         running: usize,
@@ -52,7 +56,10 @@ impl CronEvent<'_> {
             }
             Self::Skipped(run) => ("skipped", run_json(run)),
             Self::Missed { tick, error } => ("missed", json!({ "tick": tick, "message": error.to_string() })),
-            Self::Info(message) => ("info", json!({ "message": message })),
+            Self::Notice { job, notice } => {
+                let event = if notice.is_warning() { "warning" } else { "info" };
+                (event, json!({ "message": describe_notice(job, notice) }))
+            }
             Self::Stopping { running } => ("stopping", json!({ "running": running })),
         }
     }
@@ -60,6 +67,7 @@ impl CronEvent<'_> {
     pub(super) fn message(&self, name: &str, verbosity: Verbosity) -> Option<String> {
         let is_shown = match self {
             Self::Ended { status: 1.., .. } | Self::Missed { .. } => true,
+            Self::Notice { notice, .. } if notice.is_warning() => true,
             Self::Skipped(_) => verbosity.verbose,
             _ => !verbosity.quiet,
         };
@@ -76,13 +84,18 @@ impl CronEvent<'_> {
             }
             Self::Skipped(run) => format!("skipped '{name}': {}", printable(&run.to_string())),
             Self::Missed { error, .. } => error.to_string(),
-            Self::Info(message) => (*message).to_owned(),
+            Self::Notice { job, notice } => describe_notice(job, notice),
             Self::Stopping { running: 0 } => "stopping".to_owned(),
             Self::Stopping { running } => {
                 format!("stopping; waiting for {} to finish (a second signal is passed on)", count_jobs(*running))
             }
         }
     }
+}
+
+fn describe_notice(job: &str, notice: &JobNotice) -> String {
+    let error = notice.error().map(|error| format!(": {error}")).unwrap_or_default();
+    escape(&format!("'{}': {notice}{error}", printable(job)))
 }
 
 fn count_jobs(count: usize) -> String {

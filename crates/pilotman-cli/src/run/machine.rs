@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use pilotman::clock::Time;
 use pilotman::random::{Random, SystemRandom};
-use pilotman::unstable::{JobClaim, LoopRetries};
-use pilotman::{Error, ErrorKind, Guard, JobState, LastRun, LossReason, Release, Schedule};
+use pilotman::unstable::{JobClaim, LoopRetries, Refusal};
+use pilotman::{Error, Guard, JobState, LastRun, LossReason, Release, Schedule};
 
 use super::acquire::acquire;
 use super::client::{Client, Stop, interruptible};
@@ -285,14 +285,14 @@ impl<'a> Round<'a> {
         let least = if tick.is_some() { client.allow_for_distance(now().after(MIN_START_TIMEOUT)) } else { Time::ZERO };
         let confirmed = client.main_loop.within(self.wait.overrun(2).max(least), claim.confirm_refusal(winner));
         let timed_out = || not_started(Code::Unavailable, "timed out reading its last run");
-        match (interruptible(client.main_loop, confirmed).await?.ok_or_else(timed_out)?, tick) {
-            (Ok(None), _) => Ok(stop),
-            (Ok(Some(run)), _) => Ok(skip(self.setup, self.wait, &run)),
-            (Err(error), Some(tick)) if error.kind() == ErrorKind::TimedOut => {
+        match interruptible(client.main_loop, confirmed).await?.ok_or_else(timed_out)?? {
+            Refusal::Held => Ok(stop),
+            Refusal::Recent(run) => Ok(skip(self.setup, self.wait, &run)),
+            Refusal::Missed(_) => {
+                let tick = tick.as_deref().unwrap_or_default();
                 client.reporter.report(&Event::Missed { tick, waited: *waited, inspection: holders.as_deref() });
                 Ok(Stop::Exit(Code::NotAcquired.into()))
             }
-            (Err(error), _) => Err(error.into()),
         }
     }
 
@@ -373,15 +373,12 @@ impl<'a> Round<'a> {
         Ok(job)
     }
 
+    /// `None` means that the command never started.
     async fn record_end(&mut self, ending: Option<Ending>, what: &str) {
-        let write = record::explain_delay(&self.setup.client, what, self.record.end(ending, self.claim.as_ref()));
-        let why = match self.cleanup.patient_step(write).await {
-            Some(Ok(())) => return,
-            Some(Err(error)) => error.to_string(),
-            None => "the backend did not answer in time".into(),
-        };
-        self.cleanup.hurry();
-        self.setup.client.reporter.warn(&format!("can't record {what}: {why}"));
+        if let Some(ending) = ending {
+            self.record.note_end(ending);
+        }
+        self.cleanup.record(what, self.record.write_end(self.claim.as_ref())).await;
     }
 
     /// Waits for `--hold-at-least`.
@@ -421,6 +418,24 @@ impl<'a> Round<'a> {
         self.is_loss_reported = true;
     }
 
+    /// Reports the answer to the release, if one has come. Returns whether the command fails as lost.
+    fn judge_release(&mut self, answer: Option<Release>) -> bool {
+        let reported = match &answer {
+            Some(Release::AlreadyLost(reason)) => Some(reason),
+            Some(Release::Released) | None => None,
+        };
+        if let Some(reason) = self.record.fatal_loss(reported) {
+            let affects_job = self.was_held_at_exit != Some(true);
+            self.report_late_loss(&reason, affects_job);
+            return affects_job;
+        }
+
+        if answer.is_some() {
+            self.setup.client.reporter.report(&Event::Released { held: now().since(self.acquired) });
+        }
+        false
+    }
+
     /// The only way out of a round. Returns how it has ended.
     async fn release(mut self, mut result: Result<Outcome, Stop>, is_last: bool) -> Result<Ending, Failure> {
         let Client { reporter, main_loop, is_contended, .. } = &self.setup.client;
@@ -446,21 +461,22 @@ impl<'a> Round<'a> {
                 }
             }
         }
+
         let released = self.cleanup.release(take(&mut self.hold), is_last).await;
-        let held = now().since(self.acquired);
-        match (released, &mut result) {
-            (Err(reason), _) => reporter.report(&Event::Unreleased { held, reason: &reason }),
-            _ if self.is_loss_reported => {}
-            (Ok(_), Err(_)) => {}
-            (Ok(Release::Released), Ok(_)) => reporter.report(&Event::Released { held }),
-            (Ok(Release::AlreadyLost(reason)), Ok(outcome)) => {
-                outcome.lost = self.was_held_at_exit != Some(true);
-                self.report_late_loss(&reason, outcome.lost);
+        if let Err(reason) = &released {
+            reporter.report(&Event::Unreleased { held: now().since(self.acquired), reason });
+        }
+        if let Ok(outcome) = &mut result {
+            if !self.is_loss_reported {
+                outcome.lost = self.judge_release(released.ok());
+            }
+            if outcome.lost
+                && let Record::EndedJob(end) = &mut self.record
+            {
+                self.cleanup.record("that the run lost its lock", end.record_loss(Some(Code::Lost as u32))).await;
             }
         }
-        if matches!(self.record, Record::Job(_)) && result.as_ref().is_ok_and(|outcome| outcome.lost) {
-            self.record_end(Some(Code::Lost.into()), "that the run lost its lock").await;
-        }
+
         if is_last {
             self.cleanup.close(matches!(result, Err(Stop::NotAcquired { .. }))).await;
         }

@@ -3,14 +3,14 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use pilotman::unstable::JobClaim;
-use pilotman::{Job, JobRun, JobStart, LastRun, Locks, Result, Term};
+use pilotman::unstable::{JobClaim, RunEnd, StartOutcome, WorkEnd};
+use pilotman::{Job, JobRun, LastRun, Locks, LossReason, Result, Term};
 
 use super::client::Client;
 use super::hold::Hold;
 use super::plan::Plan;
 use super::tick::Tick;
-use crate::exit::Ending;
+use crate::exit::{Code, Ending};
 use crate::platform::now;
 
 /// How long a write to a near server may take without a word. That leaves time to repeat one request.
@@ -24,6 +24,8 @@ pub(super) enum Record {
     #[default]
     Nothing,
     Job(JobRun),
+    /// The same, once the command has ended.
+    EndedJob(RunEnd),
     Term(Term),
 }
 
@@ -76,9 +78,10 @@ impl Record {
     ) -> Result<Result<Self, LastRun>> {
         if let Some((claim, guard)) = claim.zip(hold.guards().first()) {
             match claim.start(guard).await? {
-                JobStart::Started(run) if plan.args.has_record() => return Ok(Ok(Self::Job(run))),
-                JobStart::Started(_) => {}
-                JobStart::Recent(last) => return Ok(Err(last)),
+                StartOutcome::Started(run) if plan.args.has_record() => return Ok(Ok(Self::Job(run))),
+                StartOutcome::Started(_) => {}
+                StartOutcome::Recent(last) => return Ok(Err(last)),
+                StartOutcome::Missed(cause) => return Err(claim.missed(&cause)),
             }
         }
         Ok(Ok(match (hold, &plan.leader_value) {
@@ -87,16 +90,33 @@ impl Record {
         }))
     }
 
-    /// Records the end. `None` means that the command never started, so that the next scheduled run isn't skipped.
-    pub(super) async fn end(&mut self, ending: Option<Ending>, claim: Option<&JobClaim>) -> Result<()> {
-        match (self, ending, claim) {
-            (Self::Term(term), ..) => term.withdraw().await,
-            (Self::Job(run), Some(ending), _) => {
-                run.record_outcome(ending == Ending::Child(0), Some(ending.status())).await?
-            }
-            (_, None, Some(claim)) => claim.withdraw().await?,
-            _ => {}
+    /// Notes how the command has ended. Only the first call counts.
+    pub(super) fn note_end(&mut self, ending: Ending) {
+        let Self::Job(run) = self else { return };
+        let work = match ending {
+            Ending::Child(0) => WorkEnd::Succeeded,
+            _ if ending == Code::Lost.into() => WorkEnd::Lost,
+            _ => WorkEnd::Failed,
+        };
+        *self = Self::EndedJob(RunEnd::new(run.clone(), work, Some(ending.status())));
+    }
+
+    /// Writes the end. If the command never started, that withdraws the start, so that the next run isn't skipped.
+    pub(super) async fn write_end(&mut self, claim: Option<&JobClaim>) -> Result<()> {
+        match (self, claim) {
+            (Self::Term(term), _) => term.withdraw().await,
+            (Self::EndedJob(end), _) => end.record().await?,
+            (_, Some(claim)) => claim.withdraw().await?,
+            (_, None) => {}
         }
         Ok(())
+    }
+
+    /// Returns the loss that fails a command that has already ended. Without a job's record, any loss does.
+    pub(super) fn fatal_loss(&self, reported: Option<&LossReason>) -> Option<LossReason> {
+        match self {
+            Self::EndedJob(end) => end.fatal_loss(reported),
+            _ => reported.cloned(),
+        }
     }
 }

@@ -13,6 +13,7 @@ use super::client::Client;
 use super::hold::Hold;
 use super::lock_request::LockRequest;
 use super::plan::WaitPlan;
+use super::record::explain_delay;
 use crate::duration::format_duration;
 use crate::events::Event;
 use crate::platform::now;
@@ -80,8 +81,19 @@ impl<'a> Cleanup<'a> {
         self.client.main_loop.within(self.client.allow_for_distance(deadline), request).await
     }
 
+    /// Waits for a write of the record, and warns if it fails. `what` says what it records.
+    pub(super) async fn record(&mut self, what: &str, write: impl Future<Output = pilotman::Result<()>>) {
+        let why = match self.patient_step(explain_delay(self.client, what, write)).await {
+            Some(Ok(())) => return,
+            Some(Err(error)) => error.to_string(),
+            None => "the backend did not answer in time".into(),
+        };
+        self.hurry();
+        self.client.reporter.warn(&format!("can't record {what}: {why}"));
+    }
+
     /// Like [`Self::step`], but a job with a record leaves the time limit to the library.
-    pub(super) async fn patient_step<T>(&mut self, request: impl Future<Output = T>) -> Option<T> {
+    async fn patient_step<T>(&mut self, request: impl Future<Output = T>) -> Option<T> {
         let mut request = pin!(request);
         match self.while_patient(request.as_mut()).await {
             None => self.step(request).await,

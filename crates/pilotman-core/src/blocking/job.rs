@@ -92,19 +92,21 @@ impl Job {
         let signal = shutdown.clone();
         let mut scheduler = Scheduler::new(&self.inner, async move { signal.cancelled().await })?;
         loop {
-            let result = match block_on(scheduler.next())? {
+            match block_on(scheduler.next())? {
                 SchedulerStep::Shutdown => return Ok(()),
-                SchedulerStep::Run(guard, run, handle) => self.do_work(guard, run, |_, cancel| {
-                    let waker = Waker::from(Arc::new(CancelOnWake(cancel.clone())));
-                    let mut signal = pin!(shutdown.cancelled());
-                    if signal.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
-                        cancel.cancel();
-                    }
-                    catch_panic(|| work(handle, cancel).into_result()).flatten()
-                }),
-                SchedulerStep::Report(result) => result,
-            };
-            report(scheduler.conclude(&result)?, result);
+                SchedulerStep::Run(guard, run, handle) => {
+                    let result = self.do_work(guard, run, |_, cancel| {
+                        let waker = Waker::from(Arc::new(CancelOnWake(cancel.clone())));
+                        let mut signal = pin!(shutdown.cancelled());
+                        if signal.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
+                            cancel.cancel();
+                        }
+                        catch_panic(|| work(handle, cancel).into_result()).flatten()
+                    });
+                    report(scheduler.conclude(&result), result);
+                }
+                SchedulerStep::Report(due, no_run) => report(due, no_run.into_result()),
+            }
         }
     }
 

@@ -6,6 +6,7 @@ use std::fmt;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use super::records::Records;
@@ -16,15 +17,18 @@ use crate::clock::{Sleep, Time};
 use crate::error::with_causes;
 use crate::metrics::JobMetrics;
 use crate::select::{Either, either};
-use crate::{Error, ErrorKind, Result};
+use crate::{Error, Result};
 
 mod attempts;
 mod begin;
 mod claim;
 #[cfg(feature = "schedule")]
 mod due;
+mod end;
 mod history;
 mod listing;
+mod miss;
+mod notice;
 mod retire;
 mod retries;
 mod run;
@@ -33,16 +37,19 @@ mod scheduler;
 mod status;
 
 pub(crate) use begin::BeginOutcome;
-pub use claim::JobClaim;
+pub use claim::{JobClaim, Refusal, StartOutcome};
+pub use end::{RunEnd, WorkEnd};
 pub use history::is_job_record_needed;
 use history::{History, MAX_TICK_BYTES, RecordedSchedule, is_tick};
+pub use miss::MissCause;
+pub use notice::JobNotice;
 pub use run::JobRun;
 #[cfg(feature = "schedule")]
 pub use scheduler::ScheduledRun;
 #[cfg(feature = "schedule")]
 pub(crate) use scheduler::catch_panic;
 #[cfg(feature = "schedule")]
-pub use scheduler::{Scheduler, SchedulerStep};
+pub use scheduler::{NoRun, Scheduler, SchedulerStep};
 pub use status::{JobState, JobStatus, LastRun};
 
 /// An error returned by a job.
@@ -93,6 +100,8 @@ pub struct Job {
     force: bool,
     owner_pid: Option<u32>,
     shutdown: Option<Arc<Shutdown>>,
+    /// Gets each notice, with the name of the job.
+    listener: Option<Sender<(String, JobNotice)>>,
 }
 
 /// What a schedule says about one run.
@@ -207,6 +216,7 @@ impl Job {
             force: false,
             owner_pid: None,
             shutdown: None,
+            listener: None,
         }
     }
 
@@ -365,11 +375,6 @@ impl Job {
         Ok(self.clone())
     }
 
-    fn missed(&self, tick: &str, why: &str) -> Error {
-        Error::new(ErrorKind::TimedOut, format!("the tick {tick} was missed, because {why}"))
-            .with_lock(self.mutex.name())
-    }
-
     /// Fails if the job has a time limit, but the clock can't set an alarm for it.
     pub(crate) fn check_timer(&self) -> Result<()> {
         let engine = self.mutex.engine();
@@ -396,11 +401,14 @@ impl Job {
     pub async fn start(&self, guard: &FencedGuard) -> Result<JobStart> {
         let mut claim = JobClaim::new(self.for_run()?);
         self.mutex.check_guard(guard)?;
-        let started = claim.start(guard).await;
-        if started.is_err() {
-            claim.withdraw_or_log().await;
-        }
-        started
+        let error = match claim.start(guard).await {
+            Ok(StartOutcome::Started(run)) => return Ok(JobStart::Started(run)),
+            Ok(StartOutcome::Recent(last)) => return Ok(JobStart::Recent(last)),
+            Ok(StartOutcome::Missed(cause)) => claim.missed(&cause),
+            Err(error) => error,
+        };
+        claim.withdraw_or_log().await;
+        Err(error)
     }
 
     /// Runs `work` under the lock, unless [`skip_if_held`](Self::skip_if_held), [`tick`](Self::tick) or
@@ -469,29 +477,5 @@ impl Job {
             Either::Second(None) => JobOutcome::Overran(None),
         };
         self.end(run, guard, outcome, began).await
-    }
-
-    /// Records and counts the outcome of work that `began` at that time, and releases the lock.
-    pub(crate) async fn end<T>(
-        &self,
-        run: JobRun,
-        guard: Guard,
-        outcome: JobOutcome<T>,
-        began: Time,
-    ) -> Result<JobOutcome<T>> {
-        let clock = &self.mutex.engine().clock;
-        let metrics = self.metrics();
-        metrics.worked(clock.now().since(began));
-        let result = run.end(guard, outcome).await;
-        match &result {
-            Ok(JobOutcome::Ran(_)) => {
-                metrics.count("succeeded");
-                metrics.last_success(&**clock, Some(Duration::ZERO));
-            }
-            Ok(JobOutcome::Overran(_)) => metrics.count("overran"),
-            Ok(_) => metrics.count("failed"),
-            Err(_) => metrics.count("lost"),
-        }
-        result
     }
 }

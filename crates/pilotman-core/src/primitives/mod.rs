@@ -28,10 +28,11 @@ pub use job::ScheduledRun;
 #[cfg(feature = "schedule")]
 pub(crate) use job::catch_panic;
 pub use job::{
-    Job, JobClaim, JobOutcome, JobReturn, JobRun, JobStart, JobState, JobStatus, LastRun, is_job_record_needed,
+    Job, JobClaim, JobNotice, JobOutcome, JobReturn, JobRun, JobStart, JobState, JobStatus, LastRun, MissCause,
+    Refusal, RunEnd, StartOutcome, WorkEnd, is_job_record_needed,
 };
 #[cfg(feature = "schedule")]
-pub use job::{Scheduler, SchedulerStep};
+pub use job::{NoRun, Scheduler, SchedulerStep};
 pub use lease::LeaseId;
 pub use lock::{Lock, Mutex, Semaphore};
 pub use observer::{Leader, Observer};

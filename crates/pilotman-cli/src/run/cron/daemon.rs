@@ -2,15 +2,16 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
+use std::sync::mpsc::{self, Receiver, Sender};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use pilotman::Labels;
+use pilotman::unstable::JobNotice;
 use tokio::sync::watch;
 
 use super::job_loop::JobLoop;
-use super::library_log::LibraryLog;
 use crate::args::{Kind, WaitOptions};
 use crate::backend::Backend;
 use crate::crontab::Crontab;
@@ -29,6 +30,8 @@ pub(super) struct Daemon<'a> {
     pub(super) crontab: &'a Crontab,
     pub(super) client: Client<'a>,
     pub(super) runners: Runners<'a>,
+    /// Takes what the schedulers have to say, with the name of the job.
+    pub(super) notices: Sender<(String, JobNotice)>,
     is_stopping: watch::Sender<bool>,
     has_got_signal: Cell<bool>,
 }
@@ -40,7 +43,6 @@ pub(super) async fn run(
     main_loop: &MainLoop,
     reporter: &Reporter,
 ) -> Result<Ending, Failure> {
-    let log = LibraryLog::install()?;
     let backend = Backend::choose_for_job(backend, "pilotman cron".as_ref(), Labels::new())?;
     let slips = backend.slips(crontab.jobs.iter().map(|job| job.name.as_str()));
     for warning in backend.warning().iter().chain(&slips) {
@@ -57,14 +59,16 @@ pub(super) async fn run(
     };
     client.check_records()?;
     client.warn_if_process_local();
+    let (sender, notices) = mpsc::channel();
     let daemon = Daemon {
         crontab,
         client,
         runners: Runners::new(&main_loop.host),
+        notices: sender,
         is_stopping: watch::Sender::new(false),
         has_got_signal: Cell::new(false),
     };
-    let result = daemon.run_loops(&log).await;
+    let result = daemon.run_loops(&notices).await;
     for unreleased in daemon.client.locks.close_and_report(CLOSE_TIMEOUT).await {
         reporter.warn(&format!("a lock is not released yet: {unreleased}"));
     }
@@ -97,7 +101,7 @@ impl Daemon<'_> {
         Ok(loops)
     }
 
-    async fn run_loops(&self, log: &LibraryLog) -> Result<(), Failure> {
+    async fn run_loops(&self, notices: &Receiver<(String, JobNotice)>) -> Result<(), Failure> {
         let mut loops: FuturesUnordered<_> = self.prepare_loops()?.into_iter().map(JobLoop::run).collect();
         self.client.reporter.report(&Event::Cron(CronEvent::Scheduling { jobs: loops.len() }));
         let mut first_failure = None;
@@ -111,7 +115,10 @@ impl Daemon<'_> {
                     self.stop();
                 }
             }
-            log.forward_to(self.client.reporter);
+            // Only the loops send notices, so none can arrive between two turns.
+            for (job, notice) in notices.try_iter() {
+                self.client.reporter.report_for(&job, &Event::Cron(CronEvent::Notice { job: &job, notice: &notice }));
+            }
             self.client.report_warnings();
             let is_done = loops.is_empty() && *self.is_stopping.borrow();
             if is_done { Poll::Ready(Ok::<(), Failure>(())) } else { Poll::Pending }

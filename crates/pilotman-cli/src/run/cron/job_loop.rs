@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::future::{Either, select};
 use pilotman::clock::{Sleep, SystemClock, Time};
-use pilotman::unstable::{Scheduler, SchedulerStep};
-use pilotman::{ErrorKind, Guard, JobOutcome, JobRun, LossReason, Primitive, Release, Schedule};
+use pilotman::unstable::{NoRun, RunEnd, Scheduler, SchedulerStep, WorkEnd};
+use pilotman::{Guard, JobOutcome, JobRun, LossReason, Primitive, Release, Schedule};
 
 use super::daemon::Daemon;
 use super::link::{Assignment, HoldReport, ReportSender};
@@ -49,7 +49,7 @@ impl<'a> JobLoop<'a> {
         client.locks.physical_name(&job.name, Primitive::Mutex)?;
         let limits = Limits::new(&plan, client)?;
         let scheduled = record::job_without_tick(&plan, &client.locks).schedule(job.schedule.clone());
-        let scheduler = Scheduler::new(&scheduled, daemon.stopping())?.without_logged_results();
+        let scheduler = Scheduler::new(&scheduled, daemon.stopping())?.with_listener(daemon.notices.clone());
         let held_variable = OuterHolds::from_env().variable_for_job(&plan.request, &client.locks, &client.backend)?;
         Ok(Self { daemon, job, scheduler, limits, shell, held_variable })
     }
@@ -57,33 +57,26 @@ impl<'a> JobLoop<'a> {
     /// Returns when the daemon stops. Fails only for a wrong configuration, such as a wrong password.
     pub(super) async fn run(mut self) -> Result<(), Failure> {
         loop {
-            let result = match self.scheduler.next().await? {
+            match self.scheduler.next().await? {
                 SchedulerStep::Shutdown => return Ok(()),
                 // Boxed, so that an idle job needs little memory.
                 SchedulerStep::Run(guard, run, due) => match Box::pin(self.work(guard, run, &due.tick())).await {
-                    Some(outcome) => Ok(outcome),
-                    None => {
-                        self.scheduler.try_again_later();
-                        continue;
-                    }
+                    Some(outcome) => _ = self.scheduler.conclude(&Ok(outcome)),
+                    None => self.scheduler.try_again_later(),
                 },
-                SchedulerStep::Report(result) => result,
-            };
-            let due = self.scheduler.conclude(&result)?;
-            match &result {
-                Ok(JobOutcome::SkippedRecent(run)) => self.report(&Event::Cron(CronEvent::Skipped(run))),
-                Err(error) if error.kind() == ErrorKind::TimedOut => {
-                    self.report(&Event::Cron(CronEvent::Missed { tick: &Schedule::tick(due), error }));
+                SchedulerStep::Report(_, NoRun::Recent(run)) => self.report(&Event::Cron(CronEvent::Skipped(&run))),
+                SchedulerStep::Report(due, NoRun::Missed(error)) => {
+                    self.report(&Event::Cron(CronEvent::Missed { tick: &Schedule::tick(due), error: &error }));
                 }
-                // A run has reported its end, and the library logs an outage once for all jobs.
-                _ => {}
+                // An outage gets one notice for all jobs.
+                SchedulerStep::Report(_, NoRun::Held(_) | NoRun::Failed(_)) => {}
             }
         }
     }
 
     /// Runs the command of a run whose start is on record, records its end, and releases the lock. Returns `None` if
     /// the command could not start, as at a limit on processes. That doesn't use up the tick.
-    async fn work(&self, guard: Guard, mut run: JobRun, tick: &str) -> Option<JobOutcome<()>> {
+    async fn work(&self, guard: Guard, run: JobRun, tick: &str) -> Option<JobOutcome<()>> {
         let acquired = now();
         let mut hold = Hold::One(guard);
         self.await_full_lease(&hold).await;
@@ -100,7 +93,7 @@ impl<'a> JobLoop<'a> {
         };
         let status = self.accompany(runner, reports, &mut hold, acquired).await;
         let duration = now().since(acquired);
-        let status = self.record_end_and_release(&mut run, hold, status, duration).await;
+        let status = self.record_end_and_release(run, hold, status, duration).await;
         self.report(&Event::Cron(CronEvent::Ended { tick, status, duration }));
         Some(if status == 0 { JobOutcome::Ran(()) } else { JobOutcome::Failed(format!("status {status}").into()) })
     }
@@ -171,16 +164,23 @@ impl<'a> JobLoop<'a> {
     }
 
     /// Returns the final status. As in `run`, a lost lock outweighs the command's own.
-    async fn record_end_and_release(&self, run: &mut JobRun, hold: Hold, status: u32, held: Duration) -> u32 {
+    async fn record_end_and_release(&self, run: JobRun, hold: Hold, status: u32, held: Duration) -> u32 {
         const LOST: u32 = Code::Lost as u32;
         let known_status = if hold.loss().is_some() { LOST } else { status };
-        self.warn_unless_recorded(run.record_outcome(known_status == 0, Some(known_status)).await);
-        let Some(reason) = self.release(hold, held).await else { return known_status };
+        let work = match known_status {
+            0 => WorkEnd::Succeeded,
+            LOST => WorkEnd::Lost,
+            _ => WorkEnd::Failed,
+        };
+        let mut end = RunEnd::new(run, work, Some(known_status));
+        self.warn_unless_recorded(end.record().await);
+        let reported = self.release(hold, held).await;
+        let Some(reason) = end.fatal_loss(reported.as_ref()) else { return known_status };
         // The runner reports the losses that it has heard of.
         if status != LOST {
             self.report(&Event::Lost { reason: &reason, held });
         }
-        self.warn_unless_recorded(run.record_outcome(false, Some(LOST)).await);
+        self.warn_unless_recorded(end.record_loss(Some(LOST)).await);
         LOST
     }
 

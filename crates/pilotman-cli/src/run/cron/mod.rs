@@ -20,7 +20,6 @@ use crate::platform::Host;
 
 mod daemon;
 mod job_loop;
-mod library_log;
 mod link;
 pub(crate) mod runner;
 

@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Job, JobClaim, JobOutcome, JobRun, JobStart, JobState};
-use crate::backend::RecordKind;
+use super::{Job, JobClaim, JobOutcome, JobRun, JobState, LastRun, MissCause, Refusal, StartOutcome};
+use crate::backend::{Holder, RecordKind};
 use crate::clock::{Sleep, Time};
 use crate::engine::closed_during_wait;
 use crate::primitives::records::{Records, mutex_holders};
@@ -21,6 +21,14 @@ const QUARANTINE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) enum BeginOutcome<T> {
     Skipped(JobOutcome<T>),
     Running(Guard, JobRun),
+}
+
+/// How a claim has ended, unless an error has ended it.
+pub(super) enum Decision {
+    Start(Guard, JobRun),
+    SkipRecent(LastRun),
+    SkipHeld(Option<Holder>),
+    Miss(MissCause),
 }
 
 impl Job {
@@ -77,62 +85,77 @@ impl Job {
     /// the wait for the lock: a job that holds it goes on, because the other machines skip for it.
     pub(crate) async fn begin<T>(&self) -> Result<BeginOutcome<T>> {
         let job = self.for_run()?;
-        job.begin_with(&mut JobClaim::new(job.clone())).await
-    }
-
-    pub(super) async fn begin_with<T>(&self, claim: &mut JobClaim) -> Result<BeginOutcome<T>> {
-        let begun = self.try_until_decided(claim).await;
-        if begun.is_ok() {
-            let engine = self.mutex.engine();
-            engine.outage_log.note_success(engine.clock.now(), self.mutex.name());
-        }
-        match &begun {
-            Ok(BeginOutcome::Skipped(_)) => self.metrics().count("skipped"),
-            Err(error) if error.kind() == ErrorKind::TimedOut => self.metrics().count("missed"),
-            _ => {}
-        }
-        begun
-    }
-
-    async fn try_until_decided<T>(&self, claim: &mut JobClaim) -> Result<BeginOutcome<T>> {
-        let (result, guard) = loop {
-            let acquired = match either(pin!(self.interrupted()), pin!(self.acquire(claim))).await {
-                Either::First(error) => break (Err(error), None),
-                Either::Second(acquired) => acquired,
-            };
-            let (error, guard) = match acquired {
-                Ok(Some(guard)) => match claim.start(&guard).await {
-                    Ok(JobStart::Started(run)) => return Ok(BeginOutcome::Running(guard, run)),
-                    Ok(JobStart::Recent(last)) => break (Ok(last), Some(guard)),
-                    Err(error) => (error, Some(guard)),
-                },
-                Ok(None) => match claim.confirm_refusal(Time::ZERO).await {
-                    Ok(Some(last)) if !matches!(last.state, JobState::Running | JobState::Unfinished) => {
-                        break (Ok(last), None);
-                    }
-                    Ok(_) => {
-                        let holders = mutex_holders(&self.mutex, RecordKind::Job).await;
-                        let holder = holders.ok().and_then(|all| all.into_iter().next());
-                        return Ok(BeginOutcome::Skipped(JobOutcome::SkippedHeld(holder)));
-                    }
-                    Err(error) => (error, None),
-                },
-                Err(error) => (error, None),
-            };
-            let pause = match claim.pause_after(error).await {
-                Ok(pause) => pause,
-                Err(error) => break (Err(error), guard),
-            };
-            drop(guard);
-            Sleep::new(self.mutex.engine().clock.clone(), pause).await;
+        let mut claim = JobClaim::new(job.clone());
+        let skipped = match job.decide(&mut claim).await? {
+            Decision::Start(guard, run) => return Ok(BeginOutcome::Running(guard, run)),
+            Decision::SkipRecent(last) => JobOutcome::SkippedRecent(last),
+            Decision::SkipHeld(holder) => JobOutcome::SkippedHeld(holder),
+            Decision::Miss(cause) => {
+                job.metrics().count("missed");
+                return Err(claim.missed(&cause));
+            }
         };
-        if result.is_err() {
+        job.metrics().count("skipped");
+        Ok(BeginOutcome::Skipped(skipped))
+    }
+
+    /// Takes `claim` to its end. Leaves nothing behind unless the run starts.
+    pub(super) async fn decide(&self, claim: &mut JobClaim) -> Result<Decision> {
+        let (result, unused_guard) = self.try_until_decided(claim).await;
+        if result.is_ok() {
+            self.notify_of_recovery(self.outage_log());
+        }
+
+        // The withdrawal goes before the release. Otherwise the next holder would take the start for a crash.
+        if matches!(result, Err(_) | Ok(Decision::Miss(_))) {
             claim.withdraw_or_log().await;
         }
-        if let Some(guard) = guard {
+        if let Some(guard) = unused_guard {
             // No work ran, so a loss doesn't matter.
             let _ = guard.release_after_work().await;
         }
-        result.map(|last| BeginOutcome::Skipped(JobOutcome::SkippedRecent(last)))
+        result
+    }
+
+    /// Also returns the guard of a hold under which no run has started.
+    async fn try_until_decided(&self, claim: &mut JobClaim) -> (Result<Decision>, Option<Guard>) {
+        loop {
+            let acquired = match either(pin!(self.interrupted()), pin!(self.acquire(claim))).await {
+                Either::First(error) => return (Err(error), None),
+                Either::Second(acquired) => acquired,
+            };
+
+            let (result, guard) = match acquired {
+                Ok(Some(guard)) => match claim.start(&guard).await {
+                    Ok(StartOutcome::Started(run)) => (Ok(Decision::Start(guard, run)), None),
+                    Ok(StartOutcome::Recent(last)) => (Ok(Decision::SkipRecent(last)), Some(guard)),
+                    Ok(StartOutcome::Missed(cause)) => (Ok(Decision::Miss(cause)), Some(guard)),
+                    Err(error) => (Err(error), Some(guard)),
+                },
+                Ok(None) => (self.decide_after_refusal(claim).await, None),
+                Err(error) => (Err(error), None),
+            };
+            let Err(error) = result else { return (result, guard) };
+
+            let pause = match claim.pause_after(error).await {
+                Ok(pause) => pause,
+                Err(error) => return (Err(error), guard),
+            };
+            drop(guard);
+            Sleep::new(self.mutex.engine().clock.clone(), pause).await;
+        }
+    }
+
+    async fn decide_after_refusal(&self, claim: &mut JobClaim) -> Result<Decision> {
+        Ok(match claim.confirm_refusal(Time::ZERO).await? {
+            Refusal::Missed(cause) => Decision::Miss(cause),
+            Refusal::Recent(last) if !matches!(last.state, JobState::Running | JobState::Unfinished) => {
+                Decision::SkipRecent(last)
+            }
+            Refusal::Recent(_) | Refusal::Held => {
+                let holders = mutex_holders(&self.mutex, RecordKind::Job).await;
+                Decision::SkipHeld(holders.ok().and_then(|all| all.into_iter().next()))
+            }
+        })
     }
 }

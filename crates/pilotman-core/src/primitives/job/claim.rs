@@ -7,10 +7,9 @@ use super::history::History;
 use super::retries::{END_TIMEOUTS, StartRetries, may_pass_after_start};
 use super::run::{Start, State};
 use super::status::read_history;
-use super::{Job, JobRun, JobStart, JobState, LastRun};
+use super::{Job, JobNotice, JobRun, JobState, LastRun, MissCause};
 use crate::backend::{Record, RecordKind, RecordVersion};
 use crate::clock::{Sleep, Time};
-use crate::error::{spell_duration, with_causes};
 use crate::primitives::election::newer_record_error;
 use crate::primitives::records::Records;
 use crate::{Error, ErrorKind, Guard, LossReason, Result};
@@ -63,6 +62,28 @@ pub struct JobClaim {
     starts: Vec<JobRun>,
     warning: Option<String>,
     pub(super) memory: TickMemory,
+}
+
+/// What has become of a run that had the lock.
+#[derive(Debug)]
+pub enum StartOutcome {
+    /// The start is on record, and the work may begin.
+    Started(JobRun),
+    /// The job is skipped for this run.
+    Recent(LastRun),
+    /// The tick can no longer start.
+    Missed(MissCause),
+}
+
+/// What it means for a run that others hold its lock.
+#[derive(Debug)]
+pub enum Refusal {
+    /// There is no more to say.
+    Held,
+    /// The job is skipped for this run.
+    Recent(LastRun),
+    /// None of them has run the tick.
+    Missed(MissCause),
 }
 
 /// What the record has shown to a job that doesn't hold the lock.
@@ -119,7 +140,7 @@ impl JobClaim {
 
     fn warn(&mut self, warning: String) {
         if self.warning.as_ref() != Some(&warning) {
-            tracing::warn!(lock.name = self.job.mutex.name(), lock.backend = self.job.mutex.engine().kind, "{warning}");
+            self.job.notify(JobNotice::Mismatch(warning.clone()));
             self.warning = Some(warning);
         }
     }
@@ -160,7 +181,7 @@ impl JobClaim {
             None => None,
         };
         if let Some(run) = of_tick.as_ref().or(history.last.as_ref()) {
-            self.memory.log_crash(self.job.mutex.name(), run);
+            self.memory.log_crash(&self.job, run);
         }
         self.job.metrics().last_success(&**clock, history.last_success);
         #[cfg(feature = "schedule")]
@@ -197,7 +218,7 @@ impl JobClaim {
     }
 
     /// Records the start, unless the job must be skipped. Repeats its requests only while `guard` is held.
-    pub async fn start(&mut self, guard: &Guard) -> Result<JobStart> {
+    pub async fn start(&mut self, guard: &Guard) -> Result<StartOutcome> {
         self.retries.note_grant();
         loop {
             let error = match self.try_start(guard).await {
@@ -214,11 +235,11 @@ impl JobClaim {
         if self.starts.is_empty() { error.is_outage() } else { may_pass_after_start(error) }
     }
 
-    async fn try_start(&mut self, guard: &Guard) -> Result<JobStart> {
+    async fn try_start(&mut self, guard: &Guard) -> Result<StartOutcome> {
         let token = guard.token().unwrap_or_default();
-        let run = JobRun { start: None, token, warning: None, exit_status: None, outcome: None, ended: None };
+        let run = JobRun { start: None, token, warning: None, exit_status: None, ended: None };
         if !self.job.has_record() {
-            return guard.ensure_held().map(|()| JobStart::Started(run));
+            return guard.ensure_held().map(|()| StartOutcome::Started(run));
         }
         let records = Records::new(&self.job.mutex, RecordKind::Job)?.of_holder();
         let waited = self.waited();
@@ -235,12 +256,12 @@ impl JobClaim {
             None => {
                 let history = History::of(record.as_ref()).with_unfinished_as(JobState::Crashed);
                 let attempts = match self.judge(record.as_ref(), &history, waited)? {
-                    Verdict::InTheWay(last) => return Ok(JobStart::Recent(last)),
+                    Verdict::InTheWay(last) => return Ok(StartOutcome::Recent(last)),
                     Verdict::Start { attempts } => attempts,
                 };
                 if self.job.due.as_ref().is_some_and(|due| records.engine.clock.now() >= due.start_by) {
-                    let limit = spell_duration(self.job.start_within.unwrap_or_default());
-                    return Err(self.missed(&format!("it could not start within {limit} of its due time")));
+                    let limit = self.job.start_within.unwrap_or_default();
+                    return Ok(StartOutcome::Missed(MissCause::TooLate(limit)));
                 }
                 (history, records.engine.clock.now(), attempts)
             }
@@ -260,7 +281,7 @@ impl JobClaim {
             self.retries.give_up();
             return Err(newer_record_error(token).with_lock(guard.name()));
         }
-        Ok(JobStart::Started(run))
+        Ok(StartOutcome::Started(run))
     }
 
     /// Returns the start of this claim that the record shows.
@@ -272,21 +293,20 @@ impl JobClaim {
         self.starts.iter().find(is_shown)?.start.as_deref()
     }
 
-    /// Fails if a refusal is no reason to skip the job, and with `TimedOut` if that misses its tick. Returns the run
-    /// for which a job with a tick is skipped, or `None` if all there is to say is that others hold the lock.
+    /// Finds out what a refusal means. Fails if the holder may be this job itself, or may be skipping for it.
     ///
     /// A winner records its start after its grant. A caller that hasn't waited gives it until `deadline` for that.
-    pub async fn confirm_refusal(&mut self, deadline: Time) -> Result<Option<LastRun>> {
+    pub async fn confirm_refusal(&mut self, deadline: Time) -> Result<Refusal> {
         if let Some(run) = self.skipped_for.take() {
-            return Ok(Some(run));
+            return Ok(Refusal::Recent(run));
         }
         let clock = self.job.mutex.engine().clock.clone();
         while self.job.tick.is_some() {
             if let Some(run) = self.read_without_lock().await?.in_the_way {
-                return Ok(Some(run).filter(|run| !self.waits_for(run)));
+                return Ok(if self.waits_for(&run) { Refusal::Held } else { Refusal::Recent(run) });
             }
             if clock.now() >= deadline {
-                return Err(self.missed("others kept the lock").with_advice("check whether an earlier run hangs"));
+                return Ok(Refusal::Missed(MissCause::LockHeld));
             }
             Sleep::until(clock.clone(), deadline.min(clock.now().after(wait::FIRST_PAUSE))).await;
         }
@@ -298,17 +318,19 @@ impl JobClaim {
             if is_in_doubt && self.read_without_lock().await?.in_the_way.is_none() {
                 return Err(Error::unsettled().with_lock(self.job.mutex.name()));
             }
-            return Ok(None);
+            return Ok(Refusal::Held);
         };
         let is_run = |record: &Record| !History::of(Some(record)).is_withdrawn && self.own_start(record).is_none();
         match Records::new(&self.job.mutex, RecordKind::Job)?.read().await? {
-            Some(record) if record.version.token > own.token && is_run(&record) => Ok(None),
+            Some(record) if record.version.token > own.token && is_run(&record) => Ok(Refusal::Held),
             _ => Err(loss.clone()),
         }
     }
 
-    fn missed(&self, why: &str) -> Error {
-        self.job.missed(self.job.tick.as_deref().unwrap_or_default(), why)
+    /// Returns the error that reports the job's tick as missed.
+    pub fn missed(&self, cause: &MissCause) -> Error {
+        let error = self.job.missed(self.job.tick.as_deref().unwrap_or_default(), cause);
+        error.no_effect(self.starts.is_empty())
     }
 
     fn has_unsettled(&self) -> bool {
@@ -324,8 +346,7 @@ impl JobClaim {
         let may_pass = self.may_pass(&error);
         match self.retries.pause_after(&self.job, &error, may_pass).await {
             Some(pause) => {
-                let engine = self.job.mutex.engine();
-                engine.outage_log.note_error(engine.clock.now(), self.job.mutex.name(), "a job can't start", &error);
+                self.job.notify_of_retry(self.job.outage_log(), JobNotice::StartFails, &error);
                 Ok(pause)
             }
             None if self.starts.is_empty() => Err(error),
@@ -344,7 +365,7 @@ impl JobClaim {
 
     pub(super) async fn withdraw_or_log(&self) {
         if let Err(error) = self.withdraw().await {
-            tracing::warn!(error = %with_causes(&error), "the job did not start, but may count as an unfinished run");
+            self.job.notify(JobNotice::NotWithdrawn(error));
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Job;
+use super::{Job, JobNotice};
 use crate::backend::SHORT_OUTAGE;
 use crate::clock::{Sleep, Time};
 use crate::error::Cause;
@@ -172,11 +172,11 @@ where
         if is_over || !engine.adapter.has_outages || !may_pass_after_start(&error) {
             return Err(error.no_effect(has_no_effect));
         }
-        engine.outage_log.note_error(now, job.mutex.name(), "a job can't record its end", &error);
+        job.notify_of_retry(job.outage_log(), JobNotice::EndFails, &error);
         let pause = pause(&error, now.since(began)).min(limit_end.max(least_end).since(now));
         Sleep::new(clock.clone(), pause.max(SHORTEST_PAUSE)).await;
         is_repeated = true;
     }
-    engine.outage_log.note_success(clock.now(), job.mutex.name());
+    job.notify_of_recovery(job.outage_log());
     Ok(())
 }

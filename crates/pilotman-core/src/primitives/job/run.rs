@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::history::{History, RecordedSchedule};
-use super::{Job, JobOutcome, JobState, LastRun, retries};
+use super::{Job, JobState, LastRun, retries};
+use crate::Result;
 use crate::backend::{NewRecord, RecordVersion};
 use crate::clock::Time;
-use crate::error::with_causes;
 use crate::primitives::records::Records;
-use crate::{Guard, Result};
 
 /// The least time for which the record of a run is kept, so that an operator can look it up.
 const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
@@ -24,8 +23,6 @@ pub struct JobRun {
     pub(super) token: u64,
     pub(super) warning: Option<String>,
     pub(super) exit_status: Option<u32>,
-    /// Whether the run has succeeded, once that may be on record.
-    pub(super) outcome: Option<bool>,
     /// When the work ended. The time that it takes to record that is not part of the run.
     pub(super) ended: Option<Time>,
 }
@@ -76,40 +73,13 @@ impl JobRun {
         self.record_end(State::Withdrawn).await
     }
 
-    /// Records whether the work has succeeded under its lock. The library and the command call this when the work has
-    /// ended, and again if the lock turns out to be lost. Only a success is then corrected.
-    #[doc(hidden)]
-    pub async fn record_outcome(&mut self, succeeded: bool, exit_status: Option<u32>) -> Result<()> {
-        if self.outcome.replace(succeeded) == Some(false) {
-            return Ok(());
-        }
-        self.exit_status = exit_status;
-        self.note_end();
-        self.clone().finish(succeeded).await
-    }
-
-    fn note_end(&mut self) {
+    pub(super) fn note_end(&mut self) {
         if let Some(start) = &self.start {
             self.ended.get_or_insert(start.records.engine.clock.now());
         }
     }
 
-    /// Records the outcome and releases the lock. Fails if the lock was lost.
-    pub(super) async fn end<T>(mut self, guard: Guard, outcome: JobOutcome<T>) -> Result<JobOutcome<T>> {
-        let succeeded = matches!(outcome, JobOutcome::Ran(_)) && guard.ensure_held().is_ok();
-        if let Err(error) = self.record_outcome(succeeded, None).await {
-            tracing::warn!(error = %with_causes(&error), "the end of a job could not be recorded, so the run counts as crashed");
-        }
-        let released = guard.release_after_work().await;
-        if released.is_err()
-            && let Err(error) = self.record_outcome(false, None).await
-        {
-            tracing::warn!(error = %with_causes(&error), "the job lost its lock, but may still count as a successful run");
-        }
-        released.map(|()| outcome)
-    }
-
-    async fn record_end(mut self, state: State) -> Result<()> {
+    pub(super) async fn record_end(mut self, state: State) -> Result<()> {
         self.note_end();
         let Some((start, ended)) = self.start.as_deref().zip(self.ended) else { return Ok(()) };
         retries::record_end(&start.job, ended, || self.try_record_end(&start.records, state)).await

@@ -7,15 +7,17 @@ use std::ops::Deref;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::mpsc::Sender;
 use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
 use super::attempts::backoff;
+use super::begin::Decision;
 use super::claim::TickMemory;
 use super::history::History;
 use super::status::read_history;
-use super::{BeginOutcome, Job, JobClaim, JobError, JobOutcome, JobReturn, JobRun};
-use crate::backend::RecordKind;
+use super::{Job, JobClaim, JobError, JobNotice, JobOutcome, JobReturn, JobRun, LastRun, MissCause};
+use crate::backend::{Holder, RecordKind};
 use crate::clock::{Clock, Sleep, Time};
 use crate::error::with_causes;
 use crate::outage_log::OutageLog;
@@ -142,7 +144,7 @@ impl Job {
         async move {
             let mut scheduler = Scheduler::new(self, shutdown)?;
             loop {
-                let result = match Box::pin(scheduler.next()).await? {
+                match Box::pin(scheduler.next()).await? {
                     SchedulerStep::Shutdown => return Ok(()),
                     SchedulerStep::Run(guard, run, handle) => {
                         let work = async |_| {
@@ -153,11 +155,11 @@ impl Job {
                             });
                             poll.await
                         };
-                        self.do_work(guard, run, work).await
+                        let result = self.do_work(guard, run, work).await;
+                        report(scheduler.conclude(&result), result);
                     }
-                    SchedulerStep::Report(result) => result,
-                };
-                report(scheduler.conclude(&result)?, result);
+                    SchedulerStep::Report(due, no_run) => report(due, no_run.into_result()),
+                }
             }
         }
     }
@@ -174,16 +176,40 @@ pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, JobError> {
 
 /// What the loop does next.
 #[derive(Debug)]
-pub enum SchedulerStep<T> {
+pub enum SchedulerStep {
     /// A start is on record. The loop does the work, records the end, and releases the lock.
     Run(Guard, JobRun, ScheduledRun),
     /// An attempt has ended without a run.
-    Report(Result<JobOutcome<T>>),
+    Report(SystemTime, NoRun),
     /// The loop ends.
     Shutdown,
 }
 
-/// Decides when to try which due time. The loop passes the result of each [`SchedulerStep`] to [`Self::conclude`].
+/// Why an attempt has ended without a run.
+#[derive(Debug)]
+pub enum NoRun {
+    /// The job is skipped for this run, which has ended.
+    Recent(LastRun),
+    /// The tick is running elsewhere.
+    Held(Option<Holder>),
+    /// The tick has not run, and no longer will.
+    Missed(Error),
+    /// The scheduler will try again.
+    Failed(Error),
+}
+
+impl NoRun {
+    /// Returns what [`Job::run`] would.
+    pub(crate) fn into_result<T>(self) -> Result<JobOutcome<T>> {
+        match self {
+            Self::Recent(last) => Ok(JobOutcome::SkippedRecent(last)),
+            Self::Held(holder) => Ok(JobOutcome::SkippedHeld(holder)),
+            Self::Missed(error) | Self::Failed(error) => Err(error),
+        }
+    }
+}
+
+/// Decides when to try which due time. The loop passes the result of each run to [`Self::conclude`].
 #[derive(Debug)]
 pub struct Scheduler {
     job: Job,
@@ -203,7 +229,6 @@ pub struct Scheduler {
     outlasted: Option<SystemTime>,
     /// The claim of the last attempt, if that has failed. Its start may be on record, and would look like a crash.
     failed_claim: Option<JobClaim>,
-    logs_results: bool,
 }
 
 /// How far back the loop makes up for due times. It counts in ages, because a step of the clock would falsify a date.
@@ -263,27 +288,24 @@ impl Scheduler {
             refusal_log: OutageLog::default(),
             outlasted: None,
             failed_claim: None,
-            logs_results: true,
             clock,
         })
     }
 
-    /// Leaves it to the caller to log failed and missed runs.
+    /// Also sends each notice to `listener`, with the name of the job.
     #[must_use]
-    pub fn without_logged_results(self) -> Self {
-        Self { logs_results: false, ..self }
+    pub fn with_listener(mut self, listener: Sender<(String, JobNotice)>) -> Self {
+        self.job.listener = Some(listener);
+        self
     }
 
     /// Waits for a due time, and tries to start its run.
-    pub async fn next<T>(&mut self) -> Result<SchedulerStep<T>> {
+    pub async fn next(&mut self) -> Result<SchedulerStep> {
         if let Some(due) = self.outlasted.take()
             && !self.has_run_elsewhere(due).await
         {
             self.current = Attempts::new(due);
-            self.job.metrics().count("missed");
-            return Ok(SchedulerStep::Report(Err(self
-                .job
-                .missed(&Schedule::tick(due), "the run before it took too long"))));
+            return self.report_miss(&MissCause::LongRun);
         }
         let job = self.job.clone();
         let job = match either(pin!(job.interrupted()), pin!(self.wait_for_turn())).await {
@@ -295,28 +317,45 @@ impl Scheduler {
             Ok(job) => Box::pin(self.attempt(job)).await,
             Err(error) => Err(error),
         };
-        Ok(match begun {
-            Ok(BeginOutcome::Running(guard, run)) => {
+        match begun {
+            Ok(Decision::Start(guard, run)) => {
                 self.current.worked = run.start.as_ref().map(|start| start.attempts);
                 let due = self.current.due;
                 let shutdown = self.shutdown.clone();
                 let handle = ScheduledRun { held: guard.held(), token: run.token, due, shutdown };
-                SchedulerStep::Run(guard, run, handle)
+                Ok(SchedulerStep::Run(guard, run, handle))
             }
-            Ok(BeginOutcome::Skipped(outcome)) => SchedulerStep::Report(Ok(outcome)),
-            Err(error) if error.kind() == ErrorKind::Cancelled => SchedulerStep::Shutdown,
-            Err(error) => SchedulerStep::Report(Err(error)),
-        })
+            Ok(Decision::SkipRecent(last)) => self.report(NoRun::Recent(last)),
+            Ok(Decision::SkipHeld(holder)) => self.report(NoRun::Held(holder)),
+            Ok(Decision::Miss(cause)) => self.report_miss(&cause),
+            Err(error) if error.kind() == ErrorKind::Cancelled => Ok(SchedulerStep::Shutdown),
+            Err(error) => self.report(NoRun::Failed(error)),
+        }
     }
 
-    async fn attempt<T>(&mut self, job: Job) -> Result<BeginOutcome<T>> {
+    fn report_miss(&mut self, cause: &MissCause) -> Result<SchedulerStep> {
+        self.report(NoRun::Missed(self.job.missed(&Schedule::tick(self.current.due), cause)))
+    }
+
+    fn report(&mut self, no_run: NoRun) -> Result<SchedulerStep> {
+        match no_run {
+            NoRun::Recent(_) | NoRun::Held(_) => self.job.metrics().count("skipped"),
+            NoRun::Missed(_) => self.job.metrics().count("missed"),
+            NoRun::Failed(_) => {}
+        }
+        let pause = self.pause_without_work(&no_run)?;
+        self.try_again_after(pause);
+        Ok(SchedulerStep::Report(self.current.due, no_run))
+    }
+
+    async fn attempt(&mut self, job: Job) -> Result<Decision> {
         let mut claim = JobClaim::new(job.clone());
         claim.memory = self.current.memory.clone();
-        let begun = job.begin_with(&mut claim).await;
+        let begun = job.decide(&mut claim).await;
         self.current.memory = claim.memory.clone();
         match &begun {
+            Err(_) | Ok(Decision::Miss(_)) => self.failed_claim = Some(claim),
             Ok(_) => self.note_recovery(),
-            Err(_) => self.failed_claim = Some(claim),
         }
         begun
     }
@@ -371,13 +410,11 @@ impl Scheduler {
             if catch_up.includes(lateness, self.clock.now()) {
                 return Ok(self.job.clone().due_at(due));
             }
-            tracing::info!(
-                lock.name = self.job.mutex.name(),
-                "the due time {} is passed over, because the schedule '{}' is new; the first run is due at {}",
-                Schedule::tick(due),
-                self.schedule,
-                Schedule::tick(next)
-            );
+            self.job.notify(JobNotice::PassedOver {
+                tick: Schedule::tick(due),
+                schedule: self.schedule.to_string(),
+                next_tick: Schedule::tick(next),
+            });
             self.pass();
         }
     }
@@ -413,17 +450,19 @@ impl Scheduler {
         Ok(())
     }
 
-    /// Decides whether the current due time gets another attempt, and returns that time. Fails if the loop must end.
-    pub fn conclude<T>(&mut self, result: &Result<JobOutcome<T>>) -> Result<SystemTime> {
-        let pause = match self.current.worked.take() {
-            Some(attempts) => self.pause_after_work(result, attempts),
-            None => self.pause_without_work(result)?,
-        };
+    /// Decides after a run whether its due time gets another attempt, and returns that time.
+    pub fn conclude<T>(&mut self, result: &Result<JobOutcome<T>>) -> SystemTime {
+        let attempts = self.current.worked.take().unwrap_or(1);
+        let pause = self.pause_after_work(result, attempts);
+        self.try_again_after(pause);
+        self.current.due
+    }
+
+    fn try_again_after(&mut self, pause: Option<Duration>) {
         match pause {
             Some(pause) => self.current.next = self.clock.now().after(pause),
             None => self.pass(),
         }
-        Ok(self.current.due)
     }
 
     /// Takes the place of [`Self::conclude`] after a start that the caller has withdrawn. The due time is still open.
@@ -439,7 +478,6 @@ impl Scheduler {
         self.outlasted = self.schedule.next_after(self.current.due).filter(|next| Some(*next) < latest);
         match result {
             Ok(JobOutcome::Ran(_)) => return None,
-            Ok(_) if !self.logs_results => {}
             Ok(outcome) => {
                 let tick = Schedule::tick(self.current.due);
                 tracing::warn!(lock.name = self.job.mutex.name(), "the run of {tick} has not succeeded: {outcome}");
@@ -450,9 +488,9 @@ impl Scheduler {
     }
 
     /// Like [`Self::pause_after_work`], after a skip or an error.
-    fn pause_without_work<T>(&mut self, result: &Result<JobOutcome<T>>) -> Result<Option<Duration>> {
-        match result {
-            Ok(JobOutcome::SkippedRecent(last)) => {
+    fn pause_without_work(&mut self, no_run: &NoRun) -> Result<Option<Duration>> {
+        match no_run {
+            NoRun::Recent(last) => {
                 let needs_retry = last.succeeded != Some(true) && self.job.retries_after(last.attempts);
                 let pause = backoff(last.attempts);
                 // The run may be that of another tick, and long ago. That must not make the loop spin.
@@ -460,40 +498,37 @@ impl Scheduler {
                 Ok(needs_retry.then_some(rest))
             }
             // The tick is running, and may yet fail.
-            Ok(_) => {
+            NoRun::Held(_) => {
                 self.current.skips += 1;
                 Ok(self.job.retry_failed.then(|| backoff(self.current.skips)))
             }
-            Err(error) if error.kind() == ErrorKind::Closed => Err(error.clone()),
-            Err(error) if error.kind() == ErrorKind::TimedOut => {
+            NoRun::Failed(error) if error.kind() == ErrorKind::Closed => Err(error.clone()),
+            NoRun::Missed(error) => {
                 self.log_failure(error);
                 Ok(None)
             }
-            Err(error) => {
+            NoRun::Failed(error) => {
                 let Some(pause) = self.retries.pause_after(error) else {
                     // A service may look at the loop's result only when it shuts down.
                     tracing::error!(lock.name = self.job.mutex.name(), error = %with_causes(error), "a job's loop ends");
                     return Err(error.clone());
                 };
-                let log = if error.is_outage() { &self.job.mutex.engine().outage_log } else { &self.refusal_log };
-                log.note_error(self.clock.now(), self.job.mutex.name(), "a job can't start", error);
+                let log = if error.is_outage() { self.job.outage_log() } else { &self.refusal_log };
+                self.job.notify_of_retry(log, JobNotice::StartFails, error);
                 Ok(Some(pause))
             }
         }
     }
 
     fn log_failure(&self, error: &Error) {
-        if !self.logs_results {
-            return;
-        }
         let tick = Schedule::tick(self.current.due);
         let error = with_causes(error);
         tracing::warn!(lock.name = self.job.mutex.name(), %error, "the run of {tick} has not succeeded");
     }
 
     fn note_recovery(&self) {
-        for log in [&self.job.mutex.engine().outage_log, &self.refusal_log] {
-            log.note_success(self.clock.now(), self.job.mutex.name());
+        for log in [self.job.outage_log(), &self.refusal_log] {
+            self.job.notify_of_recovery(log);
         }
     }
 

@@ -2,8 +2,9 @@
 
 use crate::backend::Record;
 use crate::clock::Time;
+use crate::primitives::JobNotice;
 use crate::primitives::job::history::History;
-use crate::{JobState, LastRun};
+use crate::{Job, JobState, LastRun};
 
 /// What the record has shown so far. A loop passes it from each claim of a due time to the next.
 #[derive(Debug, Clone, Default)]
@@ -51,11 +52,11 @@ impl TickMemory {
     }
 
     /// Logs `run` once, if it has crashed. Its own process could not.
-    pub(super) fn log_crash(&mut self, name: &str, run: &LastRun) {
+    pub(super) fn log_crash(&mut self, job: &Job, run: &LastRun) {
         let is_logged =
             self.crash.as_ref().is_some_and(|crash| crash.tick == run.tick && crash.attempts == run.attempts);
         if run.state == JobState::Crashed && !is_logged {
-            tracing::warn!(lock.name = name, "found a crashed run: {run}");
+            job.notify(JobNotice::Crash(run.clone()));
             self.crash = Some(run.clone());
         }
     }

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use crate::backend::{NewRecord, Record};
-use crate::error::with_causes;
+use crate::primitives::JobNotice;
 use crate::primitives::job::history::History;
 use crate::primitives::records::Records;
 use crate::schedule::MAX_LEAD;
@@ -59,11 +59,7 @@ impl Job {
             Err(error) if error.is_outage() => {
                 tracing::debug!(lock.name = name, %error, "can't check whether the job may write its record");
             }
-            Err(error) => tracing::warn!(
-                lock.name = name,
-                error = %with_causes(&error),
-                "a scheduled job can't write its record, and won't run until it can"
-            ),
+            Err(error) => self.notify(JobNotice::NotWritable(error)),
         }
     }
 }
