@@ -149,14 +149,18 @@ impl<'a> JobMetrics<'a> {
     pub(crate) fn new(backend: &'static str, name: &'a str) -> Self {
         Self { backend, name }
     }
+
+    pub(crate) fn count(self, outcome: &'static str) {
+        self.count_many(outcome, 1);
+    }
 }
 
 #[cfg(feature = "metrics")]
 impl JobMetrics<'_> {
-    pub(crate) fn count(self, outcome: &'static str) {
+    pub(crate) fn count_many(self, outcome: &'static str, runs: u64) {
         let Self { backend, name } = self;
         metrics::counter!("pilotman_job_runs_total", "backend" => backend, "name" => name.to_owned(), "outcome" => outcome)
-            .increment(1);
+            .increment(runs);
     }
 
     pub(crate) fn worked(self, duration: Duration) {
@@ -193,7 +197,7 @@ mod disabled {
     }
 
     impl JobMetrics<'_> {
-        pub(crate) fn count(self, _outcome: &'static str) {}
+        pub(crate) fn count_many(self, _outcome: &'static str, _runs: u64) {}
         pub(crate) fn worked(self, _duration: Duration) {}
         pub(crate) fn last_success(self, _clock: &dyn Clock, _ago: Option<Duration>) {}
     }

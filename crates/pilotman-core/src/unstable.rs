@@ -12,7 +12,7 @@ pub use password::explain_refusal;
 pub use crate::calls::slots::{SlotPermit, Slots};
 pub use crate::error::spell_duration;
 pub use crate::primitives::{
-    Acquisition, JobClaim, JobNotice, LoopRetries, MissCause, Refusal, RunEnd, StartOutcome, WorkEnd,
+    Acquisition, JobClaim, JobNotice, LoopRetries, MissCause, Refusal, RunEnd, StartOutcome, Ticks, WorkEnd,
     is_job_record_needed,
 };
 #[cfg(feature = "schedule")]

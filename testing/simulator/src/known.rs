@@ -4,7 +4,7 @@
 //! so an entry must go when its seed passes.
 
 use crate::Report;
-use crate::history::{Checker, Event, Fault};
+use crate::history::Checker;
 
 /// A fault of the product that has not been fixed.
 #[derive(Debug, Clone, Copy)]
@@ -23,16 +23,6 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         cause: "a rival with faults keeps the lock for more than 5 s, so a healthy caller reports its tick as missed",
         checker: Checker::Served,
         seeds: &[19_087, 24_147, 1_798_708_712_507, 1_798_708_719_447, 1_798_708_720_287],
-    },
-    KnownFailure {
-        cause: "a later tick records a start whose reply was lost as a crash, so its caller fails instead of running",
-        checker: Checker::Retries,
-        seeds: &[504_077, 1_798_677_103_097],
-    },
-    KnownFailure {
-        cause: "after a lost record, a run's late write starts the interval, which then covers the next tick",
-        checker: Checker::Ticks,
-        seeds: &[258_291],
     },
     KnownFailure {
         cause: "a wait is refused because of its process's previous wait, which is still leaving the server",
@@ -63,16 +53,11 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
 
 impl KnownFailure {
     /// Returns whether this is all that went wrong in a run. No entry covers two holders, a wrong token, a doubled
-    /// tick, or a silent skip without a lost record.
+    /// tick, or a silent skip.
     pub fn covers(&self, report: &Report) -> bool {
         use Checker::{DueTimes, Fence, Overlap, Repeats, Ticks, Tokens};
-        let is_skip_after_lost_record = || {
-            report.history.entries.iter().any(|entry| matches!(entry.event, Event::Fault(Fault::RecordsLost, _)))
-                && report.violations.iter().all(|violation| violation.message.starts_with("every process skipped"))
-        };
         self.seeds.contains(&report.run.seed)
-            && !matches!(self.checker, Overlap | Tokens | Fence | Repeats | DueTimes)
-            && (self.checker != Ticks || is_skip_after_lost_record())
+            && !matches!(self.checker, Overlap | Tokens | Fence | Ticks | Repeats | DueTimes)
             && report.run.defect.is_none()
             && report.breakdown.is_none()
             && !report.violations.is_empty()

@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
-use pilotman_core::{ErrorKind, Held, JobOutcome, Result, ScheduledRun};
+use pilotman_core::{ErrorKind, Held, HoldState, JobOutcome, Result, ScheduledRun};
 
 use crate::history::{Answer, Event, Mode};
 use crate::workload::{Call, OnDrop, Program};
@@ -25,7 +25,7 @@ struct Attempts<'a> {
     /// The loop doesn't say when an attempt begins. So it has a call at all times, which its work takes with it.
     next: Mutex<Option<Call>>,
     /// The call whose work has begun, until the loop reports its outcome.
-    unreported: Mutex<Option<u64>>,
+    unreported: Mutex<Option<(u64, Held)>>,
 }
 
 impl Attempts<'_> {
@@ -47,7 +47,7 @@ impl Attempts<'_> {
         let world = &self.program.world;
         let _next = OnDrop(|| self.begin_call());
         let mut call = self.take_call(run.due());
-        *lock(&self.unreported) = Some(call.id);
+        *lock(&self.unreported) = Some((call.id, Held::clone(&run)));
         call.acquired(Held::clone(&run));
         self.program.sleep(world.up_to(LONGEST_WORK)).await;
         if world.now() < since_start(run.due()) + FAILING_TIME && world.chance(20) {
@@ -59,8 +59,10 @@ impl Attempts<'_> {
 
     fn report(&self, due: SystemTime, outcome: Result<JobOutcome<()>>) {
         let unreported = lock(&self.unreported).take();
-        if let Some(call) = unreported {
-            let is_lost = outcome.is_err_and(|error| error.kind() == ErrorKind::Lost);
+        if let Some((call, held)) = unreported {
+            // The outcome doesn't show a lease that has run out after the work.
+            let is_lost =
+                held.state() == HoldState::Lost || outcome.is_err_and(|error| error.kind() == ErrorKind::Lost);
             self.record(Event::Concluded { call, is_lost });
             return;
         }

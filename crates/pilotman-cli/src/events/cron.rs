@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pilotman::unstable::JobNotice;
+use pilotman::unstable::{JobNotice, Ticks};
 use pilotman::{Error, LastRun};
 use serde_json::{Value, json};
 
@@ -29,9 +29,9 @@ pub(crate) enum CronEvent<'a> {
     },
     /// The due time already has this run.
     Skipped(&'a LastRun),
-    /// A due time could not start in time.
+    /// These due times have run nowhere.
     Missed {
-        tick: &'a str,
+        ticks: &'a Ticks,
         error: &'a Error,
     },
     /// What the library has to say about a job, such as the beginning or the end of an outage.
@@ -55,10 +55,14 @@ impl CronEvent<'_> {
                 ("ended", json!({ "tick": tick, "code": status, "duration_ms": millis(*duration) }))
             }
             Self::Skipped(run) => ("skipped", run_json(run)),
-            Self::Missed { tick, error } => ("missed", json!({ "tick": tick, "message": error.to_string() })),
+            Self::Missed { ticks, error } => ("missed", ticks_json(ticks, &error.to_string())),
             Self::Notice { job, notice } => {
                 let event = if notice.is_warning() { "warning" } else { "info" };
-                (event, json!({ "message": describe_notice(job, notice) }))
+                let message = describe_notice(job, notice);
+                match notice.unknown_ticks() {
+                    Some(ticks) => (event, ticks_json(ticks, &message)),
+                    None => (event, json!({ "message": message })),
+                }
             }
             Self::Stopping { running } => ("stopping", json!({ "running": running })),
         }
@@ -83,7 +87,7 @@ impl CronEvent<'_> {
                 format!("'{name}' {result} for {tick} with status {status} after {}", format_duration(*duration))
             }
             Self::Skipped(run) => format!("skipped '{name}': {}", printable(&run.to_string())),
-            Self::Missed { error, .. } => error.to_string(),
+            Self::Missed { error, .. } => escape(&error.to_string()),
             Self::Notice { job, notice } => describe_notice(job, notice),
             Self::Stopping { running: 0 } => "stopping".to_owned(),
             Self::Stopping { running } => {
@@ -91,6 +95,10 @@ impl CronEvent<'_> {
             }
         }
     }
+}
+
+fn ticks_json(ticks: &Ticks, message: &str) -> Value {
+    json!({ "tick": ticks.first, "message": message, "last_tick": ticks.last, "count": ticks.count })
 }
 
 fn describe_notice(job: &str, notice: &JobNotice) -> String {

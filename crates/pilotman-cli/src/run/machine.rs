@@ -376,7 +376,7 @@ impl<'a> Round<'a> {
     /// `None` means that the command never started.
     async fn record_end(&mut self, ending: Option<Ending>, what: &str) {
         if let Some(ending) = ending {
-            self.record.note_end(ending);
+            self.record.note_end(ending, &self.hold);
         }
         self.cleanup.record(what, self.record.write_end(self.claim.as_ref())).await;
     }
@@ -424,14 +424,20 @@ impl<'a> Round<'a> {
             Some(Release::AlreadyLost(reason)) => Some(reason),
             Some(Release::Released) | None => None,
         };
-        if let Some(reason) = self.record.fatal_loss(reported) {
+        let found_at_exit = reported.filter(|_| self.was_held_at_exit == Some(false)).cloned();
+        if let Some(reason) = found_at_exit.or_else(|| self.record.fatal_loss(reported)) {
             let affects_job = self.was_held_at_exit != Some(true);
             self.report_late_loss(&reason, affects_job);
             return affects_job;
         }
 
-        if answer.is_some() {
-            self.setup.client.reporter.report(&Event::Released { held: now().since(self.acquired) });
+        let Setup { plan, client: Client { reporter, .. }, .. } = self.setup;
+        match &answer {
+            Some(Release::Released) => reporter.report(&Event::Released { held: now().since(self.acquired) }),
+            Some(Release::AlreadyLost(reason)) => {
+                reporter.warn(&record::describe_harmless_loss(&plan.request.shown(), reason));
+            }
+            None => {}
         }
         false
     }

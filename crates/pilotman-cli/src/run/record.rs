@@ -10,6 +10,7 @@ use super::client::Client;
 use super::hold::Hold;
 use super::plan::Plan;
 use super::tick::Tick;
+use crate::events::printable;
 use crate::exit::{Code, Ending};
 use crate::platform::now;
 
@@ -57,6 +58,11 @@ pub(super) fn job_without_tick(plan: &Plan, locks: &Locks) -> Job {
     if args.retry_failed { job.retry_failed() } else { job }
 }
 
+/// Returns the warning about a loss that has come too late to fail the run.
+pub(super) fn describe_harmless_loss(name: &str, reason: &LossReason) -> String {
+    format!("the command of '{}' had already ended when {reason}", printable(name))
+}
+
 /// Awaits a write, which the library may repeat for a whole lease. Says `what` it records if that takes long.
 pub(super) async fn explain_delay<T>(client: &Client<'_>, what: &str, write: impl Future<Output = T>) -> T {
     let mut write = pin!(write);
@@ -91,14 +97,14 @@ impl Record {
     }
 
     /// Notes how the command has ended. Only the first call counts.
-    pub(super) fn note_end(&mut self, ending: Ending) {
+    pub(super) fn note_end(&mut self, ending: Ending, hold: &Hold) {
         let Self::Job(run) = self else { return };
         let work = match ending {
             Ending::Child(0) => WorkEnd::Succeeded,
             _ if ending == Code::Lost.into() => WorkEnd::Lost,
             _ => WorkEnd::Failed,
         };
-        *self = Self::EndedJob(RunEnd::new(run.clone(), work, Some(ending.status())));
+        *self = Self::EndedJob(RunEnd::new(run.clone(), hold.guards().first(), work, Some(ending.status())));
     }
 
     /// Writes the end. If the command never started, that withdraws the start, so that the next run isn't skipped.
@@ -113,7 +119,7 @@ impl Record {
     }
 
     /// Returns the loss that fails a command that has already ended. Without a job's record, any loss does.
-    pub(super) fn fatal_loss(&self, reported: Option<&LossReason>) -> Option<LossReason> {
+    pub(super) fn fatal_loss(&mut self, reported: Option<&LossReason>) -> Option<LossReason> {
         match self {
             Self::EndedJob(end) => end.fatal_loss(reported),
             _ => reported.cloned(),

@@ -66,7 +66,7 @@ fn frozen_server_delays_exit_after_job_with_a_record_by_its_lease_in_real_time()
         return;
     }
     let (status, messages, took) = end_job_on_frozen_server("run --at-least 1m --lease 6s");
-    assert_eq!(status, Some(76), "{messages}");
+    assert_eq!(status, Some(0), "{messages}");
     assert!(messages.contains("waiting for the backend to record the end"), "{messages}");
     // The request that is under way at the lease's end and the one after it may each spend 5 s on a login.
     assert!((Duration::from_secs(6)..Duration::from_secs(6 + 2 * 5) + SLACK).contains(&took), "{took:?}");

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 
 use super::*;
-use crate::primitives::{BeginOutcome, JobReturn};
+use crate::primitives::{BeginOutcome, JobReturn, RunEnd};
 use crate::{JobOutcome, JobStatus, LastRun, Lost};
 
 /// The blocking form of [`crate::Job`].
@@ -59,7 +59,7 @@ impl Job {
         };
         match block_on(job.begin())? {
             BeginOutcome::Skipped(outcome) => Ok(outcome),
-            BeginOutcome::Running(guard, run) => self.do_work(guard, run, work),
+            BeginOutcome::Running(guard, run) => self.do_work(guard, run, work).0,
         }
     }
 
@@ -95,7 +95,7 @@ impl Job {
             match block_on(scheduler.next())? {
                 SchedulerStep::Shutdown => return Ok(()),
                 SchedulerStep::Run(guard, run, handle) => {
-                    let result = self.do_work(guard, run, |_, cancel| {
+                    let (result, end) = self.do_work(guard, run, |_, cancel| {
                         let waker = Waker::from(Arc::new(CancelOnWake(cancel.clone())));
                         let mut signal = pin!(shutdown.cancelled());
                         if signal.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
@@ -103,7 +103,7 @@ impl Job {
                         }
                         catch_panic(|| work(handle, cancel).into_result()).flatten()
                     });
-                    report(scheduler.conclude(&result), result);
+                    report(scheduler.conclude_and_log(&result, end), result);
                 }
                 SchedulerStep::Report(due, no_run) => report(due, no_run.into_result()),
             }
@@ -116,7 +116,7 @@ impl Job {
         guard: crate::Guard,
         run: crate::JobRun,
         work: impl FnOnce(Held, CancelToken) -> R,
-    ) -> Result<JobOutcome<R::Value>> {
+    ) -> (Result<JobOutcome<R::Value>>, RunEnd) {
         let began = guard.held().clock().now();
         let watchdog = JobWatchdog::new(&guard.held(), self.inner.at_most);
         let done = work(guard.held(), watchdog.token.clone()).into_result();

@@ -113,6 +113,11 @@ impl Hold {
         self.lease.remaining(self.lock_queue.spec.lease, || self.engine().clock.now())
     }
 
+    /// Returns whether the deadline has passed without a known loss, as it can while the release is under way.
+    pub(crate) fn has_lapsed_unnoticed(&self) -> bool {
+        self.engine().clock.now() >= self.deadline() && self.lease.status().loss.is_none()
+    }
+
     /// Returns the state as seen by the owner with this `epoch`.
     pub(crate) fn state(self: &Arc<Self>, epoch: u32) -> (HoldState, Option<LossReason>) {
         self.expire_if_due();

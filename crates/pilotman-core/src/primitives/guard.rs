@@ -262,6 +262,10 @@ impl Held {
         self.hold.lock_queue().spec.lease
     }
 
+    pub(super) fn has_lapsed_unnoticed(&self) -> bool {
+        self.hold.has_lapsed_unnoticed()
+    }
+
     pub(crate) fn hold_limit(&self) -> Option<Duration> {
         self.hold.lock_queue().spec.options.hold_at_most
     }

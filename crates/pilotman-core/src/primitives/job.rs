@@ -41,7 +41,7 @@ pub use claim::{JobClaim, Refusal, StartOutcome};
 pub use end::{RunEnd, WorkEnd};
 pub use history::is_job_record_needed;
 use history::{History, MAX_TICK_BYTES, RecordedSchedule, is_tick};
-pub use miss::MissCause;
+pub use miss::{MissCause, Ticks};
 pub use notice::JobNotice;
 pub use run::JobRun;
 #[cfg(feature = "schedule")]
@@ -95,11 +95,13 @@ pub struct Job {
     pub(crate) at_most: Option<Duration>,
     retry_failed: bool,
     max_attempts: Option<u32>,
-    /// Whether a failed run is repeated only after a pause, as in a loop.
-    backs_off: bool,
+    /// A scheduler repeats a failed run only after a pause, and keeps its runs in the order of their due times.
+    in_scheduler: bool,
     force: bool,
     owner_pid: Option<u32>,
     shutdown: Option<Arc<Shutdown>>,
+    /// Takes the place of `shutdown` for the record of a run's end.
+    end_shutdown: Option<Arc<Shutdown>>,
     /// Gets each notice, with the name of the job.
     listener: Option<Sender<(String, JobNotice)>>,
 }
@@ -212,10 +214,11 @@ impl Job {
             at_most: None,
             retry_failed: false,
             max_attempts: None,
-            backs_off: false,
+            in_scheduler: false,
             force: false,
             owner_pid: None,
             shutdown: None,
+            end_shutdown: None,
             listener: None,
         }
     }
@@ -417,11 +420,14 @@ impl Job {
     /// A job that may have won the lock tries to start for one lease from its first error, because other machines may
     /// have skipped for it. If it loses the lock before the work begins, it acquires the lock again. After the work, it
     /// tries for one lease to record the end. If that fails, the run counts as crashed, but this method still returns
-    /// the outcome unless the lock was lost. On a backend without leases, that time is 30 s.
+    /// the outcome. On a backend without leases, that time is 30 s.
+    ///
+    /// A run with a tick or an interval is judged when its work ends. A lease that runs out afterwards doesn't fail it,
+    /// and neither does a session that breaks, if the server has accepted the record of the end.
     ///
     /// # Errors
     ///
-    /// Any error of [`Lock::acquire`](crate::Lock::acquire). `Lost` if the lock is lost, in which case the work is
+    /// Any error of [`Lock::acquire`](crate::Lock::acquire). `Lost` if the lock is lost, in which case running work is
     /// dropped. `Misconfigured` for a zero duration or an invalid tick. `TimedOut` for a missed tick. `Unsupported` for
     /// a tick or an interval on a backend without records. An outage is an error, never a reason to skip.
     ///
@@ -446,13 +452,13 @@ impl Job {
         async move {
             match Box::pin(self.begin()).await? {
                 BeginOutcome::Skipped(outcome) => Ok(outcome),
-                BeginOutcome::Running(guard, run) => self.do_work(guard, run, work).await,
+                BeginOutcome::Running(guard, run) => self.do_work(guard, run, work).await.0,
             }
         }
     }
 
     /// Does the work of a run that has begun, records its end, and releases the lock.
-    async fn do_work<F, Fut, T>(&self, guard: Guard, run: JobRun, work: F) -> Result<JobOutcome<T>>
+    async fn do_work<F, Fut, T>(&self, guard: Guard, run: JobRun, work: F) -> (Result<JobOutcome<T>>, RunEnd)
     where
         F: FnOnce(Held) -> Fut + Send,
         Fut: Future<Output: JobReturn<Value = T> + Send> + Send,

@@ -29,7 +29,7 @@ pub use job::ScheduledRun;
 pub(crate) use job::catch_panic;
 pub use job::{
     Job, JobClaim, JobNotice, JobOutcome, JobReturn, JobRun, JobStart, JobState, JobStatus, LastRun, MissCause,
-    Refusal, RunEnd, StartOutcome, WorkEnd, is_job_record_needed,
+    Refusal, RunEnd, StartOutcome, Ticks, WorkEnd, is_job_record_needed,
 };
 #[cfg(feature = "schedule")]
 pub use job::{NoRun, Scheduler, SchedulerStep};

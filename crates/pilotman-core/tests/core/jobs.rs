@@ -1,5 +1,8 @@
 //! Tests that the record of a scheduled job says what really happened.
 
+#[cfg(feature = "schedule")]
+mod due_times;
+mod ends;
 mod failover;
 mod flaky;
 #[cfg(feature = "schedule")]

@@ -109,4 +109,8 @@ fn seeds_that_found_faults_pass() {
     assert_clean([Run::new(419)]);
     // A place stayed vacant for 5 s after a full server had room again.
     assert_clean([2769, 4419].map(Run::new));
+    // A later tick recorded a start whose reply was lost as a crash, so its caller failed instead of running.
+    assert_clean([504_077, 1_798_677_103_097].map(Run::new));
+    // After a lost record, a run's late write started the interval again, so the next tick was skipped.
+    assert_clean([Run::new(258_291)]);
 }

@@ -34,6 +34,7 @@ pub(super) struct Daemon<'a> {
     pub(super) notices: Sender<(String, JobNotice)>,
     is_stopping: watch::Sender<bool>,
     has_got_signal: Cell<bool>,
+    has_got_second_signal: watch::Sender<bool>,
 }
 
 /// Returns after a signal, or once a job's loop has met a wrong configuration. Running jobs finish first.
@@ -67,6 +68,7 @@ pub(super) async fn run(
         notices: sender,
         is_stopping: watch::Sender::new(false),
         has_got_signal: Cell::new(false),
+        has_got_second_signal: watch::Sender::new(false),
     };
     let result = daemon.run_loops(&notices).await;
     for unreleased in daemon.client.locks.close_and_report(CLOSE_TIMEOUT).await {
@@ -78,11 +80,12 @@ pub(super) async fn run(
 impl Daemon<'_> {
     /// Returns a future that completes when no further run may start.
     pub(super) fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
-        let mut is_stopping = self.is_stopping.subscribe();
-        async move {
-            // An error means that the daemon is gone, which is a stop too.
-            let _ = is_stopping.wait_for(|is_stopping| *is_stopping).await;
-        }
+        once_set(&self.is_stopping)
+    }
+
+    /// Returns a future that completes when the operator no longer wants to wait for the running jobs.
+    pub(super) fn second_signal(&self) -> impl Future<Output = ()> + Send + use<> {
+        once_set(&self.has_got_second_signal)
     }
 
     /// Refuses the options that this backend can't serve, before any request.
@@ -134,6 +137,7 @@ impl Daemon<'_> {
             let Some(signal) = main_loop.host.interruption(notice, Suspend::Everything)? else { continue };
             if self.has_got_signal.replace(true) {
                 self.runners.signal_all(signal);
+                self.has_got_second_signal.send_replace(true);
             } else {
                 self.stop();
             }
@@ -146,5 +150,13 @@ impl Daemon<'_> {
         if !was_stopping {
             self.client.reporter.report(&Event::Cron(CronEvent::Stopping { running: self.runners.count() }));
         }
+    }
+}
+
+fn once_set(flag: &watch::Sender<bool>) -> impl Future<Output = ()> + Send + use<> {
+    let mut flag = flag.subscribe();
+    async move {
+        // An error means that the daemon is gone, which is a stop too.
+        let _ = flag.wait_for(|is_set| *is_set).await;
     }
 }

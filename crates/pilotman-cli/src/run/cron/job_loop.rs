@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::{Either, select};
 use pilotman::clock::{Sleep, SystemClock, Time};
 use pilotman::unstable::{NoRun, RunEnd, Scheduler, SchedulerStep, WorkEnd};
-use pilotman::{Guard, JobOutcome, JobRun, LossReason, Primitive, Release, Schedule};
+use pilotman::{Guard, JobRun, LossReason, Primitive, Release};
 
 use super::daemon::Daemon;
 use super::link::{Assignment, HoldReport, ReportSender};
@@ -49,7 +49,9 @@ impl<'a> JobLoop<'a> {
         client.locks.physical_name(&job.name, Primitive::Mutex)?;
         let limits = Limits::new(&plan, client)?;
         let scheduled = record::job_without_tick(&plan, &client.locks).schedule(job.schedule.clone());
-        let scheduler = Scheduler::new(&scheduled, daemon.stopping())?.with_listener(daemon.notices.clone());
+        let scheduler = Scheduler::new(&scheduled, daemon.stopping())?
+            .with_patient_ends(daemon.second_signal())
+            .with_listener(daemon.notices.clone());
         let held_variable = OuterHolds::from_env().variable_for_job(&plan.request, &client.locks, &client.backend)?;
         Ok(Self { daemon, job, scheduler, limits, shell, held_variable })
     }
@@ -60,23 +62,22 @@ impl<'a> JobLoop<'a> {
             match self.scheduler.next().await? {
                 SchedulerStep::Shutdown => return Ok(()),
                 // Boxed, so that an idle job needs little memory.
-                SchedulerStep::Run(guard, run, due) => match Box::pin(self.work(guard, run, &due.tick())).await {
-                    Some(outcome) => _ = self.scheduler.conclude(&Ok(outcome)),
-                    None => self.scheduler.try_again_later(),
-                },
-                SchedulerStep::Report(_, NoRun::Recent(run)) => self.report(&Event::Cron(CronEvent::Skipped(&run))),
-                SchedulerStep::Report(due, NoRun::Missed(error)) => {
-                    self.report(&Event::Cron(CronEvent::Missed { tick: &Schedule::tick(due), error: &error }));
+                SchedulerStep::Run(guard, run, due) => Box::pin(self.work(guard, run, &due.tick())).await,
+                SchedulerStep::Report(_, NoRun::Recent(run) | NoRun::Held(_, Some(run))) => {
+                    self.report(&Event::Cron(CronEvent::Skipped(&run)));
+                }
+                SchedulerStep::Report(_, NoRun::Missed(ticks, error)) => {
+                    self.report(&Event::Cron(CronEvent::Missed { ticks: &ticks, error: &error }));
                 }
                 // An outage gets one notice for all jobs.
-                SchedulerStep::Report(_, NoRun::Held(_) | NoRun::Failed(_)) => {}
+                SchedulerStep::Report(_, NoRun::Held(_, None) | NoRun::Failed(_)) => {}
             }
         }
     }
 
-    /// Runs the command of a run whose start is on record, records its end, and releases the lock. Returns `None` if
-    /// the command could not start, as at a limit on processes. That doesn't use up the tick.
-    async fn work(&self, guard: Guard, run: JobRun, tick: &str) -> Option<JobOutcome<()>> {
+    /// Runs the command of a run whose start is on record, records its end, and releases the lock. A command that
+    /// can't start, as at a limit on processes, doesn't use up the tick.
+    async fn work(&mut self, guard: Guard, run: JobRun, tick: &str) {
         let acquired = now();
         let mut hold = Hold::One(guard);
         self.await_full_lease(&hold).await;
@@ -87,15 +88,16 @@ impl<'a> JobLoop<'a> {
             Err(failure) => {
                 let message = format!("'{}' will try again: {}", printable(&self.job.name), failure.message);
                 self.report(&Event::Failed(&Failure { message, ..failure }));
-                self.warn_unless_recorded(run.withdraw().await);
-                return None;
+                let withdrawn = self.scheduler.withdraw(run).await;
+                self.warn_unless_recorded(withdrawn);
+                return;
             }
         };
+
         let status = self.accompany(runner, reports, &mut hold, acquired).await;
         let duration = now().since(acquired);
         let status = self.record_end_and_release(run, hold, status, duration).await;
         self.report(&Event::Cron(CronEvent::Ended { tick, status, duration }));
-        Some(if status == 0 { JobOutcome::Ran(()) } else { JobOutcome::Failed(format!("status {status}").into()) })
     }
 
     async fn await_full_lease(&self, hold: &Hold) {
@@ -164,24 +166,34 @@ impl<'a> JobLoop<'a> {
     }
 
     /// Returns the final status. As in `run`, a lost lock outweighs the command's own.
-    async fn record_end_and_release(&self, run: JobRun, hold: Hold, status: u32, held: Duration) -> u32 {
+    async fn record_end_and_release(&mut self, run: JobRun, hold: Hold, runner_status: u32, held: Duration) -> u32 {
         const LOST: u32 = Code::Lost as u32;
-        let known_status = if hold.loss().is_some() { LOST } else { status };
-        let work = match known_status {
-            0 => WorkEnd::Succeeded,
-            LOST => WorkEnd::Lost,
-            _ => WorkEnd::Failed,
+        // The runner knows whether the job has ended before its deadline, but may not have heard of another loss yet.
+        let (work, mut status) = match (hold.loss(), runner_status) {
+            (Some(reason), _) if !matches!(reason, LossReason::Expired | LossReason::HoldLimit) => {
+                (WorkEnd::Lost, LOST)
+            }
+            (_, LOST) => (WorkEnd::Lost, LOST),
+            (_, 0) => (WorkEnd::Succeeded, 0),
+            (_, other) => (WorkEnd::Failed, other),
         };
-        let mut end = RunEnd::new(run, work, Some(known_status));
+        let mut end = RunEnd::new(run, hold.guards().first(), work, Some(status));
         self.warn_unless_recorded(end.record().await);
+
         let reported = self.release(hold, held).await;
-        let Some(reason) = end.fatal_loss(reported.as_ref()) else { return known_status };
-        // The runner reports the losses that it has heard of.
-        if status != LOST {
-            self.report(&Event::Lost { reason: &reason, held });
+        if let Some(reason) = end.fatal_loss(reported.as_ref()) {
+            // The runner reports the losses that it has heard of.
+            if runner_status != LOST {
+                self.report(&Event::Lost { reason: &reason, held });
+            }
+            self.warn_unless_recorded(end.record_loss(Some(LOST)).await);
+            status = LOST;
+        } else if let Some(reason) = &reported {
+            self.report(&Event::Warning(&record::describe_harmless_loss(&self.job.name, reason)));
         }
-        self.warn_unless_recorded(end.record_loss(Some(LOST)).await);
-        LOST
+
+        self.scheduler.conclude(end);
+        status
     }
 
     /// Returns why the lock was already lost, if it was.

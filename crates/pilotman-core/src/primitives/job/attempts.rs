@@ -40,6 +40,6 @@ impl Job {
 
     fn has_backed_off(&self, run: &LastRun) -> bool {
         // A loop sleeps for the whole pause by its own clock. The server's clock may show less of it.
-        !self.backs_off || run.since_end() >= backoff(run.attempts) / 2
+        !self.in_scheduler || run.since_end() >= backoff(run.attempts) / 2
     }
 }

@@ -56,6 +56,11 @@ impl Job {
         self.mutex.engine().is_closed() || self.shutdown.as_ref().is_some_and(|shutdown| shutdown.is_requested())
     }
 
+    /// Returns whether this is a scheduler's attempt, and its time to wait for the lock is over.
+    pub(super) fn is_past_its_turn(&self) -> bool {
+        self.in_scheduler && self.due.as_ref().is_some_and(|due| self.mutex.engine().clock.now() >= due.wait_end)
+    }
+
     /// Acquires the lock. Returns `None` if the job stops waiting for its holder.
     async fn acquire(&self, claim: &mut JobClaim) -> Result<Option<Guard>> {
         let lock = if self.has_record() {
@@ -70,7 +75,12 @@ impl Job {
         }
         loop {
             match lock.attempt_in_turn().await {
-                Err(error) if error.is_quarantine() => {}
+                // The scheduler goes on waiting with its next due time.
+                Err(error) if error.is_quarantine() && self.is_past_its_turn() => {
+                    claim.give_up();
+                    return Err(error);
+                }
+                Err(error) if error.is_quarantine() => claim.note_retry(error),
                 Ok(None) if self.tick.is_some() => break,
                 // Only a wait retries an unreachable backend.
                 Err(error) if !self.skip_if_held && lock.should_retry(&error) => break,

@@ -7,7 +7,7 @@ use super::history::History;
 use super::retries::{END_TIMEOUTS, StartRetries, may_pass_after_start};
 use super::run::{Start, State};
 use super::status::read_history;
-use super::{Job, JobNotice, JobRun, JobState, LastRun, MissCause};
+use super::{Job, JobNotice, JobRun, JobState, LastRun, MissCause, Ticks};
 use crate::backend::{Record, RecordKind, RecordVersion};
 use crate::clock::{Sleep, Time};
 use crate::primitives::election::newer_record_error;
@@ -21,6 +21,8 @@ pub(super) use memory::TickMemory;
 
 const FUTURE_RUN_WARNING: &str =
     "the job's last run is dated in the future and was ignored; check the clock of the server that stores it";
+/// How long a scheduler that had no time to wait gives the holder to record its start.
+const WINNER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// What one run of a job remembers between its attempts.
 ///
@@ -43,8 +45,8 @@ const FUTURE_RUN_WARNING: &str =
 ///
 /// A claim that is *watching* only reads the record, and one that is *queued* also waits for the lock. An error in any
 /// state leads back to *attempting*. If it is final, it ends the claim, whose start is then withdrawn. The tick is also
-/// *missed* if the wait ends during a watch, or the start would be too late. From *running* on, a [`JobRun`] takes
-/// over.
+/// *missed* if the wait ends during a watch, or the start would be too late or out of order. From *running* on,
+/// a [`JobRun`] takes over.
 #[derive(Debug)]
 pub struct JobClaim {
     job: Job,
@@ -59,9 +61,15 @@ pub struct JobClaim {
     /// Whether a request was unsettled before the current attempt.
     had_unsettled: bool,
     /// The starts that may be on record, oldest first.
-    starts: Vec<JobRun>,
+    pub(super) starts: Vec<JobRun>,
     warning: Option<String>,
     pub(super) memory: TickMemory,
+    /// The runs of others, as the last read has shown them.
+    pub(super) history: History,
+    /// The last error after which the job has tried again.
+    pub(super) last_error: Option<Error>,
+    /// Whether a scheduler's time to wait was over before its wait began, as after an outage.
+    is_late: bool,
 }
 
 /// What has become of a run that had the lock.
@@ -93,12 +101,16 @@ struct Reading {
     /// Whether a run of any tick may hold the lock.
     has_run_in_progress: bool,
     in_the_way: Option<LastRun>,
+    is_overtaken: bool,
 }
 
 /// What the record means for this run.
 enum Verdict {
     /// This run keeps it from starting: that of its tick, or one within the interval.
     InTheWay(LastRun),
+    /// A later due time has started.
+    #[cfg_attr(not(feature = "schedule"), expect(dead_code, reason = "only schedules have due times"))]
+    Overtaken,
     /// It may start, and the record will then count this many attempts.
     Start { attempts: u32 },
 }
@@ -119,6 +131,9 @@ impl JobClaim {
             starts: Vec::new(),
             warning: None,
             memory: TickMemory::default(),
+            history: History::default(),
+            last_error: None,
+            is_late: false,
         }
     }
 
@@ -157,15 +172,22 @@ impl JobClaim {
     async fn read_without_lock(&mut self) -> Result<Reading> {
         let waited = self.waited();
         let (record, history) = read_history(&self.job.mutex).await?;
+        // The decision may have to wait for the end of a long run.
+        self.job.notify_of_recovery(self.job.outage_log());
+
         let last_state = history.last.as_ref().map(|last| last.state);
         let mut reading = Reading {
             version: record.as_ref().map(|record| record.version),
             has_run_in_progress: matches!(last_state, Some(JobState::Running | JobState::Unfinished)),
-            in_the_way: None,
+            ..Reading::default()
         };
-        let is_own = record.as_ref().is_some_and(|record| self.own_start(record).is_some());
-        if !is_own && let Verdict::InTheWay(run) = self.judge(record.as_ref(), &history, waited)? {
-            reading.in_the_way = Some(run);
+        if record.as_ref().is_some_and(|record| self.own_start(record).is_some()) {
+            return Ok(reading);
+        }
+        match self.judge(record.as_ref(), &history, waited)? {
+            Verdict::InTheWay(run) => reading.in_the_way = Some(run),
+            Verdict::Overtaken => reading.is_overtaken = true,
+            Verdict::Start { .. } => {}
         }
         Ok(reading)
     }
@@ -175,8 +197,11 @@ impl JobClaim {
     }
 
     fn judge(&mut self, record: Option<&Record>, history: &History, waited: Duration) -> Result<Verdict> {
+        self.history = history.clone();
         let clock = &self.job.mutex.engine().clock;
+        let carried_attempts = self.carried_start(history).map(|own| own.attempts);
         let of_tick = match &self.job.tick {
+            Some(_) if carried_attempts.is_some() => None,
             Some(tick) => self.memory.run_of(tick, record, history, clock.now()),
             None => None,
         };
@@ -184,8 +209,12 @@ impl JobClaim {
             self.memory.log_crash(&self.job, run);
         }
         self.job.metrics().last_success(&**clock, history.last_success);
+
         #[cfg(feature = "schedule")]
         {
+            if self.job.is_overtaken(history) && of_tick.as_ref().is_none_or(|run| self.job.may_repeat(run)) {
+                return Ok(Verdict::Overtaken);
+            }
             if let Some(warning) = self.job.schedule_warning(history) {
                 self.warn(warning);
             }
@@ -197,24 +226,47 @@ impl JobClaim {
                 return Ok(Verdict::InTheWay(later.clone()));
             }
         }
+
         let at_least = self.job.at_least;
         // Counting from the grant would repeat a job that takes longer than its interval, once for each waiter.
         let is_recent = |run: &&LastRun| at_least.is_some_and(|interval| run.ago < interval.saturating_add(waited));
         let recent = history.last.as_ref().filter(is_recent);
         let Some(run) = of_tick.iter().chain(recent).find(|run| !self.job.may_repeat(run)) else {
             let repeated = if self.job.tick.is_some() { of_tick.as_ref() } else { recent };
-            return Ok(Verdict::Start { attempts: repeated.map_or(1, |run| run.attempts.saturating_add(1)) });
+            let attempts = repeated.map(|run| run.attempts.saturating_add(1)).or(carried_attempts);
+            return Ok(Verdict::Start { attempts: attempts.unwrap_or(1) });
         };
-        // A later holder has carried a crash forward. It may be this claim's own start, whose work never began.
-        if !self.starts.is_empty() && run.succeeded.is_none() && (history.is_withdrawn || history.earlier.contains(run))
-        {
-            self.retries.give_up();
-            return Err(self
-                .loss
-                .clone()
-                .unwrap_or_else(|| Error::lost(LossReason::Gone).with_lock(self.job.mutex.name())));
+
+        // Without its token, a crash that a later holder has recorded may still be this claim's own start. Running
+        // could repeat another machine's work, and skipping could hide that the work never began.
+        let may_be_own = run.succeeded.is_none() && (history.is_withdrawn || history.earlier.contains(run));
+        if !self.starts.is_empty() && may_be_own || self.is_of_next_interval(run) {
+            self.give_up();
+            let gone = || Error::lost(LossReason::Gone).with_lock(self.job.mutex.name());
+            return Err(self.loss.clone().unwrap_or_else(gone));
         }
         Ok(Verdict::InTheWay(run.clone()))
+    }
+
+    /// Returns the start of this claim that the record lists as a crashed tick. That happens if the claim loses its
+    /// hold before it learns that its start is stored, and another tick gets the lock first. The work never began.
+    fn carried_start(&self, history: &History) -> Option<&Start> {
+        let tick = self.job.tick.as_ref()?;
+        let is_carried = history.earlier.iter().any(|run| run.tick.as_ref() == Some(tick));
+        self.starts.iter().find(|own| is_carried && history.is_started_with(tick, own.token))?.start.as_deref()
+    }
+
+    /// Returns whether `run` began a whole interval after this claim's first start. The others have then skipped that
+    /// interval for a start whose work never began, so this claim must not skip in silence too.
+    fn is_of_next_interval(&self, run: &LastRun) -> bool {
+        let Some(interval) = self.job.at_least.filter(|_| self.job.tick.is_none()) else { return false };
+        let Some(own) = self.starts.first().and_then(|own| own.start.as_ref()) else { return false };
+        self.job.mutex.engine().clock.now().since(own.time) >= run.ago.saturating_add(interval)
+    }
+
+    /// Makes the next error final.
+    pub(super) fn give_up(&mut self) {
+        self.retries.give_up();
     }
 
     /// Records the start, unless the job must be skipped. Repeats its requests only while `guard` is held.
@@ -257,11 +309,11 @@ impl JobClaim {
                 let history = History::of(record.as_ref()).with_unfinished_as(JobState::Crashed);
                 let attempts = match self.judge(record.as_ref(), &history, waited)? {
                     Verdict::InTheWay(last) => return Ok(StartOutcome::Recent(last)),
+                    Verdict::Overtaken => return Ok(StartOutcome::Missed(MissCause::Overtaken)),
                     Verdict::Start { attempts } => attempts,
                 };
-                if self.job.due.as_ref().is_some_and(|due| records.engine.clock.now() >= due.start_by) {
-                    let limit = self.job.start_within.unwrap_or_default();
-                    return Ok(StartOutcome::Missed(MissCause::TooLate(limit)));
+                if let Some(cause) = self.too_late() {
+                    return Ok(StartOutcome::Missed(cause));
                 }
                 (history, records.engine.clock.now(), attempts)
             }
@@ -284,6 +336,11 @@ impl JobClaim {
         Ok(StartOutcome::Started(run))
     }
 
+    fn too_late(&self) -> Option<MissCause> {
+        let limit = self.job.start_within?;
+        (self.job.mutex.engine().clock.now() >= self.job.due.as_ref()?.start_by).then_some(MissCause::TooLate(limit))
+    }
+
     /// Returns the start of this claim that the record shows.
     fn own_start(&self, record: &Record) -> Option<&Start> {
         // A server that has lost its data may issue a token twice, so compare the owner too.
@@ -300,16 +357,10 @@ impl JobClaim {
         if let Some(run) = self.skipped_for.take() {
             return Ok(Refusal::Recent(run));
         }
-        let clock = self.job.mutex.engine().clock.clone();
-        while self.job.tick.is_some() {
-            if let Some(run) = self.read_without_lock().await?.in_the_way {
-                return Ok(if self.waits_for(&run) { Refusal::Held } else { Refusal::Recent(run) });
-            }
-            if clock.now() >= deadline {
-                return Ok(Refusal::Missed(MissCause::LockHeld));
-            }
-            Sleep::until(clock.clone(), deadline.min(clock.now().after(wait::FIRST_PAUSE))).await;
+        if self.job.tick.is_some() {
+            return self.confirm_refusal_of_tick(deadline).await;
         }
+
         // While this job's start may be on record, the holder may be a machine that skips for it. Then only the record
         // of a later run counts.
         let Some((loss, own)) = self.loss.as_ref().zip(self.starts.last()) else {
@@ -320,16 +371,39 @@ impl JobClaim {
             }
             return Ok(Refusal::Held);
         };
-        let is_run = |record: &Record| !History::of(Some(record)).is_withdrawn && self.own_start(record).is_none();
+        let is_run = |record: &Record| {
+            let History { last, is_withdrawn, .. } = History::of(Some(record));
+            !is_withdrawn && self.own_start(record).is_none() && !last.is_some_and(|run| self.is_of_next_interval(&run))
+        };
         match Records::new(&self.job.mutex, RecordKind::Job)?.read().await? {
             Some(record) if record.version.token > own.token && is_run(&record) => Ok(Refusal::Held),
             _ => Err(loss.clone()),
         }
     }
 
+    async fn confirm_refusal_of_tick(&mut self, deadline: Time) -> Result<Refusal> {
+        let clock = self.job.mutex.engine().clock.clone();
+        let deadline = if self.is_late { clock.now().after(WINNER_TIMEOUT) } else { deadline };
+        let cause = loop {
+            let reading = self.read_without_lock().await?;
+            if let Some(run) = reading.in_the_way {
+                return Ok(if self.waits_for(&run) { Refusal::Held } else { Refusal::Recent(run) });
+            }
+            if reading.is_overtaken {
+                break MissCause::Overtaken;
+            }
+            if clock.now() >= deadline {
+                break self.too_late().unwrap_or(MissCause::Delayed);
+            }
+            Sleep::until(clock.clone(), deadline.min(clock.now().after(wait::FIRST_PAUSE))).await;
+        };
+        // The holder is to blame only if the job has had time to wait for it.
+        Ok(Refusal::Missed(if self.is_late { cause } else { MissCause::LockHeld }))
+    }
+
     /// Returns the error that reports the job's tick as missed.
     pub fn missed(&self, cause: &MissCause) -> Error {
-        let error = self.job.missed(self.job.tick.as_deref().unwrap_or_default(), cause);
+        let error = self.job.missed(&Ticks::one(self.job.tick.as_deref().unwrap_or_default()), cause);
         error.no_effect(self.starts.is_empty())
     }
 
@@ -346,12 +420,17 @@ impl JobClaim {
         let may_pass = self.may_pass(&error);
         match self.retries.pause_after(&self.job, &error, may_pass).await {
             Some(pause) => {
-                self.job.notify_of_retry(self.job.outage_log(), JobNotice::StartFails, &error);
+                self.note_retry(error);
                 Ok(pause)
             }
             None if self.starts.is_empty() => Err(error),
             None => Err(error.may_have_taken_effect()),
         }
+    }
+
+    pub(super) fn note_retry(&mut self, error: Error) {
+        self.job.notify_of_retry(self.job.outage_log(), JobNotice::StartFails, &error);
+        self.last_error = Some(error);
     }
 
     /// Withdraws a start that may be on record, so that the next run isn't skipped. That also works if the start

@@ -1,10 +1,12 @@
 //! The rule for the end of a run. The library, `pilotman run` and `pilotman cron` share it.
 
-use super::run::State;
+use std::time::Duration;
+
+use super::run::{EndWrite, State};
 use super::{Job, JobOutcome, JobRun};
 use crate::clock::Time;
 use crate::error::with_causes;
-use crate::{Error, Guard, LossReason, Result};
+use crate::{Error, Guard, Held, LossReason, Result};
 
 /// How the work of a run has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,37 +25,83 @@ pub enum WorkEnd {
 /// release, and then [`record_loss`](Self::record_loss) if [`fatal_loss`](Self::fatal_loss) finds one.
 #[derive(Debug)]
 pub struct RunEnd {
-    run: JobRun,
-    work: WorkEnd,
+    pub(super) work: WorkEnd,
+    pub(super) write: EndWrite,
+    /// `None` if the lock was given up during the work.
+    held: Option<Held>,
+    pub(super) record: RecordState,
+}
+
+/// What has become of the last write of the end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RecordState {
+    /// The server may not have it.
+    Unconfirmed,
+    /// No other run has started since this one.
+    Accepted,
+    /// The record is no longer that of this run.
+    Rejected {
+        /// Whether the hold still seemed valid then.
+        while_held: bool,
+    },
+    /// The server may not have it, and it won't be repeated.
+    GivenUp,
 }
 
 impl RunEnd {
     /// Call this as soon as the work has ended. Sends nothing.
-    pub fn new(mut run: JobRun, work: WorkEnd, exit_status: Option<u32>) -> Self {
-        run.note_end();
+    pub fn new(mut run: JobRun, guard: Option<&Guard>, work: WorkEnd, exit_status: Option<u32>) -> Self {
         run.exit_status = exit_status;
-        Self { run, work }
+        let state = if work == WorkEnd::Succeeded { State::Succeeded } else { State::Failed };
+        Self { work, write: EndWrite::new(run, state), held: guard.map(Guard::held), record: RecordState::Unconfirmed }
     }
 
     /// Records how the work has ended.
     pub async fn record(&mut self) -> Result<()> {
-        let state = if self.work == WorkEnd::Succeeded { State::Succeeded } else { State::Failed };
-        self.run.clone().record_end(state).await
+        self.record = RecordState::Unconfirmed;
+        self.record = if self.write.send_with_retries().await? {
+            RecordState::Accepted
+        } else {
+            RecordState::Rejected { while_held: self.held.as_ref().is_some_and(|held| held.ensure_held().is_ok()) }
+        };
+        Ok(())
     }
 
-    /// Returns the loss that fails the run. `reported` is the one that the release has found.
-    pub fn fatal_loss(&self, reported: Option<&LossReason>) -> Option<LossReason> {
-        reported.cloned()
+    /// Returns the loss that fails the run. Call it right after the release, with the loss that that has `reported`.
+    pub fn fatal_loss(&mut self, reported: Option<&LossReason>) -> Option<LossReason> {
+        if self.work == WorkEnd::Lost || self.write.run.start.is_none() {
+            return reported.cloned();
+        }
+
+        // A release that passes the hold to a waiter of this process asks no server, so it can't reveal a loss.
+        if self.work == WorkEnd::Succeeded && self.record == (RecordState::Rejected { while_held: true }) {
+            return Some(reported.cloned().unwrap_or(LossReason::Gone));
+        }
+
+        let reason = reported?;
+        let is_answer_late = self.held.as_ref().is_some_and(Held::has_lapsed_unnoticed);
+        match (reason, self.record) {
+            // The deadline was still ahead when the work ended.
+            (LossReason::Expired | LossReason::HoldLimit, _) => return None,
+            (LossReason::Gone | LossReason::SessionEnded, _) if is_answer_late => return None,
+            // A session may have ended long before its client knows. Only the record shows that nobody else has run.
+            (LossReason::SessionEnded, RecordState::Accepted) => return None,
+            // Perhaps only the reply was lost. A correction would then overwrite a success that the server accepted.
+            (LossReason::SessionEnded, RecordState::Unconfirmed) => self.record = RecordState::GivenUp,
+            _ => {}
+        }
+        Some(reason.clone())
     }
 
     /// Fails the run as lost. Only a success needs to be corrected in the record.
     pub async fn record_loss(&mut self, exit_status: Option<u32>) -> Result<()> {
-        let had_succeeded = self.work == WorkEnd::Succeeded;
+        let needs_correction = self.work == WorkEnd::Succeeded && self.record != RecordState::GivenUp;
         self.work = WorkEnd::Lost;
-        if !had_succeeded {
+        if !needs_correction {
             return Ok(());
         }
-        self.run.exit_status = exit_status;
+        self.write.run.exit_status = exit_status;
+        self.write.state = State::Failed;
         self.record().await
     }
 }
@@ -66,13 +114,13 @@ impl Job {
         guard: Guard,
         outcome: JobOutcome<T>,
         began: Time,
-    ) -> Result<JobOutcome<T>> {
+    ) -> (Result<JobOutcome<T>>, RunEnd) {
         let work = match outcome {
             _ if guard.ensure_held().is_err() => WorkEnd::Lost,
             JobOutcome::Ran(_) => WorkEnd::Succeeded,
             _ => WorkEnd::Failed,
         };
-        let mut end = RunEnd::new(run, work, None);
+        let mut end = RunEnd::new(run, Some(&guard), work, None);
         let clock = &self.mutex.engine().clock;
         let metrics = self.metrics();
         metrics.worked(clock.now().since(began));
@@ -81,13 +129,13 @@ impl Job {
         match &result {
             Ok(JobOutcome::Ran(_)) => {
                 metrics.count("succeeded");
-                metrics.last_success(&**clock, Some(std::time::Duration::ZERO));
+                metrics.last_success(&**clock, Some(Duration::ZERO));
             }
             Ok(JobOutcome::Overran(_)) => metrics.count("overran"),
             Ok(_) => metrics.count("failed"),
             Err(_) => metrics.count("lost"),
         }
-        result
+        (result, end)
     }
 
     /// Fails only if the run counts as lost.

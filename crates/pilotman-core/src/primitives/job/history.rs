@@ -1,7 +1,8 @@
 //! The text of a job's record: the last run, and what is remembered of earlier ones.
 //!
 //! ```text
-//! failed pid 7 on web-1 deploy=blue  tick=c took=1200 exit=3 attempts=2 ok=85000 s:86400:b f:172800:a x5
+//! failed pid 7 on web-1 deploy=blue  tick=c took=1200 exit=3 attempts=2 ok=85000 s:86400:b c:172800:a x5 t41
+//! succeeded pid 7 on web-1  took=1200 before=9000
 //! running pid 7 on web-1  tick=2026-03-29T03:00:00Z schedule=@daily%20UTC due=2026-03-29T03:00:00Z keep=8812800000
 //! withdrawn pid 8 on web-2  5000  failed pid 7 on web-1 deploy=blue  tick=c …
 //! ```
@@ -25,6 +26,8 @@ const MAX_RUN_BYTES: usize = NewRecord::MAX_BYTES - 256;
 const UNKNOWN_OWNER: &str = "another process";
 const WITHDRAWN: &str = "withdrawn";
 const RETIRED: &str = " retired=1";
+/// The last field of a record that is younger than its run.
+const EARLIER_START: &str = " before=";
 
 /// What the last run of a schedule has left for the runs after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,18 +56,28 @@ pub(super) struct History {
     /// Whether the last run is unfinished, and the due run before it has not succeeded.
     pub(super) follows_failure: bool,
     pub(super) is_retired: bool,
+    /// The ticks that have no end, with the tokens of their starts, as far as those are known.
+    start_tokens: Vec<(String, u64)>,
     /// The record of the last run.
     text: String,
 }
 
 impl History {
     pub(super) fn of(record: Option<&Record>) -> Self {
-        record.map(|record| Self::of_text(&record.value, record.age)).unwrap_or_default()
+        let Some(record) = record else { return Self::default() };
+        let mut history = Self::of_text(&record.value, record.age);
+        if !history.is_withdrawn
+            && let Some(LastRun { tick: Some(tick), succeeded: None, .. }) = &history.last
+        {
+            history.start_tokens.push((tick.clone(), record.version.token));
+        }
+        history
     }
 
     fn of_text(value: &str, age: Duration) -> Self {
         if !value.starts_with(WITHDRAWN) {
-            return Self::parse(value, age);
+            let (text, offset) = split_earlier_start(value).unwrap_or((value, Duration::ZERO));
+            return Self::parse(text, age.saturating_add(offset));
         }
         let carried = || {
             let (offset, text) = value.split_once(SEPARATOR)?.1.split_once(SEPARATOR)?;
@@ -115,6 +128,7 @@ impl History {
             schedule: schedule(),
             follows_failure: field("after=") == Some("failure"),
             is_retired: text.contains(SEPARATOR) && text.ends_with(RETIRED),
+            start_tokens: parse_start_tokens(fields),
             text: text.to_owned(),
         }
     }
@@ -122,7 +136,24 @@ impl History {
     /// Returns this history as it reads after `time`.
     pub(super) fn after(&self, time: Duration) -> Self {
         let later = self.last.as_ref().map(|last| Self::parse(&self.text, last.ago.saturating_add(time)));
-        Self { is_withdrawn: self.is_withdrawn, ..later.unwrap_or_default() }
+        Self { is_withdrawn: self.is_withdrawn, start_tokens: self.start_tokens.clone(), ..later.unwrap_or_default() }
+    }
+
+    /// Returns whether the run of `tick` has no end, and was started with `token`.
+    pub(super) fn is_started_with(&self, tick: &str, token: u64) -> bool {
+        self.start_token(tick) == Some(token)
+    }
+
+    fn start_token(&self, tick: &str) -> Option<u64> {
+        self.start_tokens.iter().find(|(known, _)| known == tick).map(|(_, token)| *token)
+    }
+
+    /// Returns the tick before which due times may have run without being remembered. A record with room has none.
+    #[cfg(feature = "schedule")]
+    pub(super) fn oldest_sure_due_time(&self) -> Option<&str> {
+        let ticks: Vec<_> = self.runs_with_ticks().map(|(tick, _)| tick).collect();
+        let (latest, pinned) = ticks.split_at_checked(REMEMBERED_TICKS)?;
+        latest.iter().rev().chain(pinned).copied().find(|tick| is_due_time(tick))
     }
 
     pub(super) fn runs_with_ticks(&self) -> impl Iterator<Item = (&str, &LastRun)> {
@@ -169,15 +200,27 @@ impl History {
         let mut fields: Vec<_> = earlier
             .map(|(index, (tick, run))| (index, tick, run, pinned.contains(&Some(run))))
             .filter(|&(index, .., is_pinned)| is_pinned || index < remembered)
-            .map(|(_, tick, run, is_pinned)| (earlier_field(tick, run), is_pinned))
+            .map(|(_, tick, run, is_pinned)| (earlier_field(tick, run), tick, is_pinned))
             .collect();
+        let length = |fields: &[(String, &str, bool)]| fields.iter().map(|(field, ..)| field.len()).sum::<usize>();
+
         // Only the longest ticks together with a long schedule don't fit.
-        while fields.iter().map(|(field, _)| field.len()).sum::<usize>() > room
-            && let Some(oldest) = fields.iter().rposition(|(_, is_pinned)| !is_pinned)
+        while length(&fields) > room
+            && let Some(oldest) = fields.iter().rposition(|(.., is_pinned)| !is_pinned)
         {
             fields.remove(oldest);
         }
-        fields.into_iter().map(|(field, _)| field).collect()
+
+        // A token is not worth a forgotten tick, so it gets only the room that is left.
+        let mut spare = room.saturating_sub(length(&fields));
+        for (field, tick, _) in &mut fields {
+            let word = self.start_token(tick).map(|token| format!("t{token} ")).unwrap_or_default();
+            if word.len() <= spare {
+                spare -= word.len();
+                field.push_str(&word);
+            }
+        }
+        fields.into_iter().map(|(field, ..)| field).collect()
     }
 
     /// Returns the record of a start that `owner` withdraws. Writing the old text back would reset its age.
@@ -202,6 +245,31 @@ impl History {
 pub fn is_job_record_needed(text: &str, age: Duration) -> bool {
     let history = History::of_text(text, age);
     !history.is_retired && history.schedule.is_some_and(|schedule| age < schedule.keep)
+}
+
+/// Adds to the record of an end that its run began `offset` before the record did. Releases before 0.1.6 ignore that.
+pub(super) fn with_earlier_start(text: &str, offset: Duration) -> String {
+    format!("{text}{EARLIER_START}{}", millis(offset))
+}
+
+fn split_earlier_start(value: &str) -> Option<(&str, Duration)> {
+    // Before the separator, the same word would be a label.
+    let (text, offset) = value.rsplit_once(EARLIER_START).filter(|(text, _)| text.contains(SEPARATOR))?;
+    Some((text, parse_millis(offset)?))
+}
+
+/// A word such as `t41` is the token of the crashed tick before it. Releases before 0.1.6 ignore it.
+fn parse_start_tokens(fields: &str) -> Vec<(String, u64)> {
+    let mut tokens = Vec::new();
+    let mut crashed = None;
+    for field in fields.split(' ') {
+        if let Some((_, tick)) = field.strip_prefix("c:").and_then(|rest| rest.split_once(':')) {
+            crashed = Some(tick);
+        } else if let Some(token) = field.strip_prefix('t').and_then(|digits| digits.parse().ok()) {
+            tokens.extend(crashed.take().map(|tick| (tick.to_owned(), token)));
+        }
+    }
+    tokens
 }
 
 pub(super) fn is_tick(text: &str) -> bool {
@@ -305,6 +373,18 @@ mod tests {
         let run = LastRun { attempts: 3, ..LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some("d")) };
         let text = history.text_with(&run, None, &Name::new("x").unwrap());
         assert_eq!(text, "running pid 9 on c  tick=d attempts=3 f:0:c x2 s:1:b c:2:a x5");
+    }
+
+    #[test]
+    fn tokens_of_crashes_and_an_earlier_start_are_read_and_written() {
+        let history = read("running pid 7 on a  tick=c c:1:b c:2:a x5 t41", Duration::ZERO);
+        let run = LastRun::new(JobState::Succeeded, "pid 9 on c", Duration::ZERO, Some("d"));
+        let text = with_earlier_start(&history.text_with(&run, None, &Name::new("x").unwrap()), Duration::from_secs(9));
+        assert_eq!(text, "succeeded pid 9 on c  tick=d c:0:c t1 c:1:b c:2:a x5 t41 before=9000");
+
+        let withdrawn = read(&text, Duration::from_secs(1)).text_withdrawn("pid 8 on b");
+        assert_eq!(read(&withdrawn, Duration::ZERO).last.unwrap().ago, Duration::from_secs(10));
+        assert_eq!(read("running pid 7 on a before=5", Duration::ZERO).last.unwrap().ago, Duration::ZERO);
     }
 
     #[test]

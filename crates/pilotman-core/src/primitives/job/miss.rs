@@ -16,25 +16,68 @@ pub enum MissCause {
     TooLate(Duration),
     /// This process was still working on an earlier run.
     LongRun,
+    /// A later due time had started first.
+    Overtaken,
+    /// Requests failed. This is the last error.
+    Backend(Error),
+    /// The scheduler's caller could not begin the work, and withdrew the start.
+    Withdrawn,
+    /// The time passed without an error.
+    Delayed,
 }
 
-impl fmt::Display for MissCause {
+impl MissCause {
+    /// Returns the words after "because".
+    pub(super) fn explain(&self, ticks: &Ticks) -> String {
+        match self {
+            Self::LockHeld => "others kept the lock".into(),
+            Self::TooLate(limit) => format!("it could not start within {} of its due time", spell_duration(*limit)),
+            Self::LongRun if ticks.count == 1 => "the run before it took too long".into(),
+            Self::LongRun => "the run before them took too long".into(),
+            Self::Overtaken => "a later one had already started".into(),
+            Self::Backend(error) if error.is_quarantine() => "the backend was in quarantine".into(),
+            Self::Backend(_) => "the backend could not serve the job".into(),
+            Self::Withdrawn => "the work could not be started".into(),
+            Self::Delayed => "a pause, a slow answer or a step of the clock held the scheduler up".into(),
+        }
+    }
+}
+
+/// One tick, or several that follow each other in a schedule.
+#[derive(Debug, Clone)]
+pub struct Ticks {
+    /// The earliest.
+    pub first: String,
+    /// The latest.
+    pub last: String,
+    /// Their number. If there are thousands, it is an estimate.
+    pub count: u64,
+}
+
+impl Ticks {
+    pub(super) fn one(tick: &str) -> Self {
+        Self { first: tick.to_owned(), last: tick.to_owned(), count: 1 }
+    }
+}
+
+impl fmt::Display for Ticks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::LockHeld => f.write_str("others kept the lock"),
-            Self::TooLate(limit) => write!(f, "it could not start within {} of its due time", spell_duration(*limit)),
-            Self::LongRun => f.write_str("the run before it took too long"),
+            Self { first, count: 1, .. } => write!(f, "the tick {first}"),
+            Self { first, last, count } => write!(f, "the {count} ticks from {first} to {last}"),
         }
     }
 }
 
 impl Job {
-    /// Returns the error that a caller gets for a missed tick.
-    pub(super) fn missed(&self, tick: &str, cause: &MissCause) -> Error {
-        let error = Error::new(ErrorKind::TimedOut, format!("the tick {tick} was missed, because {cause}"));
-        let error = error.with_lock(self.mutex.name());
+    /// Returns the error that a caller gets for missed ticks.
+    pub(super) fn missed(&self, ticks: &Ticks, cause: &MissCause) -> Error {
+        let verb = if ticks.count == 1 { "was" } else { "were" };
+        let message = format!("{ticks} {verb} missed, because {}", cause.explain(ticks));
+        let error = Error::new(ErrorKind::TimedOut, message).with_lock(self.mutex.name());
         match cause {
             MissCause::LockHeld => error.with_advice("check whether an earlier run hangs"),
+            MissCause::Backend(source) => error.with_source(source.clone()),
             _ => error,
         }
     }

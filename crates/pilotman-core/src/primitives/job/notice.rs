@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::{Job, LastRun};
+use super::{Job, LastRun, MissCause, Ticks};
 use crate::Error;
 use crate::error::{spell_duration, with_causes};
 use crate::outage_log::OutageLog;
@@ -25,6 +25,10 @@ pub enum JobNotice {
     NotWritable(Error),
     /// The record doesn't fit this machine's schedule or clock. The text says how.
     Mismatch(String),
+    /// A scheduler has not served these ticks, and they are older than what the record remembers.
+    Forgotten(Ticks),
+    /// A scheduler has not served these ticks, and stops before it could read the record again.
+    Unchecked(Ticks, MissCause),
     /// A scheduler doesn't catch up on a due time from before its start.
     PassedOver {
         /// That due time.
@@ -39,7 +43,15 @@ pub enum JobNotice {
 impl JobNotice {
     /// Returns `false` for news that needs no action.
     pub fn is_warning(&self) -> bool {
-        !matches!(self, Self::Recovered(_) | Self::PassedOver { .. })
+        !matches!(self, Self::Recovered(_) | Self::Forgotten(_) | Self::PassedOver { .. })
+    }
+
+    /// Returns the ticks that may or may not have run.
+    pub fn unknown_ticks(&self) -> Option<&Ticks> {
+        match self {
+            Self::Forgotten(ticks) | Self::Unchecked(ticks, _) => Some(ticks),
+            _ => None,
+        }
     }
 
     /// Returns the text of the error behind this notice, which its own text leaves out.
@@ -56,6 +68,9 @@ impl JobNotice {
 impl fmt::Display for JobNotice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::StartFails(error) if error.is_quarantine() => {
+                f.write_str("a job waits for the end of the quorum's quarantine")
+            }
             Self::StartFails(_) => f.write_str("a job can't start, and will try again"),
             Self::EndFails(_) => f.write_str("a job can't record its end, and will try again"),
             Self::Recovered(length) => {
@@ -66,6 +81,14 @@ impl fmt::Display for JobNotice {
             Self::NotWithdrawn(_) => f.write_str("the job did not start, but may count as an unfinished run"),
             Self::NotWritable(_) => f.write_str("a scheduled job can't write its record, and won't run until it can"),
             Self::Mismatch(text) => f.write_str(text),
+            Self::Forgotten(ticks) => {
+                write!(f, "can't tell whether {ticks} ran elsewhere, because the record remembers only later ones")
+            }
+            Self::Unchecked(ticks, cause) => write!(
+                f,
+                "{ticks} did not run here, because {}; the scheduler stops, and can't tell what ran elsewhere",
+                cause.explain(ticks)
+            ),
             Self::PassedOver { tick, schedule, next_tick } => write!(
                 f,
                 "the due time {tick} is passed over, because the schedule '{schedule}' is new; the first run is due at \
@@ -100,7 +123,7 @@ impl Job {
     /// Reports an error after which the job tries again, unless `log` has had a warning recently.
     pub(super) fn notify_of_retry(&self, log: &OutageLog, notice: fn(Error) -> JobNotice, error: &Error) {
         let notice = notice(error.clone());
-        if log.note_error(self.mutex.engine().clock.now()) {
+        if log.note_error(self.mutex.engine().clock.now(), error) {
             self.notify(notice);
         } else {
             tracing::debug!(lock.name = self.mutex.name(), %error, "{notice}");

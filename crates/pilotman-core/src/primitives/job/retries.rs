@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::run::State;
 use super::{Job, JobNotice};
 use crate::backend::SHORT_OUTAGE;
 use crate::clock::{Sleep, Time};
@@ -19,11 +20,11 @@ pub(super) const END_TIMEOUTS: u32 = 2;
 
 impl Job {
     /// Returns how long the job repeats a request: for as long as its lock would survive the outage, and at `least`
-    /// this long. It returns just `least` during a shutdown, or if no other machine would skip its own run because of
-    /// this one.
-    fn retry_limit(&self, least: Duration) -> Duration {
+    /// this long. It returns just `least` in a hurry, or if no other machine would skip its own run because of this
+    /// one.
+    fn retry_limit(&self, least: Duration, is_hurried: bool) -> Duration {
         let others_skip = self.has_record() || self.skip_if_held;
-        if !others_skip || self.is_interrupted() {
+        if !others_skip || is_hurried {
             return least;
         }
         least.max(self.lease().unwrap_or(LIMIT_WITHOUT_LEASE))
@@ -111,7 +112,7 @@ impl StartRetries {
             return (is_first && engine.backend.ready_to_read().is_none()).then(|| requested_pause(error));
         }
         let first_error = *self.first_error.get_or_insert(now);
-        let mut deadline = first_error.after(job.retry_limit(SHORT_OUTAGE));
+        let mut deadline = first_error.after(job.retry_limit(SHORT_OUTAGE, job.is_interrupted()));
         if let Some(loss) = self.first_loss {
             // It can take most of the time to notice that a silent hold is lost.
             deadline = deadline.max(loss.after(SHORT_OUTAGE));
@@ -149,34 +150,50 @@ pub(super) fn may_pass_after_start(error: &Error) -> bool {
     error.is_outage() || error.kind() == ErrorKind::Misconfigured
 }
 
-/// Repeats a request that records the end of a run, or its withdrawal. It does so at least once, and until
-/// [`Job::retry_limit`] after the run has `ended`.
-pub(super) async fn record_end<F>(job: &Job, ended: Time, request: impl Fn() -> F + Send) -> Result<()>
-where
-    F: Future<Output = Result<()>> + Send,
-{
-    let engine = job.mutex.engine();
-    let clock = &engine.clock;
-    let began = clock.now();
-    let least_end = began.after(job.mutex.record_timeout() * END_TIMEOUTS);
-    let mut has_no_effect = true;
-    let mut is_repeated = false;
-    loop {
-        let sent = clock.now();
-        let Err(error) = request().await else { break };
-        let now = clock.now();
-        has_no_effect &= error.has_no_effect();
-        // The lock can survive an outage that ends just before the limit, so the last request is sent after it.
-        let limit_end = ended.after(job.retry_limit(Duration::ZERO));
-        let is_over = is_repeated && now >= least_end && sent >= limit_end;
-        if is_over || !engine.adapter.has_outages || !may_pass_after_start(&error) {
-            return Err(error.no_effect(has_no_effect));
-        }
-        job.notify_of_retry(job.outage_log(), JobNotice::EndFails, &error);
-        let pause = pause(&error, now.since(began)).min(limit_end.max(least_end).since(now));
-        Sleep::new(clock.clone(), pause.max(SHORTEST_PAUSE)).await;
-        is_repeated = true;
+/// Decides whether the record of a run's end, or its withdrawal, is tried again. That happens at least once, and until
+/// [`Job::retry_limit`] after the run has ended.
+pub(super) struct EndRetries<'a> {
+    job: &'a Job,
+    ended: Time,
+    state: State,
+    began: Time,
+    /// When the last request was sent, unless it was the first.
+    repeated: Option<Time>,
+    has_no_effect: bool,
+}
+
+impl<'a> EndRetries<'a> {
+    pub(super) fn new(job: &'a Job, ended: Time, state: State) -> Self {
+        Self { job, ended, state, began: job.mutex.engine().clock.now(), repeated: None, has_no_effect: true }
     }
-    job.notify_of_recovery(job.outage_log());
-    Ok(())
+
+    /// Waits until the next try, or fails if `error` is final.
+    pub(super) async fn pause_after(&mut self, error: Error) -> Result<()> {
+        let job = self.job;
+        let engine = job.mutex.engine();
+        let now = engine.clock.now();
+        self.has_no_effect &= error.has_no_effect();
+
+        let least_end = self.began.after(job.mutex.record_timeout() * END_TIMEOUTS);
+        let limit_end = self.ended.after(job.retry_limit(Duration::ZERO, self.is_hurried()));
+        // The lock can survive an outage that ends just before the limit, so the last request is sent after it.
+        let is_over = now >= least_end && self.repeated.is_some_and(|sent| sent >= limit_end);
+        if is_over || !engine.adapter.has_outages || !may_pass_after_start(&error) {
+            return Err(error.no_effect(self.has_no_effect));
+        }
+
+        job.notify_of_retry(job.outage_log(), JobNotice::EndFails, &error);
+        let pause = pause(&error, now.since(self.began)).min(limit_end.max(least_end).since(now));
+        Sleep::new(engine.clock.clone(), pause.max(SHORTEST_PAUSE)).await;
+        self.repeated = Some(engine.clock.now());
+        Ok(())
+    }
+
+    fn is_hurried(&self) -> bool {
+        match &self.job.end_shutdown {
+            // A withdrawal belongs to the start.
+            Some(shutdown) if self.state != State::Withdrawn => shutdown.is_requested(),
+            _ => self.job.is_interrupted(),
+        }
+    }
 }

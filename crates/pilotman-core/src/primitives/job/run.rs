@@ -3,17 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::history::{History, RecordedSchedule};
-use super::{Job, JobState, LastRun, retries};
-use crate::Result;
+use super::history::{History, RecordedSchedule, with_earlier_start};
+use super::retries::EndRetries;
+use super::{Job, JobState, LastRun};
 use crate::backend::{NewRecord, RecordVersion};
 use crate::clock::Time;
 use crate::primitives::records::Records;
+use crate::{Error, Result};
 
 /// The least time for which the record of a run is kept, so that an operator can look it up.
 const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// The same for a record with ticks. It outlasts a quarter of a year.
 pub(super) const TICK_LIFETIME: Duration = Duration::from_secs(100 * 24 * 60 * 60);
+/// Some servers tell a record's age only to within this time.
+const AGE_TOLERANCE: Duration = Duration::from_secs(2);
 
 /// A run whose start has been recorded. It counts as crashed unless [`finish`](Self::finish) records its end.
 #[derive(Debug, Clone)]
@@ -73,31 +76,9 @@ impl JobRun {
         self.record_end(State::Withdrawn).await
     }
 
-    pub(super) fn note_end(&mut self) {
-        if let Some(start) = &self.start {
-            self.ended.get_or_insert(start.records.engine.clock.now());
-        }
-    }
-
-    pub(super) async fn record_end(mut self, state: State) -> Result<()> {
-        self.note_end();
-        let Some((start, ended)) = self.start.as_deref().zip(self.ended) else { return Ok(()) };
-        retries::record_end(&start.job, ended, || self.try_record_end(&start.records, state)).await
-    }
-
-    async fn try_record_end(&self, records: &Records, state: State) -> Result<()> {
-        // A run may have failed because the server lost its lock and its record. A new record would start the interval
-        // again, and so could skip the next run.
-        if matches!(state, State::Failed) {
-            match records.read().await {
-                Ok(stored) if stored.as_ref().is_none_or(|stored| stored.version.token != self.token) => return Ok(()),
-                Err(error) if error.is_outage() => return Err(error),
-                // The write replaces an unreadable record, or reports why it can't.
-                _ => {}
-            }
-        }
+    async fn record_end(self, state: State) -> Result<()> {
         // A rejected write is not an error: it means that a later holder has replaced the record.
-        self.write(state).await.map(drop)
+        EndWrite::new(self, state).send_with_retries().await.map(drop)
     }
 
     /// Returns `false` if a later holder has already written the record.
@@ -131,6 +112,74 @@ impl JobRun {
     }
 }
 
+/// The write that ends a run, or withdraws its start. It may take many requests.
+#[derive(Debug)]
+pub(super) struct EndWrite {
+    pub(super) run: JobRun,
+    pub(super) state: State,
+    /// The error of the last request that has failed.
+    pub(super) last_error: Option<Error>,
+}
+
+impl EndWrite {
+    pub(super) fn new(mut run: JobRun, state: State) -> Self {
+        run.ended = run.start.as_ref().map(|start| start.records.engine.clock.now());
+        Self { run, state, last_error: None }
+    }
+
+    /// Like [`Self::send`], but outlasts an outage that the lock would survive.
+    pub(super) async fn send_with_retries(&mut self) -> Result<bool> {
+        let Some((start, ended)) = self.run.start.clone().zip(self.run.ended) else { return Ok(true) };
+        let job = &start.job;
+        let mut retries = EndRetries::new(job, ended, self.state);
+        loop {
+            match self.send().await {
+                Ok(is_written) => {
+                    job.notify_of_recovery(job.outage_log());
+                    return Ok(is_written);
+                }
+                Err(error) => {
+                    self.last_error = Some(error.clone());
+                    retries.pause_after(error).await?;
+                }
+            }
+        }
+    }
+
+    /// Tries once. Returns `false` if the record is no longer that of this run.
+    pub(super) async fn send(&self) -> Result<bool> {
+        let Some((start, mut record)) = self.run.start.as_ref().zip(self.run.to_record(self.state)) else {
+            return Ok(true);
+        };
+
+        // If the server has lost the record, this write makes a new one. The interval would start again with it, and
+        // could skip the next run. A failure or an outage is a reason to look first.
+        let has_interval = start.job.at_least.is_some();
+        let reads_first = match self.state {
+            State::Failed => true,
+            State::Succeeded => has_interval && self.last_error.is_some(),
+            State::Running | State::Withdrawn => false,
+        };
+        if reads_first {
+            let true_age = start.records.engine.clock.now().since(start.time);
+            let stored_age = match start.records.read().await {
+                Ok(Some(stored)) if stored.version.token == self.run.token => stored.age,
+                Ok(_) if self.state == State::Failed => return Ok(false),
+                Ok(_) => Duration::ZERO,
+                Err(error) if error.is_outage() => return Err(error),
+                // The write replaces an unreadable record, or reports why it can't.
+                Err(_) => true_age,
+            };
+            let missing_age = true_age.saturating_sub(stored_age);
+            if has_interval && missing_age > AGE_TOLERANCE {
+                record.value = with_earlier_start(&record.value, missing_age);
+            }
+        }
+
+        start.records.write(record).await
+    }
+}
+
 impl Job {
     /// Returns how long the backend must keep the record.
     pub(super) fn record_lifetime(&self, history: &History, schedule: Option<&RecordedSchedule>) -> Duration {
@@ -148,7 +197,7 @@ impl Job {
 }
 
 /// The recorded state of a run. The discriminant is the record's revision, so a later variant overrides an earlier one.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     Running,
     Succeeded,

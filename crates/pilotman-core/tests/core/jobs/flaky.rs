@@ -1,7 +1,7 @@
 //! A server whose requests fail as a test has planned, on simulated time.
 
 use std::future::pending;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use pilotman_core::backend::{
     Record, RecordKey, RecordStore, Released, Renewal,
 };
 use pilotman_core::memory::MemoryBackend;
-use pilotman_core::{Capabilities, Error, LockOptions, Locks, Name, Primitive, Result, Target, Waiting};
-use tokio::time::Instant;
+use pilotman_core::{Capabilities, Error, LockOptions, Locks, LossReason, Name, Primitive, Result, Target, Waiting};
+use tokio::time::{Instant, sleep};
 
 use crate::budget::PausedClock;
 
@@ -25,7 +25,18 @@ pub(super) enum Fault {
     Reset,
     /// A reset that also ends the hold. The server then refuses attempts, and can't undo them, for this long.
     SessionEnded(Duration),
+    /// Like `Rejected`, and the only fault that renewals meet.
+    Down,
+    Delayed(Duration),
+    /// The [`RELEASE`] takes a second, and reports this loss.
+    Finds(&'static LossReason),
+    /// The server has lost its records, and rejects this request. Only this client sees that.
+    RecordsLost,
 }
+
+/// Releases and renewals aren't counted. A plan gets these numbers for them.
+pub(super) const RELEASE: usize = usize::MAX;
+const RENEWAL: usize = usize::MAX - 1;
 
 pub(super) const FAULTS: [Fault; 4] = [Fault::Rejected, Fault::RequestLost, Fault::ReplyLost, Fault::Reset];
 
@@ -50,6 +61,9 @@ struct Flaky {
     requests: AtomicUsize,
     began: Instant,
     refuses_until: Mutex<Instant>,
+    has_lost_records: AtomicBool,
+    /// Has the records from then on.
+    restarted: MemoryBackend,
 }
 
 impl std::fmt::Debug for Flaky {
@@ -59,11 +73,27 @@ impl std::fmt::Debug for Flaky {
 }
 
 impl Flaky {
+    fn fault(&self, number: usize) -> Option<Fault> {
+        (self.plan)(number, self.began.elapsed())
+    }
+
+    fn store(&self) -> &MemoryBackend {
+        if self.has_lost_records.load(Ordering::SeqCst) { &self.restarted } else { &self.inner }
+    }
+
     async fn exchange<T: Send>(&self, name: &Name, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
-        let fault = (self.plan)(self.requests.fetch_add(1, Ordering::SeqCst), self.began.elapsed());
+        let fault = self.fault(self.requests.fetch_add(1, Ordering::SeqCst));
         match fault {
             None => return request.await,
-            Some(Fault::Rejected) => return Err(Error::unavailable("rejected").no_effect(true)),
+            Some(Fault::Delayed(delay)) => {
+                sleep(delay).await;
+                return request.await;
+            }
+            Some(Fault::Rejected | Fault::Down) => return Err(Error::unavailable("rejected").no_effect(true)),
+            Some(Fault::RecordsLost) => {
+                self.has_lost_records.store(true, Ordering::SeqCst);
+                return Err(Error::unavailable("restarting"));
+            }
             Some(Fault::ReadOnly) => return Err(Error::misconfigured("read-only")),
             Some(Fault::RequestLost) => return pending().await,
             Some(_) => drop(request.await),
@@ -89,6 +119,7 @@ impl Backend for Flaky {
     }
 
     fn start(&self, environment: Environment) {
+        self.restarted.start(environment.clone());
         self.inner.start(environment);
     }
 
@@ -123,11 +154,19 @@ impl Backend for Flaky {
     }
 
     fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {
+        if self.fault(RENEWAL) == Some(Fault::Down) {
+            return Box::pin(async { holds.iter().map(|_| Err(Error::unavailable("down"))).collect() });
+        }
         self.inner.renew(holds)
     }
 
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
-        self.inner.release(holds)
+        Box::pin(async {
+            let answers = self.inner.release(holds).await;
+            let Some(Fault::Finds(reason)) = self.fault(RELEASE) else { return answers };
+            sleep(Duration::from_secs(1)).await;
+            holds.iter().map(|_| Ok(Released::Gone(reason.clone()))).collect()
+        })
     }
 
     fn observe(&self, hold: &Arc<Holding>) {
@@ -153,11 +192,11 @@ impl Backend for Flaky {
 
 impl RecordStore for Flaky {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
-        Box::pin(self.exchange(&key.name, async { self.inner.read(key).await }))
+        Box::pin(self.exchange(&key.name, async { self.store().read(key).await }))
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(self.exchange(&key.name, async { self.inner.write(key, record).await }))
+        Box::pin(self.exchange(&key.name, async { self.store().write(key, record).await }))
     }
 }
 
@@ -180,7 +219,16 @@ fn clients(members: Option<Members>, plan: Plan) -> [Locks; 2] {
     let plans: [Plan; 2] = [plan, Box::new(|_, _| None)];
     plans.map(|plan| {
         let inner = MemoryBackend::shared(&server);
-        let backend = Flaky { members, inner, plan, requests: 0.into(), began, refuses_until: began.into() };
+        let backend = Flaky {
+            members,
+            inner,
+            plan,
+            requests: 0.into(),
+            began,
+            refuses_until: began.into(),
+            has_lost_records: false.into(),
+            restarted: MemoryBackend::new(),
+        };
         Locks::builder(backend).clock(Arc::new(PausedClock(began))).runtime(tokio::runtime::Handle::current()).build()
     })
 }

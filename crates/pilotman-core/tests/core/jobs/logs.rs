@@ -19,7 +19,7 @@ async fn serve(job: Job, time: Duration) {
 }
 
 /// Returns the messages that `work` logs and that contain `text`.
-async fn logged(text: &str, work: impl Future + Send) -> Vec<String> {
+pub(super) async fn logged(text: &str, work: impl Future + Send) -> Vec<String> {
     let events = Events::new().without_debug();
     tracing::instrument::WithSubscriber::with_subscriber(work, events.clone()).await;
     events.messages().into_iter().filter(|message| message.contains(text)).collect()
@@ -31,6 +31,15 @@ async fn outage_is_logged_rarely_and_once_for_all_jobs() {
     let service = async { tokio::join!(serve(job(&locks, "a"), MINUTE * 9), serve(job(&locks, "b"), MINUTE * 9)) };
     let warning = "a job can't start, and will try again";
     assert_eq!(logged("again", service).await, [warning, warning, "the backend serves jobs again, after 7 minutes"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_ends_in_the_log_while_the_tick_runs_elsewhere() {
+    let [locks, other] = machines(|_, time| (MINUTE..MINUTE * 2).contains(&time).then_some(Fault::Rejected));
+    let winner = job(&other, "a");
+    let long_run = winner.run_on_schedule(sleep(MINUTE * 40), async |_| sleep(MINUTE * 30).await, |_, _| ());
+    let service = async { tokio::join!(serve(job(&locks, "a"), MINUTE * 40), long_run) };
+    assert_eq!(logged("serves jobs again", service).await, ["the backend serves jobs again, after 60s"]);
 }
 
 #[tokio::test(start_paused = true)]

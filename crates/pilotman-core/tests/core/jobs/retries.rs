@@ -112,6 +112,44 @@ async fn job_runs_once_if_a_rival_arrives_after_the_loss() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn start_that_a_later_tick_takes_for_a_crash_still_runs_once() {
+    for is_own_start in [true, false] {
+        // The first request either stores the start, or is lost while a rival starts the same tick and crashes.
+        let fault = if is_own_start { Fault::ReplyLost } else { Fault::RequestLost };
+        let [flaky, healthy] = break_one(START, fault);
+        let rival = async {
+            sleep(SECOND / 2).await;
+            healthy.force_release("a", pilotman_core::Primitive::Mutex).await.unwrap();
+            if !is_own_start {
+                let job = healthy.mutex("a").job().tick("first");
+                tokio::time::timeout(SECOND / 2, job.run(async |_| pending::<()>().await)).await.unwrap_err();
+            }
+            assert!(!healthy.mutex("a").job().tick("second").run(async |_| ()).await.unwrap().is_skipped());
+        };
+        let job = flaky.mutex("a").job().tick("first");
+        let (outcome, ()) = tokio::join!(job.run(async |_| ()), rival);
+        assert_eq!(matches!(outcome, Ok(JobOutcome::Ran(()))), is_own_start, "{outcome:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn interval_that_was_skipped_for_an_unused_start_ends_with_an_error() {
+    for configure in [Job::skip_if_held, std::convert::identity] {
+        let [flaky, healthy] = break_one(START, Fault::SessionEnded(12 * SECOND));
+        let job = |locks: &Locks| configure(locks.mutex("a").job().at_least(6 * SECOND));
+        let rival = async {
+            for (pause, skips) in [(1, true), (9, false)] {
+                sleep(pause * SECOND).await;
+                assert_eq!(job(&healthy).run(async |_| ()).await.unwrap().is_skipped(), skips);
+            }
+        };
+        let winner = job(&flaky);
+        let (outcome, ()) = tokio::join!(winner.run(async |_| ()), rival);
+        assert_eq!(outcome.unwrap_err().kind(), ErrorKind::Lost);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn job_that_cannot_get_its_lock_back_fails_and_withdraws_its_start() {
     let [flaky, healthy] = break_one(START, Fault::SessionEnded(60 * SECOND));
     assert_eq!(job(&flaky).run(async |_| ()).await.unwrap_err().kind(), ErrorKind::Lost);

@@ -51,6 +51,12 @@ impl TickMemory {
         Some(run)
     }
 
+    /// Returns whether the record has shown a run of the tick.
+    #[cfg(feature = "schedule")]
+    pub(in crate::primitives::job) fn has_seen_run(&self) -> bool {
+        self.seen.is_some()
+    }
+
     /// Logs `run` once, if it has crashed. Its own process could not.
     pub(super) fn log_crash(&mut self, job: &Job, run: &LastRun) {
         let is_logged =

@@ -44,6 +44,7 @@ impl JobClaim {
         }
         let clock = self.clock();
         let limit = self.wait_limit();
+        self.is_late = self.job.is_past_its_turn();
         let end = end.min(clock.now().after(limit));
         let wait = async {
             announce.await;
@@ -68,7 +69,9 @@ impl JobClaim {
         }
         let now = self.clock().now();
         let until_next_due = self.job.due.as_ref().map_or(Duration::MAX, |due| due.wait_end.since(now));
-        if !self.job.skip_if_held {
+        // Other schedulers may have skipped for a start of this one, and won't try that due time again.
+        let is_relied_on = self.job.in_scheduler && !self.starts.is_empty();
+        if !self.job.skip_if_held || is_relied_on {
             return until_next_due;
         }
         // A winner that has died before its start keeps the lock for one lease.

@@ -2,16 +2,56 @@
 
 use std::time::{Duration, SystemTime};
 
+use super::Scheduler;
 use crate::backend::{NewRecord, Record};
+use crate::clock::Time;
 use crate::primitives::JobNotice;
 use crate::primitives::job::history::History;
+use crate::primitives::job::status::read_history;
 use crate::primitives::records::Records;
 use crate::schedule::MAX_LEAD;
-use crate::{Job, JobState, Schedule};
+use crate::{Job, JobState, Result, Schedule};
+
+/// How far back the loop makes up for due times. It counts in ages, because a step of the clock would falsify a date.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CatchUp {
+    decided: Time,
+    /// The age of the oldest due time that counted then.
+    max_age: Duration,
+}
+
+impl CatchUp {
+    /// Returns whether a due time counts that has this `age` at `now`.
+    pub(super) fn includes(self, age: Duration, now: Time) -> bool {
+        age < self.max_age.saturating_add(now.since(self.decided))
+    }
+}
+
+impl Scheduler {
+    /// Reads the record for the first time, and decides how far to catch up.
+    pub(super) async fn start_up(&mut self) -> Result<()> {
+        self.job.mutex.fenced()?;
+        let records = self.records()?;
+        let (record, history) = read_history(&self.job.mutex).await?;
+        let now = self.clock.now();
+        let limit = self.job.catch_up_limit(&self.schedule, &history, self.clock.wall_time());
+        // Due times after the loop's start always count.
+        self.catch_up = Some(CatchUp { decided: now, max_age: limit.max(now.since(self.began)) });
+        self.retries.note_success();
+        self.note_recovery();
+        self.job.metrics().last_success(&*self.clock, history.last_success);
+        self.job.check_write_access(&records, record, &history).await;
+        Ok(())
+    }
+}
 
 impl Job {
     /// Returns how old a due time from before the loop's start may be, to be made up for.
-    pub(super) fn catch_up_limit(&self, schedule: &Schedule, history: &History, now: SystemTime) -> Duration {
+    fn catch_up_limit(&self, schedule: &Schedule, history: &History, now: SystemTime) -> Duration {
+        // Nobody has expected the due times of a retired job.
+        if history.is_retired {
+            return Duration::ZERO;
+        }
         if history.schedule.as_ref().is_some_and(|recorded| recorded.text == schedule.to_string()) {
             return Duration::MAX;
         }
@@ -45,7 +85,7 @@ impl Job {
     /// Warns if the record can't be written, which would otherwise show only at the first due time.
     ///
     /// The write needs no lock. It stores what is there already, and can't replace a later version.
-    pub(super) async fn check_write_access(&self, records: &Records, found: Option<Record>, history: &History) {
+    async fn check_write_access(&self, records: &Records, found: Option<Record>, history: &History) {
         let unchanged = match found {
             Some(Record { version, value, .. }) => {
                 let keep = self.record_lifetime(history, history.schedule.as_ref());

@@ -1,0 +1,150 @@
+//! Accounts for the due times that a scheduler has not served.
+//!
+//! Another replica may have run them, or may still start one. So a gap stays open until the scheduler's next attempt
+//! has shown it the record. A later due time has normally started by then, and no scheduler goes back behind that.
+
+use std::iter::successors;
+use std::mem::discriminant;
+use std::ops::Range;
+use std::pin::pin;
+use std::time::{Duration, SystemTime};
+
+use super::{NoRun, Scheduler, SchedulerStep};
+use crate::Schedule;
+use crate::error::with_causes;
+use crate::primitives::job::history::History;
+use crate::primitives::{JobNotice, MissCause, Ticks};
+use crate::select::within;
+
+/// A step of the clock can skip millions of due times. Beyond this many, their number is extrapolated.
+const MOST_COUNTED: usize = 2000;
+/// How long open gaps may delay a shutdown.
+const LAST_READ_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The gaps that have not been reported yet.
+#[derive(Debug, Default)]
+pub(super) struct Gaps {
+    open: Vec<Gap>,
+    /// The tokens of this scheduler's starts whose work never began. The record may show those as crashed runs.
+    pub(super) unused_starts: Vec<u64>,
+}
+
+#[derive(Debug)]
+struct Gap {
+    /// From the first due time of the gap to the one that follows the gap.
+    times: Range<SystemTime>,
+    cause: MissCause,
+}
+
+impl Gaps {
+    pub(super) fn is_empty(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    pub(super) fn add(&mut self, mut times: Range<SystemTime>, cause: MissCause) {
+        if times.is_empty() {
+            return;
+        }
+        let goes_on =
+            |last: &mut Gap| last.times.end == times.start && discriminant(&last.cause) == discriminant(&cause);
+        if let Some(last) = self.open.pop_if(goes_on) {
+            times.start = last.times.start;
+        }
+        self.open.push(Gap { times, cause });
+    }
+}
+
+impl Scheduler {
+    /// Compares the open gaps with `history`, and reports them. Those that begin after `latest` stay open.
+    pub(super) fn report_gaps(&mut self, history: &History, latest: Option<SystemTime>) {
+        let is_decided = |gap: &mut Gap| latest.is_none_or(|latest| gap.times.start <= latest);
+        let gaps: Vec<_> = self.gaps.open.extract_if(.., is_decided).collect();
+        for Gap { times, cause } in gaps {
+            let oldest_sure = history.oldest_sure_due_time().and_then(Schedule::due_of);
+            let mut start = oldest_sure.map_or(times.start, |oldest| oldest.clamp(times.start, times.end));
+            if let Some((_, ticks)) = ticks_in(&self.schedule, times.start..start) {
+                self.job.notify(JobNotice::Forgotten(ticks));
+            }
+
+            for due in self.due_times_that_ran(history, start..times.end) {
+                self.report_missed(start..due, &cause);
+                start = due + Duration::from_secs(1);
+            }
+            self.report_missed(start..times.end, &cause);
+        }
+        if self.gaps.is_empty() {
+            self.gaps.unused_starts.clear();
+        }
+    }
+
+    /// Reports the gaps that are still open when the scheduler stops.
+    pub(super) async fn report_last_gaps(&mut self) {
+        if self.gaps.is_empty() {
+            return;
+        }
+        let read = async { self.records()?.read().await };
+        let answer = within(&self.clock, LAST_READ_TIMEOUT, pin!(read)).await;
+        match answer {
+            Some(Ok(record)) => self.report_gaps(&History::of(record.as_ref()), None),
+            Some(Err(error)) => tracing::debug!(%error, "a stopping scheduler can't read its record"),
+            None => {}
+        }
+        for Gap { times, cause } in self.gaps.open.drain(..) {
+            if let Some((_, ticks)) = ticks_in(&self.schedule, times) {
+                self.job.notify(JobNotice::Unchecked(ticks, cause));
+            }
+        }
+    }
+
+    /// Returns them in order.
+    fn due_times_that_ran(&self, history: &History, times: Range<SystemTime>) -> Vec<SystemTime> {
+        let is_unused = |tick: &str| self.gaps.unused_starts.iter().any(|token| history.is_started_with(tick, *token));
+        let ticks = history.runs_with_ticks().map(|(tick, _)| tick).filter(|tick| !is_unused(tick));
+        let mut found: Vec<_> = ticks.filter_map(Schedule::due_of).filter(|due| times.contains(due)).collect();
+        found.sort_unstable();
+        found
+    }
+
+    fn report_missed(&mut self, times: Range<SystemTime>, cause: &MissCause) {
+        let Some((first, ticks)) = ticks_in(&self.schedule, times) else { return };
+        let error = self.job.missed(&ticks, cause);
+        self.job.metrics().count_many("missed", ticks.count);
+        tracing::warn!(
+            lock.name = self.job.mutex.name(),
+            error = %with_causes(&error),
+            "the run of {} has not succeeded",
+            ticks.first
+        );
+        self.steps.push_back(Ok(SchedulerStep::Report(first, NoRun::Missed(ticks, error))));
+    }
+}
+
+/// Returns the first due time within `times`, and the ticks of all. Returns `None` if there is none.
+fn ticks_in(schedule: &Schedule, times: Range<SystemTime>) -> Option<(SystemTime, Ticks)> {
+    // Due times are whole seconds.
+    let second = Duration::from_secs(1);
+    let first = schedule.next_after(times.start - second).filter(|first| times.contains(first))?;
+    let last = schedule.latest_at(times.end - second)?;
+
+    let due_times = successors(Some(first), |due| schedule.next_after(*due)).take_while(|due| *due <= last);
+    let (steps, reached) = (0_u64..).zip(due_times).take(MOST_COUNTED).last()?;
+    let seconds_to = |time: SystemTime| time.duration_since(first).unwrap_or_default().as_secs();
+    let count = 1 + (steps * seconds_to(last)).checked_div(seconds_to(reached)).unwrap_or(0);
+    Some((first, Ticks { first: Schedule::tick(first), last: Schedule::tick(last), count }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn few_ticks_are_counted_and_billions_are_extrapolated() {
+        let start = Schedule::due_of("2026-01-01T00:00:00Z").unwrap();
+        let count = |schedule: &str, days: u64| {
+            let times = start..start + Duration::from_secs(days * 86_400);
+            ticks_in(&schedule.parse().unwrap(), times).map(|(_, ticks)| ticks.count)
+        };
+        assert_eq!([0, 1, 3, 14].map(|days| count("0 0 * * mon-fri", days)), [None, Some(1), Some(2), Some(10)]);
+        assert_eq!(count("* * * * * *", 36_500), Some(36_500 * 86_400));
+    }
+}
