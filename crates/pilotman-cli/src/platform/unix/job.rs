@@ -193,11 +193,13 @@ impl<'a> ProcessTree<'a> {
         if self.state.expects_stop { Ok(()) } else { self.resume() }
     }
 
-    /// Asks all processes to end, because the lock is lost.
+    /// Asks all processes to end, because the hold is lost or about to end.
     pub(crate) fn terminate(&mut self) -> Result<(), Failure> {
         self.state.is_terminated = true;
+        // Search first. A later search could miss the children of a dying shell, or find what a cleanup has started.
+        let others = tree::Termination::prepare(Some(self.child.pid));
         self.signal_loss(SIGTERM)?;
-        tree::terminate_all(Some(self.child.pid));
+        others.send();
         Ok(())
     }
 
@@ -207,7 +209,7 @@ impl<'a> ProcessTree<'a> {
             self.child.signal(SIGTERM)?;
             self.resume()?;
         }
-        tree::terminate_all(None);
+        tree::Termination::prepare(None).send();
         tree::signal_all_except(SIGCONT, &[], &[], Time::ZERO);
         // The next Ctrl-C must reach the wrapper.
         self.terminal.take_back(self.child.pid);

@@ -90,13 +90,32 @@ pub(super) fn hidden_stop(child: Pid, signals: [Signal; 2]) -> Option<Signal> {
     })
 }
 
-/// Sends `SIGTERM` to all descendants outside the group `except`. Skips the processes to which a nested `pilotman run`
-/// forwards the signal: those in the groups of its guardian and its job. Many programs skip their cleanup after a
-/// second `SIGTERM`.
-pub(super) fn terminate_all(except: Option<Pid>) {
-    let mut groups = Vec::from_iter(except);
+/// A `SIGTERM` whose receivers have been found.
+pub(super) struct Termination {
+    found: Vec<Descendant>,
+    skipped_groups: Vec<Pid>,
+}
+
+impl Termination {
+    /// Finds all descendants outside the group `except`. Skips the processes to which a nested `pilotman run` forwards
+    /// the signal, because many programs skip their cleanup after a second `SIGTERM`.
+    pub(super) fn prepare(except: Option<Pid>) -> Self {
+        let found = descendants(&[]);
+        let mut skipped_groups = nested_groups(&found);
+        skipped_groups.extend(except);
+        Self { found, skipped_groups }
+    }
+
+    pub(super) fn send(self) {
+        signal_found(self.found, Signal::SIGTERM, &self.skipped_groups, Time::ZERO);
+    }
+}
+
+/// Returns the groups to which nested calls of `pilotman run` forward `SIGTERM`: those of their guardians and jobs.
+fn nested_groups(found: &[Descendant]) -> Vec<Pid> {
+    let mut groups = Vec::new();
     let can_forward = |pid: Pid| kill(pid, None).is_ok() && stat(pid).is_some_and(|stat| stat.reacts_to_term);
-    for guardian in descendants(&[]).iter().filter(|process| process.stat.is_guardian).map(|process| process.pid) {
+    for guardian in found.iter().filter(|process| process.stat.is_guardian).map(|process| process.pid) {
         if procfs::wrapper_of_guardian(guardian.as_raw()).is_some_and(can_forward) && can_forward(guardian) {
             // The job is the guardian's oldest child, unless that child is in another session: then it is a daemon that
             // has outlived the job.
@@ -105,13 +124,16 @@ pub(super) fn terminate_all(except: Option<Pid>) {
             groups.extend(job.filter(|job| getsid(Some(*job)) == getsid(Some(guardian))));
         }
     }
-    signal_all_except(Signal::SIGTERM, &groups, &[], Time::ZERO);
+    groups
 }
 
 /// Sends `signal` to all descendants outside `groups` and `subtrees`. Returns how many were signalled, plus the nested
 /// guardians that were skipped because the next round comes before `guardian_deadline`.
 pub(super) fn signal_all_except(signal: Signal, groups: &[Pid], subtrees: &[Pid], guardian_deadline: Time) -> usize {
-    let mut found = descendants(subtrees);
+    signal_found(descendants(subtrees), signal, groups, guardian_deadline)
+}
+
+fn signal_found(mut found: Vec<Descendant>, signal: Signal, groups: &[Pid], guardian_deadline: Time) -> usize {
     // Signal parents first, or a shell would start its next command when its child dies. Signal nested guardians last,
     // because their death frees their locks.
     found.sort_by_key(|process| process.stat.is_guardian);
