@@ -8,13 +8,17 @@ use std::thread;
 use std::time::Duration;
 
 use crate::proxy::{Client, Proxy, Traffic, unframed};
+use crate::servers::etcd::EtcdCluster;
 use crate::servers::mongodb::ReplicaSet;
+use crate::servers::mysql::{Encryption, Flavour, MySql};
 use crate::servers::postgres::Postgres;
 use crate::servers::redis::Node;
 use crate::wait::eventually;
 
 /// Four default operation timeouts.
 const RESTART_TIME: Duration = Duration::from_secs(8);
+/// The default lease on etcd.
+const ETCD_LEASE: Duration = Duration::from_secs(15);
 /// Two thirds of the default lease.
 const HANG_TIME: Duration = Duration::from_secs(20);
 
@@ -37,7 +41,7 @@ impl DurableServer {
 
     /// Starts PostgreSQL with its default durability and number of connections.
     pub fn table() -> Self {
-        Self::Table(Postgres::start(&["fsync=on", "max_connections=100"]).unwrap())
+        Self::Table(default_postgres())
     }
 
     /// Starts three members of MongoDB.
@@ -76,6 +80,76 @@ impl DurableServer {
             }
         }
     }
+}
+
+fn default_postgres() -> Postgres {
+    Postgres::start(&["fsync=on", "max_connections=100"]).unwrap()
+}
+
+/// A server on which a client loses its lock, but only after its work has ended.
+#[derive(Debug)]
+pub enum LateLoss {
+    /// Stays away until the lease has run out.
+    Etcd(EtcdCluster),
+    /// Unlocks, but the connection closes before the reply arrives.
+    Postgres(Proxy, Postgres),
+    /// Like [`Self::Postgres`].
+    MariaDb(Proxy, MySql),
+}
+
+impl LateLoss {
+    /// Starts one member of etcd.
+    pub fn etcd() -> Self {
+        Self::Etcd(EtcdCluster::start(1, &[]).unwrap())
+    }
+
+    /// Starts PostgreSQL behind a proxy.
+    pub fn postgres() -> Self {
+        let server = default_postgres();
+        Self::Postgres(Proxy::in_front_of(server.port()).unwrap(), server)
+    }
+
+    /// Starts MariaDB behind a proxy, and without TLS, which would hide the unlock.
+    pub fn mariadb() -> Self {
+        let server = MySql::start_with(Flavour::MariaDb, Encryption::Off, &[]).unwrap();
+        Self::MariaDb(Proxy::in_front_of(server.port()).unwrap(), server)
+    }
+
+    /// Returns a URL without options.
+    pub fn url(&self) -> String {
+        match self {
+            Self::Etcd(cluster) => cluster.url(),
+            Self::Postgres(proxy, server) => proxied_url(&server.url(), server.port(), proxy),
+            Self::MariaDb(proxy, server) => proxied_url(&server.url(), server.port(), proxy),
+        }
+    }
+
+    /// Calls `end_work` while the only client still has its lock. Returns when that is lost, and the server answers.
+    pub fn lose_lock_after(&mut self, end_work: impl FnOnce()) {
+        match self {
+            Self::Etcd(cluster) => {
+                // A job tries to record its end for a lease, so the server has a third of one to start.
+                cluster.kill(0).unwrap();
+                thread::sleep(ETCD_LEASE / 3);
+                end_work();
+                thread::sleep(ETCD_LEASE * 2 / 3);
+                cluster.restart(0).unwrap();
+            }
+            Self::Postgres(proxy, _) => lose_reply_to("pg_advisory_unlock", proxy, end_work),
+            Self::MariaDb(proxy, _) => lose_reply_to("RELEASE_LOCK", proxy, end_work),
+        }
+    }
+}
+
+fn proxied_url(url: &str, port: u16, proxy: &Proxy) -> String {
+    url.replace(&format!(":{port}/"), &format!(":{}/", proxy.port()))
+}
+
+fn lose_reply_to(unlock: &str, proxy: &Proxy, end_work: impl FnOnce()) {
+    let lost_before = proxy.lost_replies();
+    proxy.lose_reply(unlock, 0);
+    end_work();
+    eventually("the reply to the unlock is lost", || proxy.lost_replies() > lost_before);
 }
 
 /// A Redis that hangs once: after it has stored the start of a job, and before the client has the reply.

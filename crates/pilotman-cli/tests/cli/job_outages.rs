@@ -90,6 +90,84 @@ fn waiters_do_not_repeat_a_run_that_redis_has_forgotten_in_real_time() {
     expect_exit(winner, &[76]);
 }
 
+/// The lock is lost only after the work has ended.
+#[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres"))]
+mod late_loss {
+    use pilotman_testkit::outage::LateLoss;
+    use pilotman_testkit::servers::is_skipped;
+
+    use super::*;
+
+    #[cfg(feature = "etcd")]
+    #[test]
+    #[ignore = "long: the server is away for 15 s"]
+    fn success_outlasts_its_lease_on_etcd_in_real_time() {
+        if !is_skipped("etcd") {
+            check_loss_after_the_work(LateLoss::etcd());
+        }
+    }
+
+    #[cfg(feature = "postgres")]
+    #[test]
+    fn success_outlasts_an_unanswered_unlock_on_postgres() {
+        if !is_skipped("postgres") {
+            check_loss_after_the_work(LateLoss::postgres());
+        }
+    }
+
+    #[cfg(feature = "mysql")]
+    #[test]
+    fn success_outlasts_an_unanswered_unlock_on_mysql() {
+        if !is_skipped("mariadb") {
+            check_loss_after_the_work(LateLoss::mariadb());
+        }
+    }
+
+    fn check_loss_after_the_work(mut server: LateLoss) {
+        let job = DailyJob::new(server.url());
+        let winner = job.start(&["--retry-failed", "--json"]);
+        eventually("the work begins", || job.runs() > 0);
+        server.lose_lock_after(|| job.end_work());
+
+        let log = expect_exit(winner, &[0]);
+        let events = events(&log);
+        assert!(!kinds(&events).contains(&"lost"), "{log}");
+        assert!(kinds(&events).contains(&"warning"), "{log}");
+        job.expect_recorded_success();
+
+        expect_exit(job.start(&["--retry-failed"]), &[0]);
+        assert_eq!(job.runs(), 1, "work that had succeeded ran again: {log}");
+    }
+
+    #[cfg(feature = "postgres")]
+    #[test]
+    fn plain_lock_is_lost_by_an_unanswered_unlock_on_postgres() {
+        if !is_skipped("postgres") {
+            check_loss_without_a_record(LateLoss::postgres());
+        }
+    }
+
+    #[cfg(feature = "mysql")]
+    #[test]
+    fn plain_lock_is_lost_by_an_unanswered_unlock_on_mysql() {
+        if !is_skipped("mariadb") {
+            check_loss_without_a_record(LateLoss::mariadb());
+        }
+    }
+
+    /// Without a record, nothing proves that the session lasted as long as the work.
+    #[cfg(any(feature = "mysql", feature = "postgres"))]
+    fn check_loss_without_a_record(mut server: LateLoss) {
+        let job = DailyJob::new(server.url());
+        let holder = job.start_without_schedule(&["--json"]);
+        eventually("the work begins", || job.runs() > 0);
+        server.lose_lock_after(|| job.end_work());
+
+        let log = expect_exit(holder, &[76]);
+        assert!(kinds(&events(&log)).contains(&"lost"), "{log}");
+    }
+}
+
 /// A job whose work lasts until [`Self::end_work`].
 struct DailyJob {
     scratch: Scratch,
@@ -111,7 +189,11 @@ impl DailyJob {
     }
 
     fn start(&self, options: &[&str]) -> Process {
-        let mut command = self.pilotman(&["run", "--schedule", &self.schedule]);
+        self.start_without_schedule(&[&["--schedule", &self.schedule], options].concat())
+    }
+
+    fn start_without_schedule(&self, options: &[&str]) -> Process {
+        let mut command = self.pilotman(&["run"]);
         command.args(options).args(["report", "--", "sh", "-c", WORK]);
         Process::spawn("pilotman", command, &self.scratch.path(&unique())).unwrap()
     }

@@ -91,6 +91,51 @@ fn waiting_replicas_do_not_repeat_a_run_that_redis_has_forgotten_in_real_time() 
     });
 }
 
+/// The lock is lost only after the work has ended.
+#[cfg(any(feature = "etcd", feature = "mysql", feature = "postgres"))]
+mod late_loss {
+    use pilotman_testkit::outage::LateLoss;
+
+    use super::*;
+
+    #[cfg(feature = "etcd")]
+    #[test]
+    #[ignore = "long: the server is away for 15 s"]
+    fn success_outlasts_its_lease_on_etcd_in_real_time() {
+        if !is_skipped("etcd") {
+            check_loss_after_the_work(LateLoss::etcd());
+        }
+    }
+
+    #[cfg(feature = "postgres")]
+    #[test]
+    fn success_outlasts_an_unanswered_unlock_on_postgres() {
+        if !is_skipped("postgres") {
+            check_loss_after_the_work(LateLoss::postgres());
+        }
+    }
+
+    #[cfg(feature = "mysql")]
+    #[test]
+    fn success_outlasts_an_unanswered_unlock_on_mysql() {
+        if !is_skipped("mariadb") {
+            check_loss_after_the_work(LateLoss::mariadb());
+        }
+    }
+
+    fn check_loss_after_the_work(mut server: LateLoss) {
+        // Another replica could get the lock before the success is on record.
+        let service = Service::with_replicas::<1>(&server.url(), Job::retry_failed);
+        eventually("the work begins", || service.runs() > 0);
+        server.lose_lock_after(|| service.end_work());
+
+        eventually("the replica reports a success", || service.reports_of(JobState::Succeeded) > 0);
+        assert_eq!(service.runs(), 1, "work that had succeeded ran again");
+        assert_eq!(service.progress.errors.load(Ordering::SeqCst), 0);
+        assert_eq!(service.runtime.block_on(recorded_state(&server.url())), JobState::Succeeded);
+    }
+}
+
 async fn recorded_state(url: &str) -> JobState {
     let job = Locks::connect(url).await.unwrap().mutex(NAME).job();
     job.status().await.unwrap().last_run.unwrap().state
@@ -104,9 +149,13 @@ struct Service {
 
 impl Service {
     fn start(url: &str, configure: fn(Job) -> Job) -> Self {
+        Self::with_replicas::<REPLICAS>(url, configure)
+    }
+
+    fn with_replicas<const COUNT: usize>(url: &str, configure: fn(Job) -> Job) -> Self {
         let runtime = Runtime::new().unwrap();
         let progress = Arc::new(Progress::default());
-        let replicas = [(); REPLICAS].map(|()| runtime.block_on(Locks::connect(url)).unwrap());
+        let replicas = [(); COUNT].map(|()| runtime.block_on(Locks::connect(url)).unwrap());
         let schedule = daily_at(SystemTime::now() + Duration::from_secs(3));
         for locks in replicas {
             let job = configure(locks.mutex(NAME).job().schedule(schedule.clone()));
@@ -134,6 +183,7 @@ impl Service {
 #[derive(Default)]
 struct Progress {
     runs: AtomicUsize,
+    errors: AtomicUsize,
     may_end: AtomicBool,
     /// What the replicas have said about the run, whether it was their own or another's.
     reports: Mutex<Vec<JobState>>,
@@ -147,6 +197,9 @@ impl Progress {
 
     fn note(&self, outcome: Result<JobOutcome<()>>) {
         println!("{outcome:?}");
+        if outcome.is_err() {
+            self.errors.fetch_add(1, Ordering::SeqCst);
+        }
         let state = match outcome {
             Ok(JobOutcome::Ran(())) => JobState::Succeeded,
             Ok(JobOutcome::SkippedRecent(run)) => run.state,
