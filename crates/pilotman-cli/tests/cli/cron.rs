@@ -1,6 +1,7 @@
 //! Tests `pilotman cron`.
 
 use std::process::Command;
+use std::time::SystemTime;
 
 use nix::sys::signal::Signal;
 use pilotman_testkit::wait::{LIMIT, eventually};
@@ -9,12 +10,17 @@ use serde_json::Value;
 
 use crate::common::*;
 
+mod due_times;
 mod file;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod machines;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
+mod outages;
 mod runs;
 
 const EVERY_SECOND: &str = "* * * * * * *";
+/// A command that lasts until the file `end` exists.
+const UNTIL_END: &str = "echo $$ >>pid; until [ -e end ]; do sleep 0.1; done";
 
 /// Returns a directory whose file `crontab` has this text.
 fn with_crontab(text: &str) -> Scratch {
@@ -26,6 +32,12 @@ fn with_crontab(text: &str) -> Scratch {
 /// Returns a directory with a crontab whose only job is called `job`, and is due each second.
 fn with_job(options: &str, command: &str) -> Scratch {
     with_crontab(&format!("CRON_TZ=UTC\n# pilotman: job {options}\n{EVERY_SECOND} {command}\n"))
+}
+
+/// Like [`with_job`], but the job is due in three seconds. In case of a slow start, it is due every 30 s.
+fn with_rare_job(options: &str, command: &str) -> Scratch {
+    let second = (SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + 3) % 30;
+    with_crontab(&format!("CRON_TZ=UTC\n# pilotman: job {options}\n{second}/30 * * * * * * {command}\n"))
 }
 
 fn cron(scratch: &Scratch, options: &[&str]) -> Command {
