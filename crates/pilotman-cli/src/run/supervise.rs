@@ -40,6 +40,7 @@ impl Outcome {
 /// What has happened to the job, and what follows from that.
 #[derive(Debug, Default)]
 struct Progress {
+    /// The hold is lost or about to end, and the action of `--on-lost` has been taken.
     lost: bool,
     wrapper_died: bool,
     was_terminated: bool,
@@ -142,11 +143,15 @@ impl<'a> Supervisor<'a> {
     /// Returns whether to wait for the processes that the command left behind. They may still be doing the job's work:
     /// a signal ends a shell at once, even while a program that the shell started is still running.
     fn awaits_leftovers(&mut self, ending: Ending) -> bool {
-        let Self { progress, rules, job, .. } = self;
-        let must_end =
-            job.was_interrupted() || progress.was_asked_to_end(ending, rules.grace, now()) || !rules.allows_daemons;
-        let is_killed = progress.lost || progress.killing_since.is_some();
-        let awaits = must_end && rules.on_lost == OnLost::Kill && !is_killed && job.has_leftovers();
+        let Self { progress, rules, job, snapshot, .. } = self;
+        let deserves_time = if progress.lost {
+            // A hold that is only about to end covers the grace period. After a reported loss, the lock may be free.
+            snapshot.lost.is_none()
+        } else {
+            job.was_interrupted() || progress.was_asked_to_end(ending, rules.grace, now()) || !rules.allows_daemons
+        };
+        let is_killed = progress.killing_since.is_some();
+        let awaits = deserves_time && rules.on_lost == OnLost::Kill && !is_killed && job.has_leftovers();
         if awaits {
             progress.ended_at.get_or_insert_with(now);
         }
@@ -155,7 +160,9 @@ impl<'a> Supervisor<'a> {
 
     /// Asks leftovers to end one grace period after the command. Returns when that is due.
     fn signal_leftovers(&mut self) -> Result<Time, Failure> {
-        let ended_at = self.progress.ended_at.filter(|_| !self.progress.were_leftovers_signalled);
+        // Many programs skip their cleanup after a second `TERM`.
+        let were_asked = self.progress.were_leftovers_signalled || self.progress.lost;
+        let ended_at = self.progress.ended_at.filter(|_| !were_asked);
         let due = ended_at.map_or(Time::NEVER, |ended_at| ended_at.after(self.rules.grace));
         if now() < due {
             return Ok(due);
@@ -210,7 +217,14 @@ impl<'a> Supervisor<'a> {
         if self.progress.is_released {
             return Ok(Time::NEVER);
         }
+
         let next_look = self.update_snapshot();
+        // The grace period outlasts the command only while the lock is held.
+        let are_leftovers_in_grace = self.progress.lost && self.progress.ended_at.is_some();
+        if are_leftovers_in_grace && self.snapshot.lost.is_some() {
+            self.progress.killing_since.get_or_insert_with(now);
+        }
+
         while let Some(action) = self.rules.watchdog.step(&self.snapshot) {
             match action {
                 Action::Notify(reason) => {

@@ -34,6 +34,8 @@ mod etcd;
 mod exit_status;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis", feature = "zookeeper"))]
 mod failover;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
+mod grace;
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
 mod guardian;
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
