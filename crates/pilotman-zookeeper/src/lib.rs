@@ -23,8 +23,8 @@
 //!
 //! [`ZooKeeper`] has the options. These matter most:
 //!
-//! - [`session_timeout`](ZooKeeper::session_timeout) is about how long a dead process keeps its locks. Choose at least
-//!   four times the longest outage that holds should survive.
+//! - [`session_timeout`](ZooKeeper::session_timeout) is about how long a dead process keeps its locks. Holds survive
+//!   only a much shorter outage: see "Choose the lease" in the manual (`docs/leases.md`).
 //! - [`layout`](ZooKeeper::layout) chooses whether locks are shared with Curator or, by default, with .NET's
 //!   DistributedLock.
 //! - [`tls`](ZooKeeper::tls) protects passwords, which `digest` sends in plain text.

@@ -75,6 +75,9 @@ impl Lock {
     /// Sets how long a hold lasts unless it is renewed. Renewal is automatic while the guard lives. A short lease frees
     /// a dead process's locks sooner, but a brief outage can then cause the lock to be lost. The default depends on the
     /// backend, and is usually 30 s. On backends without leases, setting a lease makes the acquire fail.
+    ///
+    /// A hold survives only an outage that is much shorter than its lease: see "Choose the lease" in the manual
+    /// (`docs/leases.md`).
     #[must_use]
     pub fn lease(self, lease: Duration) -> Self {
         self.with_options(|options| options.lease = Some(lease))
