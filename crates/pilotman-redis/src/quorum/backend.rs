@@ -10,7 +10,7 @@ use pilotman_core::backend::{
     Leftover, Outcome, Prepared, RecordStore, Released, Renewal, Spec,
 };
 use pilotman_core::{
-    Capabilities, Error, Fencing, LeaseBounds, LockOptions, Primitive, Result, Target, Votes, Waiting,
+    Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Primitive, Result, Target, Votes, Waiting,
 };
 
 use super::hold::QuorumHold;
@@ -231,8 +231,15 @@ impl Backend for RedlockBackend {
         Box::pin(join_all(holds.iter().map(|holding| self.release_one(holding))))
     }
 
-    fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
-        Box::pin(tokens::next(&self.quorum, &hold.attempt, request_limit(&hold.attempt)))
+    fn mint<'a>(&'a self, holding: &'a Holding) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async {
+            let hold = hold_of(holding).ok_or_else(|| Error::lost(LossReason::Gone))?;
+            // Otherwise a renewal could take the new token for a wrong one, and bring back the old.
+            hold.set_token(None);
+            let token = tokens::next(&self.quorum, &hold.attempt, request_limit(&hold.attempt)).await?;
+            hold.set_token(Some(token));
+            Ok(token)
+        })
     }
 
     fn votes(&self, hold: &Holding) -> Option<Votes> {

@@ -52,7 +52,7 @@ async fn fill(quorum: &Arc<Quorum>, hold: &QuorumHold, index: usize, request_num
                 return Ok(());
             }
             let prefix = quorum.members[index].record_prefix();
-            let token = hold.token.to_string();
+            let token = hold.token().unwrap_or(hold.first_token).to_string();
             let request_number = request_number.to_string();
             let member = lock.hold_id(attempt.id);
             let lease = millis(duration).to_string();

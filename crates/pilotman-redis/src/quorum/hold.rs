@@ -26,8 +26,8 @@ pub(super) struct NewHold {
 /// A hold on a quorum.
 pub(super) struct QuorumHold {
     pub(super) attempt: Attempt,
-    /// 0 if the hold has no token.
-    pub(super) token: u64,
+    /// The token of the grant; 0 if the hold has none.
+    pub(super) first_token: u64,
     needed: usize,
     /// The nodes that were sent an acquire request.
     reached: NodeSet,
@@ -40,6 +40,7 @@ pub(super) struct QuorumHold {
 }
 
 struct State {
+    token: Option<u64>,
     /// The nodes that count toward the quorum: those that voted for the hold, and those that confirmed it in a
     /// successful round.
     counted: NodeSet,
@@ -119,6 +120,7 @@ impl QuorumHold {
     ) -> Arc<Self> {
         let HoldStart { counted, queued, reached, votes, may_yield_until, number, late } = start;
         let state = State {
+            token: (token > 0).then_some(token),
             counted,
             is_in_doubt: false,
             force_released: 0,
@@ -133,7 +135,7 @@ impl QuorumHold {
         let late = Mutex::new(late);
         let hold = Arc::new(Self {
             attempt,
-            token,
+            first_token: token,
             needed,
             reached,
             may_yield_until,
@@ -147,6 +149,15 @@ impl QuorumHold {
 
     fn state(&self) -> MutexGuard<'_, State> {
         sync::lock(&self.state)
+    }
+
+    /// Returns the token that the holder uses; `None` if it has none, or while a local hand-off replaces it.
+    pub(super) fn token(&self) -> Option<u64> {
+        self.state().token
+    }
+
+    pub(super) fn set_token(&self, token: Option<u64>) {
+        self.state().token = token;
     }
 
     /// Counts a node's reply to a renewal.

@@ -144,7 +144,7 @@ fn merge(needed: usize, copies: &[&Holder]) -> Option<Holder> {
     // The hold lasts until fewer than `needed` grants remain, so the `needed`-th longest time is the hold's.
     times_left.sort_unstable_by(|a, b| b.cmp(a));
     holder.remaining = times_left.get(needed.min(copies.len()) - 1).copied();
-    // A node that got the hold late has a larger token than the one that the holder and a quorum have.
+    // Until the holder corrects it, a node that didn't vote can have another token than the holder and a quorum.
     let tokens = || copies.iter().filter_map(|holder| holder.token);
     holder.token = tokens().max_by_key(|token| (tokens().filter(|other| other == token).count() >= needed, *token));
     holder.since = copies.iter().filter_map(|holder| holder.since).min();

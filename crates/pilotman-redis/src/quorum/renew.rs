@@ -14,12 +14,12 @@ use super::hold::{Found, QuorumHold, Round, RoundResult};
 use super::lock::{NodeSet, QuorumLock, lease, node_micros, request_limit};
 use super::nodes::Quorum;
 use super::scripts::Layout;
-use super::{fill, release};
+use super::{fill, release, tokens};
 use crate::common::timeout::within;
 use crate::failure::unexpected_reply;
 use crate::push::HoldId;
 use crate::sync;
-use crate::values::millis;
+use crate::values::{millis, number};
 
 /// The maximum number of holds per script call. A larger batch would delay other clients.
 const BATCH_SIZE: usize = 128;
@@ -141,7 +141,7 @@ async fn renew_on_node(quorum: &Arc<Quorum>, index: usize, renewals: &Arc<Renewa
     futures_util::future::join_all(requests).await;
 }
 
-/// Returns what the node found for each hold, and the node's time in ms.
+/// Returns what the node found for each hold, and the node's time in ms. Also corrects the node's tokens.
 async fn renew_batch(
     quorum: &Arc<Quorum>,
     index: usize,
@@ -173,8 +173,20 @@ async fn renew_batch(
     let micros = node_micros(&parts[0], &parts[1]).ok_or_else(|| unexpected_reply("a renewal", &answer.value))?;
     quorum.members[index].record_clock_reading(&answer, micros, sent);
     node.confirm(&answer.live).await?;
-    let found = parts[2..].iter().map(|found| if *found == Value::Int(1) { Found::Held } else { Found::Gone });
-    Ok((found.collect(), micros / 1000))
+
+    let mut found = Vec::with_capacity(batch.len());
+    for (nth, reply) in batch.iter().zip(&parts[2..]) {
+        match reply {
+            Value::Int(1) => found.push(Found::Held),
+            Value::BulkString(_) => {
+                let token = number(reply).ok_or_else(|| unexpected_reply("a renewal", reply))?;
+                tokens::correct(quorum, &renewals.holds[*nth], index, token);
+                found.push(Found::Held);
+            }
+            _ => found.push(Found::Gone),
+        }
+    }
+    Ok((found, micros / 1000))
 }
 
 /// Counts a node's replies, and copies each hold to the nodes that lack it.

@@ -33,6 +33,8 @@ pub(super) struct Scripts {
     pub(super) fill: Script,
     /// Raises a node's token counter.
     pub(super) raise: Script,
+    /// Gives a node's copy of a hold the token that the holder uses.
+    pub(super) correct_token: Script,
     /// Issues a new token for a local hand-off.
     pub(super) next_token: Script,
     pub(super) inspect: Script,
@@ -90,6 +92,7 @@ impl Scripts {
             renew,
             fill: granting("quorum_fill", "", lua!("fill")),
             raise: non_granting("quorum_raise", "", lua!("raise")),
+            correct_token: non_granting("quorum_correct_token", "", lua!("correct_token")),
             next_token: non_granting("quorum_next_token", "", lua!("next_token")),
             inspect: non_granting("quorum_inspect", "", lua!("inspect")),
             force_release: non_granting("quorum_break", "", lua!("break")),
@@ -102,8 +105,9 @@ pub(super) fn all(dotnet_rw: bool) -> Vec<&'static Script> {
     let mut all: Vec<&'static Script> = vec![&MEMBERSHIP];
     all.extend(records::scripts());
     for layout in [Layout::Mutex, Layout::Shared].into_iter().chain(dotnet_rw.then_some(Layout::DotnetRw)) {
-        let Scripts { acquire, release, renew, fill, raise, next_token, inspect, force_release } = layout.scripts();
-        all.extend([acquire, release, *renew, fill, raise, next_token, inspect, force_release]);
+        let Scripts { acquire, release, renew, fill, raise, correct_token, next_token, inspect, force_release } =
+            layout.scripts();
+        all.extend([acquire, release, *renew, fill, raise, correct_token, next_token, inspect, force_release]);
     }
     all
 }

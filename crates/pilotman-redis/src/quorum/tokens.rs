@@ -4,6 +4,9 @@
 //! differ, the largest wins, but a quorum of nodes must first store that token while they still have the hold. Any
 //! later quorum shares a node with that quorum, and so gets a larger token. Without this step, the next holder might
 //! miss the only node that knows the token.
+//!
+//! A node that had no say in this, because it was quarantined or granted the lock late, has a token of its own. Jobs
+//! and elections recognize the holder of a mutex by its token, so the holder corrects that copy when it renews it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +17,8 @@ use pilotman_core::backend::Attempt;
 use pilotman_core::{Error, LossReason, Result, Vote};
 use redis::Value;
 
-use super::lock::QuorumLock;
+use super::hold::QuorumHold;
+use super::lock::{QuorumLock, request_limit};
 use super::nodes::{Quorum, no_quorum};
 use crate::common::free_turns::free_turn_error;
 use crate::common::timeout::within;
@@ -72,6 +76,27 @@ async fn raise(
         Value::Int(raised) => Ok(raised == 1),
         value => Err(unexpected_reply("a request to raise a token", &value)),
     }
+}
+
+/// Gives a node the holder's token in the background, if a renewal has `found` another one there.
+pub(super) fn correct(quorum: &Arc<Quorum>, hold: &QuorumHold, index: usize, found: u64) {
+    let Some(token) = hold.token().filter(|token| *token != found) else { return };
+    let task_quorum = quorum.clone();
+    let attempt = hold.attempt.clone();
+    quorum.background.run(async move {
+        let lock: &QuorumLock = attempt.spec.prepared();
+        let member = &task_quorum.members[index];
+        let hold_id = lock.hold_id(attempt.id);
+        let found = found.to_string();
+        let token = token.to_string();
+        let arguments = ["0", hold_id.as_str(), found.as_str(), token.as_str()];
+        let keys = lock.script_keys(index);
+
+        let work = member.node.run(&lock.scripts().correct_token, lock.keys[index].slot, &keys, &arguments);
+        if let Err(error) = within(&member.node, request_limit(&attempt), work).await {
+            tracing::debug!(%error, server = member.label, "can't correct a node's token until the next renewal");
+        }
+    });
 }
 
 /// Returns a new token for a local hand-off.

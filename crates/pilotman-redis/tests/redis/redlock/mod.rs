@@ -14,4 +14,5 @@ mod existing;
 mod faults;
 mod nodes;
 mod outages;
+mod shown_tokens;
 mod votes;
