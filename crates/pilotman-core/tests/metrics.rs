@@ -176,6 +176,17 @@ fn job_reports_its_outcomes_its_duration_and_its_last_success() {
     assert_eq!(sums.sum("pilotman_job_last_success_timestamp_seconds{backend=memory,name=report}"), 1007.0);
 }
 
+#[cfg(feature = "schedule")]
+#[tokio::test(start_paused = true)]
+async fn scheduler_counts_each_due_time_of_a_gap() {
+    let sums = Sums::get();
+    let test = TestLocks::with_tokio_time();
+    let job = test.locks().mutex("slow").job().schedule("1-9 * * * *".parse().unwrap());
+    let seconds = |count| tokio::time::sleep(Duration::from_secs(count));
+    job.run_on_schedule(seconds(90), async |_| seconds(270).await, |_, _| ()).await.unwrap();
+    assert_eq!(sums.sum("pilotman_job_runs_total{backend=memory,name=slow,outcome=missed}"), 3.0);
+}
+
 /// Checks the exact counts after each step. All tests share the recorder, so the combination of `backend_kind` and
 /// `primitive` must be unique to the calling test.
 async fn assert_exact_counts(backend_kind: &str, locks: Locks, primitive: Primitive) {

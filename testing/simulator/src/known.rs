@@ -22,7 +22,7 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "a rival with faults keeps the lock for more than 5 s, so a healthy caller reports its tick as missed",
         checker: Checker::Served,
-        seeds: &[19_087, 24_147, 1_798_708_712_507, 1_798_708_719_447, 1_798_708_720_287],
+        seeds: &[19_087, 24_147, 1_798_708_712_507, 1_798_708_719_447],
     },
     KnownFailure {
         cause: "a wait is refused because of its process's previous wait, which is still leaving the server",

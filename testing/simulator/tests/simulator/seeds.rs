@@ -113,4 +113,6 @@ fn seeds_that_found_faults_pass() {
     assert_clean([504_077, 1_798_677_103_097].map(Run::new));
     // After a lost record, a run's late write started the interval again, so the next tick was skipped.
     assert_clean([Run::new(258_291)]);
+    // The others skipped for a start whose reply was lost, and its caller skipped for the next run.
+    assert_clean([Run::new(1_798_708_715_454)]);
 }

@@ -144,6 +144,16 @@ async fn shutdown_during_an_outage_names_the_open_ticks() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn scheduler_that_others_may_have_skipped_for_outwaits_a_held_lock() {
+    // Two requests at the scheduler's start, the attempt and the read come before the record of the start.
+    let [locks, _] = machines(|number, _| (number == 4).then_some(Fault::SessionEnded(60 * SECOND)));
+    let job = job(&locks).schedule("1 * * * *".parse().unwrap()).skip_if_held();
+    let fleet = Fleet::default();
+    assert_eq!(fleet.serve(job, 200, 1).await, [""; 0]);
+    assert_eq!(fleet.runs(), [60]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn failed_tick_is_not_missed_when_its_retry_would_be_late() {
     let [locks, _] = machines(|_, _| None);
     let job = job(&locks).retry_failed().start_within(SECOND / 2);
