@@ -103,6 +103,9 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
     if capabilities.has_ticks() {
         schedules::check(url, &name("schedule"));
         ticks::check_attempts(url, &name("attempts"));
+        if kind == "file" {
+            ticks::check_crash(url, &name("crash"));
+        }
     }
     jobs::check_long_lease(url, &name("lease"), ["redis", "kubernetes", "mongodb", "s3"].contains(&kind));
     no_update_is_lost([&released, &current], url, &name("counter"));

@@ -75,3 +75,15 @@ pub(crate) fn check_shared_attempts(first: &Version, second: &Version, url: &str
     attempt(second, 3).expect(75);
     attempt(second, 4).expect(1);
 }
+
+/// Checks that the release reads a record that has the token of a crashed tick. The lock must be free after a crash.
+pub(crate) fn check_crash(url: &str, name: &str) {
+    let [released, current] = both_versions();
+    current.run(url, &["run", "--tick", "a", name, "sh", "-c", "kill -9 $PPID"]);
+    run(&current, url, "run --tick b NAME true", name).expect(0);
+
+    run(&released, url, "run --tick a NAME true", name).expect(75);
+    run(&released, url, "run --tick b NAME false", name).expect(0);
+    run(&released, url, "run --tick c NAME true", name).expect(0);
+    run(&current, url, "run --tick a NAME true", name).expect(75);
+}
