@@ -226,7 +226,7 @@ impl Connection {
                 }
                 Flow::Pass if remaining.is_zero() => return Some(true),
                 Flow::Pass => thread::sleep(remaining.min(POLL_INTERVAL)),
-                Flow::Hold => thread::sleep(POLL_INTERVAL),
+                Flow::Hold => self.open_guard.state.idle(),
             }
         }
     }
@@ -243,7 +243,7 @@ impl Connection {
             if self.is_cut() {
                 return false;
             }
-            thread::sleep(POLL_INTERVAL);
+            self.open_guard.state.idle();
         }
         !self.is_cut()
     }

@@ -20,6 +20,8 @@ use throttle::Throttle;
 
 /// How often an idle thread checks for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// The same, after [`Proxy::poll_slowly`].
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time limit for connecting to the server, and for a port to become free again.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -79,6 +81,7 @@ struct State {
     /// The server that replaces the first one, after [`Proxy::redirect`].
     new_target: Mutex<Option<SocketAddr>>,
     should_stop: AtomicBool,
+    polls_slowly: AtomicBool,
     accepted_connections: AtomicUsize,
     open_connections: AtomicUsize,
     forwarded_bytes: [AtomicUsize; 2],
@@ -249,6 +252,11 @@ impl Proxy {
         *lock(&self.state.new_target) = Some((Ipv4Addr::LOCALHOST, port).into());
     }
 
+    /// Lets new connections and held data wait up to 50 ms longer, so that many proxies don't keep a processor busy.
+    pub fn poll_slowly(&self) {
+        self.state.polls_slowly.store(true, Ordering::SeqCst);
+    }
+
     /// Refuses new connections, as if nothing listened on the port. Existing ones continue.
     pub fn refuse(&self) {
         lock(&self.state.listener).take();
@@ -314,6 +322,11 @@ impl Drop for Proxy {
 }
 
 impl State {
+    fn idle(&self) {
+        let is_slow = self.polls_slowly.load(Ordering::SeqCst);
+        thread::sleep(if is_slow { SLOW_POLL_INTERVAL } else { POLL_INTERVAL });
+    }
+
     fn rules(&self) -> MutexGuard<'_, Rules> {
         lock(&self.rules)
     }
@@ -348,7 +361,7 @@ fn listen(port: u16) -> io::Result<TcpListener> {
 fn accept(state: &Arc<State>, target: SocketAddr, new_rewriter: &dyn Fn() -> Option<Rewriter>) {
     while !state.should_stop.load(Ordering::SeqCst) {
         if !accept_one(state, target, new_rewriter) {
-            thread::sleep(POLL_INTERVAL);
+            state.idle();
         }
     }
 }
