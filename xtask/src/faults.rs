@@ -14,5 +14,9 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
+    let has = |option| options.arguments.iter().any(|argument| argument.split('=').next() == Some(option));
+    if has("--fleet") && !has("--command") && !has("--judge") {
+        shell::run(shell::cargo().args(["build", "--quiet", "--package", "pilotman-cli"]))?;
+    }
     shell::run(shell::cargo().args(["run", "--quiet", "--package", "pilotman-faults", "--"]).args(&options.arguments))
 }

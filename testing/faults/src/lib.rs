@@ -10,12 +10,14 @@
 //! | `journal` | the workers' reports, and the history that they make |
 //! | `outcome` | the checks and figures of a cell |
 //! | `table` | the table in the documentation |
+//! | `fleet` | a separate kind of run, with `pilotman cron` and its own checkers |
 
 #![cfg(unix)]
 #![forbid(unsafe_code)]
 
 mod backends;
 mod cell;
+mod fleet;
 mod journal;
 mod outcome;
 mod table;
@@ -55,6 +57,8 @@ struct Options {
     /// Run as a worker with this assignment.
     #[arg(long, hide = true)]
     worker: Option<String>,
+    #[command(flatten)]
+    fleet: fleet::FleetOptions,
 }
 
 fn selectable() -> impl Iterator<Item = &'static Backend> {
@@ -98,6 +102,9 @@ pub fn run() -> Result<()> {
     let options = Options::parse();
     if let Some(assignment) = &options.worker {
         return worker::run(serde_json::from_str(assignment)?);
+    }
+    if options.fleet.fleet {
+        return fleet::run(&options.fleet, &options.backend);
     }
     let mut selected = if options.backend.is_empty() {
         cells(BACKENDS.iter())
