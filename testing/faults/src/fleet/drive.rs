@@ -6,6 +6,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
+use pilotman::postgres::PostgresKey;
 use pilotman_testkit::proxy::{Cut, Flow};
 
 use super::history::{EVENTS, Entry, FAULTS, Fault, JOURNAL, Tail, append, clock, now};
@@ -142,7 +143,7 @@ impl Fleet<'_> {
             Harm::LostUnlock => {
                 let proxy = &instance.proxies[0];
                 let count = proxy.lost_replies() + 1;
-                proxy.lose_reply("pg_advisory_unlock(", 0);
+                proxy.lose_reply_to_either(forms_of_key("retry")?);
                 ensure!(proxy.wait_lost_replies(count, PATIENCE), "{} sends no unlock", instance.name);
             }
             Harm::StopThenOutage => {
@@ -158,6 +159,16 @@ impl Fleet<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns how a job's key shows in its unlock: as the parameter of a prepared statement, or as digits.
+fn forms_of_key(job: &str) -> Result<[[u8; 8]; 2]> {
+    let PostgresKey::Pair(key, _) = PostgresKey::of_name(job) else { bail!("the name {job} is too long") };
+    // A parameter follows its length.
+    let [a, b, c, d] = key.to_be_bytes();
+    let parameter = [0, 0, 0, 4, a, b, c, d];
+    let text = *key.to_string().as_bytes().last_chunk().context("the key is too short")?;
+    Ok([parameter, text])
 }
 
 fn hold_traffic(instances: &[Instance], length: Duration) {

@@ -28,7 +28,6 @@ pub(super) struct Job {
 
 pub(super) const JOBS: &[Job] = &[
     Job { name: "quick", period: 3, kind: Kind::Plain, line: "./work.sh 0" },
-    // It ends between two runs of `quick`, so that a fault can single out its unlock.
     Job { name: "retry", period: 30, kind: Kind::Retries, line: "./work.sh 2 first && ./work.sh 1.7" },
     Job { name: "skip", period: 10, kind: Kind::SkipsIfHeld, line: "./work.sh 1.4" },
     Job { name: "long", period: 5, kind: Kind::Plain, line: "./work.sh 17" },

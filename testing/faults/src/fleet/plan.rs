@@ -20,7 +20,7 @@ pub(super) enum Harm {
     Cut,
     /// One instance's requests arrive, but it gets no replies. Then its connections break.
     LostReplies,
-    /// A session breaks in place of the reply to its unlock.
+    /// A session breaks in place of the reply to the unlock of `retry`.
     LostUnlock,
     /// One instance gets TERM as an outage begins, and is started again afterwards.
     StopThenOutage,

@@ -318,9 +318,13 @@ impl NeedleSearch {
             self.recent_bytes.clear();
             return false;
         };
-        let length = rule.needle.len();
+        let length = rule.needles[0].len();
         self.recent_bytes.extend_from_slice(bytes);
-        let matches = self.recent_bytes.windows(length).filter(|window| *window == rule.needle).count();
+        let matches = self
+            .recent_bytes
+            .windows(length)
+            .filter(|window| rule.needles.iter().any(|needle| needle == window))
+            .count();
         // Keep only `length - 1` bytes: enough to find a split needle, but too few to count a match twice.
         self.recent_bytes.drain(..self.recent_bytes.len().saturating_sub(length - 1));
         if matches > rule.skip {

@@ -67,7 +67,8 @@ struct Rules {
 #[derive(Debug)]
 struct LoseReplyRule {
     /// The bytes to search the requests for.
-    needle: Vec<u8>,
+    /// They have the same length.
+    needles: Vec<Vec<u8>>,
     /// The number of matches that are still to be ignored.
     skip: usize,
 }
@@ -203,7 +204,13 @@ impl Proxy {
     pub fn lose_reply(&self, needle: impl Into<Vec<u8>>, skip: usize) {
         let needle = needle.into();
         assert!(!needle.is_empty(), "the needle is empty");
-        self.state.rules().lose_reply = Some(LoseReplyRule { needle, skip });
+        self.state.rules().lose_reply = Some(LoseReplyRule { needles: vec![needle], skip });
+    }
+
+    /// Like [`Self::lose_reply`], for the next request that contains either needle.
+    pub fn lose_reply_to_either<const LENGTH: usize>(&self, needles: [[u8; LENGTH]; 2]) {
+        const { assert!(LENGTH > 0) };
+        self.state.rules().lose_reply = Some(LoseReplyRule { needles: needles.map(Vec::from).into(), skip: 0 });
     }
 
     /// Returns how many replies [`Self::lose_reply`] has dropped. Each counts once its connection is cut.
