@@ -396,6 +396,9 @@ impl<'a> Round<'a> {
                 self.cleanup.hurry();
             }
             self.cleanup.restart();
+        } else if matches!(self.record, Record::EndedJob(_)) {
+            // The option has had no effect, so the usual rule for the end of a run applies.
+            return Ok(());
         }
         if let Some(reason) = self.hold.loss() {
             outcome.lost = self.was_held_at_exit == Some(false);

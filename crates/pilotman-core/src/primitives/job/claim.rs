@@ -172,8 +172,6 @@ impl JobClaim {
     async fn read_without_lock(&mut self) -> Result<Reading> {
         let waited = self.waited();
         let (record, history) = read_history(&self.job.mutex).await?;
-        // The decision may have to wait for the end of a long run.
-        self.job.notify_of_recovery(self.job.outage_log());
 
         let last_state = history.last.as_ref().map(|last| last.state);
         let mut reading = Reading {

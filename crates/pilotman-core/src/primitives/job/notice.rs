@@ -82,7 +82,7 @@ impl fmt::Display for JobNotice {
             Self::NotWritable(_) => f.write_str("a scheduled job can't write its record, and won't run until it can"),
             Self::Mismatch(text) => f.write_str(text),
             Self::Forgotten(ticks) => {
-                write!(f, "can't tell whether {ticks} ran elsewhere, because the record remembers only later ones")
+                write!(f, "can't tell whether {ticks} ran elsewhere, because the record doesn't go back that far")
             }
             Self::Unchecked(ticks, cause) => write!(
                 f,

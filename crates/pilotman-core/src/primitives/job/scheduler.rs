@@ -105,8 +105,7 @@ struct Attempts {
     skips: u32,
     /// `false` for a due time from before the scheduler's start, unless that catches up on it.
     is_expected: bool,
-    /// Whether the due time has started on any machine.
-    has_run: bool,
+    has_started_here: bool,
     /// What is to blame if due times pass now.
     obstacle: MissCause,
     memory: TickMemory,
@@ -120,10 +119,15 @@ impl Attempts {
             next: Time::ZERO,
             skips: 0,
             is_expected: true,
-            has_run: false,
+            has_started_here: false,
             obstacle,
             memory: TickMemory::default(),
         }
+    }
+
+    /// Returns whether the due time has started on any machine.
+    fn has_run(&self) -> bool {
+        self.has_started_here || self.memory.has_seen_run()
     }
 }
 
@@ -176,6 +180,9 @@ impl Scheduler {
     /// Waits for a due time, and tries to start its run. Fails if the scheduler must end.
     pub async fn next(&mut self) -> Result<SchedulerStep> {
         loop {
+            if let Some(outlasted) = self.gaps.outlasted.take() {
+                Box::pin(self.report_outlasted(outlasted)).await;
+            }
             if let Some(step) = self.steps.pop_front() {
                 return step;
             }
@@ -242,7 +249,6 @@ impl Scheduler {
     fn learn_from(&mut self, claim: &JobClaim, decided: &Result<Decision>) {
         self.current.is_expected = true;
         self.current.memory = claim.memory.clone();
-        self.current.has_run |= claim.memory.has_seen_run();
         if let Some(error) = &claim.last_error {
             self.current.obstacle = MissCause::Backend(error.clone());
         }
@@ -255,7 +261,7 @@ impl Scheduler {
     fn start(&mut self, guard: Guard, run: JobRun) -> SchedulerStep {
         let due = self.current.due;
         self.started = due;
-        self.current.has_run = true;
+        self.current.has_started_here = true;
         let handle = ScheduledRun { held: guard.held(), token: run.token, due, shutdown: self.shutdown.clone() };
         SchedulerStep::Run(guard, run, handle)
     }
@@ -284,7 +290,7 @@ impl Scheduler {
             (MissCause::Overtaken | MissCause::Delayed, obstacle @ MissCause::Backend(_)) => obstacle.clone(),
             (cause, _) => cause,
         };
-        if !self.current.has_run {
+        if !self.current.has_run() {
             self.add_gap(self.current.due, cause);
         }
         self.pass(self.current.due);
@@ -312,13 +318,12 @@ impl Scheduler {
         let needs_retry = self.has_last_run_failed && self.job.retries_after(start.attempts);
         self.try_again_after(self.started, needs_retry.then(|| backoff(start.attempts)));
 
-        // Nobody else could start while the work had the lock. So this report needs no read, which might fail.
         let now = self.clock.wall_time();
         self.current.obstacle = MissCause::LongRun;
         self.advance_to(now - self.clock.now().since(ended));
-        if end.work != WorkEnd::Lost {
-            self.report_gaps(&start.history, None);
-        }
+        // The holder of a lease hears of its end in time. A session may have been over long before.
+        let had_lock = end.work != WorkEnd::Lost || self.job.lease().is_some();
+        self.gaps.note_run(self.started, had_lock);
 
         self.current.obstacle = end.write.last_error.clone().map_or(MissCause::LongRun, MissCause::Backend);
         self.advance_to(now);
@@ -353,7 +358,7 @@ impl Scheduler {
 
         self.has_last_run_failed = true;
         if self.started == self.current.due {
-            self.current.has_run = self.current.memory.has_seen_run();
+            self.current.has_started_here = false;
             self.current.skips += 1;
             self.try_again_after(self.started, Some(backoff(self.current.skips)));
         } else {

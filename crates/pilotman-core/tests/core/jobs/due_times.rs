@@ -137,6 +137,27 @@ async fn ticks_that_the_record_has_forgotten_get_one_line_and_are_not_missed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn ticks_from_before_a_lost_record_are_not_missed() {
+    let [locks, _] = with_outage(7..22, Fault::RecordsLost);
+    let service = async { assert_eq!(Fleet::default().serve(job(&locks), 29, 1).await, [""; 0]) };
+    let lines = logged("can't tell", service).await;
+    assert!(matches!(&lines[..], [line] if line.contains("00:00:15Z")), "{lines:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn outlasted_tick_that_runs_elsewhere_after_the_lease_is_not_missed() {
+    let [flaky, healthy] = with_outage(16..28, Fault::Down);
+    let leased = flaky.mutex("a").lease(12 * SECOND).job().schedule("*/5 * * * * *".parse().unwrap());
+    let late_run = async {
+        sleep(26 * SECOND).await;
+        assert!(!job(&healthy).tick("1970-01-01T00:00:10Z").run(async |_| ()).await.unwrap().is_skipped());
+    };
+    let fleet = Fleet::default();
+    let (missed, ()) = tokio::join!(fleet.serve(leased, 34, 12), late_run);
+    assert_eq!(missed, ["the 2 ticks from 00:15Z to 00:20Z were missed, because the backend could not serve the job"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn shutdown_during_an_outage_names_the_open_ticks() {
     let [locks, _] = with_outage(7..1000, Fault::Rejected);
     let lines = logged("can't tell", Fleet::default().serve(job(&locks), 22, 1)).await;

@@ -39,6 +39,10 @@ impl JobClaim {
             return queue().await;
         }
         let first = self.read_unless_away().await?;
+        if first.version.is_some() {
+            // The server answers again, although the decision may have to wait for the end of a long run.
+            self.job.notify_of_recovery(self.job.outage_log());
+        }
         if self.is_skipped() {
             return Ok(None);
         }

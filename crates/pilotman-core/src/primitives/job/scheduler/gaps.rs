@@ -11,14 +11,15 @@ use std::time::{Duration, SystemTime};
 
 use super::{NoRun, Scheduler, SchedulerStep};
 use crate::Schedule;
+use crate::clock::Sleep;
 use crate::error::with_causes;
 use crate::primitives::job::history::History;
 use crate::primitives::{JobNotice, MissCause, Ticks};
-use crate::select::within;
+use crate::select::{Either, either};
 
 /// A step of the clock can skip millions of due times. Beyond this many, their number is extrapolated.
 const MOST_COUNTED: usize = 2000;
-/// How long open gaps may delay a shutdown.
+/// How long a read for open gaps may delay a shutdown.
 const LAST_READ_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The gaps that have not been reported yet.
@@ -27,6 +28,17 @@ pub(super) struct Gaps {
     open: Vec<Gap>,
     /// The tokens of this scheduler's starts whose work never began. The record may show those as crashed runs.
     pub(super) unused_starts: Vec<u64>,
+    /// A due time that has been on record. A record that doesn't go back to it has been lost since.
+    known_run: Option<SystemTime>,
+    pub(super) outlasted: Option<Outlasted>,
+}
+
+/// A gap that the last run has caused. Its report doesn't wait for the next attempt.
+#[derive(Debug)]
+pub(super) struct Outlasted {
+    first: SystemTime,
+    /// Whether the run has kept the others out for all that time.
+    had_lock: bool,
 }
 
 #[derive(Debug)]
@@ -52,6 +64,26 @@ impl Gaps {
         }
         self.open.push(Gap { times, cause });
     }
+
+    /// Notes that the work for `due` has ended. Its start has closed all gaps, so an open one is its doing.
+    pub(super) fn note_run(&mut self, due: SystemTime, had_lock: bool) {
+        self.known_run = Some(due);
+        self.outlasted = self.open.last().map(|gap| Outlasted { first: gap.times.start, had_lock });
+    }
+
+    /// Returns the time in `gap` from which `history` would show each run.
+    fn sure_from(&self, gap: &Gap, history: &History) -> SystemTime {
+        let Range { start, end } = gap.times;
+        let oldest = due_times_on_record(history).min().unwrap_or(end);
+        let is_record_new = self.known_run.is_some_and(|known| known < oldest);
+        let was_out_of_touch = matches!(gap.cause, MissCause::Backend(_) | MissCause::Delayed);
+        let limit = match history.oldest_sure_due_time().and_then(Schedule::due_of) {
+            Some(limit) => limit,
+            None if is_record_new && was_out_of_touch => oldest,
+            None => start,
+        };
+        limit.clamp(start, end)
+    }
 }
 
 impl Scheduler {
@@ -59,9 +91,9 @@ impl Scheduler {
     pub(super) fn report_gaps(&mut self, history: &History, latest: Option<SystemTime>) {
         let is_decided = |gap: &mut Gap| latest.is_none_or(|latest| gap.times.start <= latest);
         let gaps: Vec<_> = self.gaps.open.extract_if(.., is_decided).collect();
-        for Gap { times, cause } in gaps {
-            let oldest_sure = history.oldest_sure_due_time().and_then(Schedule::due_of);
-            let mut start = oldest_sure.map_or(times.start, |oldest| oldest.clamp(times.start, times.end));
+        for gap in gaps {
+            let mut start = self.gaps.sure_from(&gap, history);
+            let Gap { times, cause } = gap;
             if let Some((_, ticks)) = ticks_in(&self.schedule, times.start..start) {
                 self.job.notify(JobNotice::Forgotten(ticks));
             }
@@ -74,6 +106,14 @@ impl Scheduler {
         }
         if self.gaps.is_empty() {
             self.gaps.unused_starts.clear();
+            self.gaps.known_run = due_times_on_record(history).max();
+        }
+    }
+
+    pub(super) async fn report_outlasted(&mut self, outlasted: Outlasted) {
+        let history = self.try_read().await.or_else(|| outlasted.had_lock.then(History::default));
+        if let Some(history) = history {
+            self.report_gaps(&history, Some(outlasted.first));
         }
     }
 
@@ -82,16 +122,29 @@ impl Scheduler {
         if self.gaps.is_empty() {
             return;
         }
-        let read = async { self.records()?.read().await };
-        let answer = within(&self.clock, LAST_READ_TIMEOUT, pin!(read)).await;
-        match answer {
-            Some(Ok(record)) => self.report_gaps(&History::of(record.as_ref()), None),
-            Some(Err(error)) => tracing::debug!(%error, "a stopping scheduler can't read its record"),
-            None => {}
+        if let Some(history) = self.try_read().await {
+            self.report_gaps(&history, None);
         }
         for Gap { times, cause } in self.gaps.open.drain(..) {
             if let Some((_, ticks)) = ticks_in(&self.schedule, times) {
                 self.job.notify(JobNotice::Unchecked(ticks, cause));
+            }
+        }
+    }
+
+    /// Returns `None` if the backend doesn't answer. The attempts report such an outage.
+    async fn try_read(&self) -> Option<History> {
+        let read = async { self.records()?.read().await };
+        let shutdown = async {
+            let reason = self.job.interrupted().await;
+            Sleep::new(self.clock.clone(), LAST_READ_TIMEOUT).await;
+            reason
+        };
+        match either(pin!(read), pin!(shutdown)).await {
+            Either::First(Ok(record)) => Some(History::of(record.as_ref())),
+            Either::First(Err(error)) | Either::Second(error) => {
+                tracing::debug!(%error, "a scheduler can't compare its gaps with the record");
+                None
             }
         }
     }
@@ -117,6 +170,10 @@ impl Scheduler {
         );
         self.steps.push_back(Ok(SchedulerStep::Report(first, NoRun::Missed(ticks, error))));
     }
+}
+
+fn due_times_on_record(history: &History) -> impl Iterator<Item = SystemTime> {
+    history.runs_with_ticks().filter_map(|(tick, _)| Schedule::due_of(tick))
 }
 
 /// Returns the first due time within `times`, and the ticks of all. Returns `None` if there is none.

@@ -69,7 +69,7 @@ impl Scheduler {
             return;
         }
         let left = std::mem::replace(&mut self.current, Attempts::new(due));
-        let needs_no_report = left.has_run || !left.is_expected || self.passed.contains(&left.due);
+        let needs_no_report = left.has_run() || !left.is_expected || self.passed.contains(&left.due);
         let first_unserved = if needs_no_report { self.schedule.next_after(left.due) } else { Some(left.due) };
         if let Some(first) = first_unserved {
             self.gaps.add(first..due, left.obstacle);
