@@ -199,7 +199,12 @@ impl Backend {
     /// Returns the URL without secrets, and its origin. Use it only for a valid URL: an invalid one may have secrets
     /// where redaction misses them.
     pub(crate) fn shown(&self) -> String {
-        format!("{} {}", secret::redact(&self.url), self.origin())
+        format!("{} {}", self.shown_url(), self.origin())
+    }
+
+    /// Like [`Self::shown`], without the origin.
+    pub(crate) fn shown_url(&self) -> String {
+        secret::redact(&self.url)
     }
 
     fn origin(&self) -> &'static str {

@@ -28,19 +28,27 @@ const COMMON_USERS: [&str; 3] = ["root", "nobody", "www-data"];
 pub(crate) type Crontab = parse::Crontab<JobOptions>;
 pub(crate) type CronJob = parse::CronJob<JobOptions>;
 
-/// Fails with one message that lists every bad line.
-pub(crate) fn read(path: &Path) -> Result<Crontab, Failure> {
-    let shown = escape(&path.to_string_lossy());
-    let refuse = |why: String| Failure::new(Code::Misconfigured, format!("the crontab {shown} {why}"));
+/// Returns the contents of the file.
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Failure> {
     let mut text = Vec::new();
     let read = File::open(path).and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut text));
-    read.map_err(|error| refuse(format!("can't be read: {error}")))?;
+    read.map_err(|error| refusal(path, &format!("can't be read: {error}")))?;
     if text.len() > MAX_BYTES {
-        return Err(refuse("is larger than 1 MiB; split it, or move long commands into scripts".to_owned()));
+        return Err(refusal(path, "is larger than 1 MiB; split it, or move long commands into scripts"));
     }
-    let mut crontab = parse::parse(&text, ThisMachine::default()).map_err(|problems| {
+    Ok(text)
+}
+
+/// Returns the error for a file that can't be used.
+pub(crate) fn refusal(path: &Path, why: &str) -> Failure {
+    Failure::new(Code::Misconfigured, format!("the crontab {} {why}", escape(&path.to_string_lossy())))
+}
+
+/// Parses the `text` of the file at `path`. Fails with one message that lists every bad line.
+pub(crate) fn parse(path: &Path, text: &[u8]) -> Result<Crontab, Failure> {
+    let mut crontab = parse::parse(text, ThisMachine::default()).map_err(|problems| {
         let lines: Vec<_> = problems.iter().map(|problem| escape(problem)).collect();
-        refuse(format!("has errors, so no job runs:\n  {}", lines.join("\n  ")))
+        refusal(path, &format!("has errors, so none of it is used:\n  {}", lines.join("\n  ")))
     })?;
     for warning in &mut crontab.warnings {
         *warning = escape(warning);

@@ -113,6 +113,8 @@ pub(crate) enum Cause {
     Crowded,
     /// The server is up, but the client can get no further connection until one of its own is free.
     PoolFull,
+    /// The server is a replica, or a primary that has not been opened for writes yet.
+    ReadOnly,
     Silence,
 }
 
@@ -197,6 +199,19 @@ impl Error {
     #[must_use]
     pub fn pool_full(self) -> Self {
         self.with_cause(Cause::PoolFull)
+    }
+
+    /// Records that the server is read-only.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn read_only(self) -> Self {
+        self.with_cause(Cause::ReadOnly)
+    }
+
+    /// Returns whether the server was read-only.
+    #[doc(hidden)]
+    pub fn is_read_only(&self) -> bool {
+        self.known_cause() == Some(Cause::ReadOnly)
     }
 
     pub(crate) fn known_cause(&self) -> Option<Cause> {

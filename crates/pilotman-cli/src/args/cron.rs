@@ -17,11 +17,15 @@ pub(crate) struct Cron {
     #[arg(long, value_name = "NAME")]
     pub(crate) now: Option<String>,
 
+    /// Read the file again at the signal HUP, instead of stopping. Running jobs finish under their old line
+    #[arg(long)]
+    pub(crate) reload_on_hup: bool,
+
     /// Don't log starts and successes; still log failures
     #[arg(short, long, conflicts_with = "verbose")]
     pub(crate) quiet: bool,
 
-    /// Also log the backend, and the due times that other machines have run
+    /// Also log the due times that other machines have run
     #[arg(short, long)]
     pub(crate) verbose: bool,
 

@@ -4,7 +4,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::rc::Rc;
+use std::sync::Arc;
 
 use pilotman::{BACKEND_VARIABLE, Name, Schedule};
 
@@ -61,7 +61,7 @@ pub(crate) struct CronJob<Options> {
     pub(crate) options: Options,
     /// Always names its zone.
     pub(crate) schedule: Schedule,
-    pub(crate) shell: Rc<str>,
+    pub(crate) shell: Arc<str>,
     pub(crate) command: String,
     variable_count: usize,
 }
@@ -107,7 +107,7 @@ struct Parser<C: Context> {
     /// Includes the jobs that are refused.
     job_count: usize,
     /// The current value of each variable.
-    values: HashMap<String, Rc<str>>,
+    values: HashMap<String, Arc<str>>,
     /// The line in which each job got its name.
     name_lines: HashMap<String, usize>,
     /// The heading for the next job.
@@ -281,7 +281,7 @@ impl<C: Context> Parser<C> {
     }
 
     /// An empty value brings the default back.
-    fn value(&self, name: &str) -> Option<Rc<str>> {
+    fn value(&self, name: &str) -> Option<Arc<str>> {
         self.values.get(name).filter(|value| !value.is_empty()).cloned()
     }
 

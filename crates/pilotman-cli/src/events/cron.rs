@@ -16,6 +16,14 @@ pub(crate) enum CronEvent<'a> {
     /// The crontab is accepted, and its jobs wait for their due times.
     Scheduling {
         jobs: usize,
+        /// Its URL without secrets.
+        backend: &'a str,
+    },
+    /// The file has been read again. The lists have the names of jobs.
+    Reloaded {
+        added: &'a [String],
+        changed: &'a [String],
+        removed: &'a [String],
     },
     Started {
         tick: &'a str,
@@ -49,7 +57,10 @@ impl CronEvent<'_> {
     /// Returns the event's name and its fields.
     pub(super) fn json(&self) -> (&'static str, Value) {
         match self {
-            Self::Scheduling { jobs } => ("scheduling", json!({ "jobs": jobs })),
+            Self::Scheduling { jobs, backend } => ("scheduling", json!({ "jobs": jobs, "backend_url": backend })),
+            Self::Reloaded { added, changed, removed } => {
+                ("reloaded", json!({ "added": added, "changed": changed, "removed": removed }))
+            }
             Self::Started { tick, token } => ("started", json!({ "tick": tick, "token": token })),
             Self::Ended { tick, status, duration } => {
                 ("ended", json!({ "tick": tick, "code": status, "duration_ms": millis(*duration) }))
@@ -80,7 +91,16 @@ impl CronEvent<'_> {
 
     fn text(&self, name: &str) -> String {
         match self {
-            Self::Scheduling { jobs } => format!("scheduling {} from {name}", count_jobs(*jobs)),
+            Self::Scheduling { jobs, backend } => {
+                format!("scheduling {} from {name} on {}", count_jobs(*jobs), escape(backend))
+            }
+            Self::Reloaded { added: [], changed: [], removed: [] } => format!("reloaded {name}: no job has changed"),
+            Self::Reloaded { added, changed, removed } => {
+                let lists = [("added", added), ("changed", changed), ("removed", removed)];
+                let lists = lists.into_iter().filter(|(_, names)| !names.is_empty());
+                let parts: Vec<_> = lists.map(|(verb, names)| format!("{verb} '{}'", names.join("', '"))).collect();
+                format!("reloaded {name}: {}", escape(&parts.join("; ")))
+            }
             Self::Started { tick, .. } => format!("'{name}' started for {tick}"),
             Self::Ended { tick, status, duration } => {
                 let result = if *status == 0 { "succeeded" } else { "failed" };

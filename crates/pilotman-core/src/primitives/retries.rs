@@ -29,6 +29,12 @@ impl LoopRetries {
         self.refusal_pause = Some(RETRY_INTERVAL);
     }
 
+    /// Lets the loop go on after refusals, as if it had reached its backend.
+    #[cfg(feature = "schedule")]
+    pub(crate) fn outlast_refusals(&mut self) {
+        self.refusal_pause.get_or_insert(RETRY_INTERVAL);
+    }
+
     /// Returns the pause after a term of this `length`, which gives other candidates a chance to lead.
     pub fn pause_after_term(&mut self, length: Duration, usual: Duration) -> Duration {
         let doublings = if length < usual { self.short_terms } else { 0 };

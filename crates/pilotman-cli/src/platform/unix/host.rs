@@ -48,6 +48,8 @@ pub(crate) struct Host {
     /// The socket to the wrapper, or `None` if this process is the wrapper itself.
     link: Option<UnixStream>,
     has_wrapper_died: Cell<bool>,
+    /// Whether `SIGHUP` has asked for a reload. `None` if that signal ends the process.
+    needs_reload: Option<Cell<bool>>,
     /// The scope of the last stop request, until the wrapper reports that it has resumed.
     stopped: Cell<Option<Scope>>,
     /// Keeps running while the machine is suspended, unlike the timeout of `poll`.
@@ -59,6 +61,25 @@ impl Host {
     /// Takes over the signals, for a subcommand that runs no job. Call it before starting any thread.
     pub(crate) fn new() -> Result<Self, Failure> {
         Self::with_wrapper(getpid(), getpgrp(), BlockedSignals::take()?, None)
+    }
+
+    /// Keeps `SIGHUP` from ending the process before [`Self::with_reloads`].
+    pub(crate) fn ignore_early_reloads() -> Result<(), Failure> {
+        signals::ignore(Signal::SIGHUP)
+    }
+
+    /// Like [`Self::new`], but `SIGHUP` asks for a reload, even under `nohup`.
+    pub(crate) fn with_reloads() -> Result<Self, Failure> {
+        let mut blocked = BlockedSignals::take()?;
+        blocked.watch_hangup()?;
+        let mut host = Self::with_wrapper(getpid(), getpgrp(), blocked, None)?;
+        host.needs_reload = Some(Cell::new(false));
+        Ok(host)
+    }
+
+    /// Returns whether [`Self::interruption`] has seen a request for a reload since the last call.
+    pub(crate) fn take_reload(&self) -> bool {
+        self.needs_reload.as_ref().is_some_and(Cell::take)
     }
 
     /// Like [`Self::new`], but forks. Continues in the guardian. Breaks in the wrapper, once the guardian has ended.
@@ -88,6 +109,7 @@ impl Host {
             signals: SignalReader::new(blocked)?,
             link,
             has_wrapper_died: Cell::new(false),
+            needs_reload: None,
             stopped: Cell::new(None),
             #[cfg(all(target_os = "linux", not(pilotman_portable)))]
             timer: std::cell::OnceCell::new(),
@@ -176,6 +198,10 @@ impl Host {
 
     /// Acts on a notice while no job runs. Returns the signal by which this process must end, if any.
     pub(crate) fn interruption(&self, notice: Notice, suspend: Suspend) -> Result<Option<i32>, Failure> {
+        if let (Notice::Signal(Signal::SIGHUP), Some(needs_reload)) = (notice, &self.needs_reload) {
+            needs_reload.set(true);
+            return Ok(None);
+        }
         match notice {
             Notice::Signal(signal) if TERMINATING.contains(&signal) => return Ok(Some(signal as i32)),
             Notice::Signal(Signal::SIGTSTP) if self.link.is_none() => {

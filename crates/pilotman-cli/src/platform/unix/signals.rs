@@ -68,6 +68,13 @@ impl BlockedSignals {
         let _ = self.watched.thread_block();
     }
 
+    /// Blocks and watches `SIGHUP`, even if it is ignored.
+    pub(super) fn watch_hangup(&mut self) -> Result<(), Failure> {
+        self.watched.add(Signal::SIGHUP);
+        self.watched.thread_block().map_err(failed)?;
+        set_disposition(Signal::SIGHUP, SigHandler::SigDfl).map_err(failed)
+    }
+
     /// Waits for the next signal.
     #[expect(unsafe_code, reason = "the safe wrapper assumes that a successful call has a result")]
     pub(super) fn wait(&self) -> Result<Signal, Errno> {
@@ -229,6 +236,10 @@ pub(super) fn restore_default(signal: Signal) {
 
 pub(super) fn failed(error: Errno) -> Failure {
     Failure::system("can't handle signals", error)
+}
+
+pub(super) fn ignore(signal: Signal) -> Result<(), Failure> {
+    set_disposition(signal, SigHandler::SigIgn).map_err(failed)
 }
 
 #[expect(unsafe_code, reason = "a system call without a safe wrapper")]

@@ -1,33 +1,35 @@
 //! The process that stays: it drives the loops of all jobs, reaps their runners, and handles signals.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
+use std::pin::pin;
+use std::rc::Rc;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use pilotman::Labels;
+use pilotman::Error;
 use pilotman::unstable::JobNotice;
 use tokio::sync::watch;
 
-use super::job_loop::JobLoop;
-use crate::args::{Kind, WaitOptions};
-use crate::backend::Backend;
-use crate::crontab::Crontab;
+use super::file::LoadedFile;
+use super::job_loop;
+use super::prepare::{PreparedJob, open_backend};
+use super::slots::Slots;
+use crate::crontab::{CronJob, Crontab};
 use crate::events::{CronEvent, Event, Reporter};
-use crate::exit::{Code, Ending, Failure};
-use crate::platform::{Runners, Suspend, now};
+use crate::exit::{Ending, Failure};
+use crate::platform::{Runners, Suspend};
 use crate::run::client::Client;
 use crate::run::main_loop::MainLoop;
-use crate::run::plan::WaitPlan;
 
 /// How long the exit waits for a silent server. All runs have recorded their ends by then.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the loops of all jobs share.
 pub(super) struct Daemon<'a> {
-    pub(super) crontab: &'a Crontab,
+    pub(super) slots: RefCell<Slots>,
     pub(super) client: Client<'a>,
     pub(super) runners: Runners<'a>,
     /// Takes what the schedulers have to say, with the name of the job.
@@ -39,30 +41,26 @@ pub(super) struct Daemon<'a> {
 
 /// Returns after a signal, or once a job's loop has met a wrong configuration. Running jobs finish first.
 pub(super) async fn run(
-    crontab: &Crontab,
+    file: LoadedFile,
+    crontab: Crontab,
     backend: Option<String>,
     main_loop: &MainLoop,
     reporter: &Reporter,
 ) -> Result<Ending, Failure> {
-    let backend = Backend::choose_for_job(backend, "pilotman cron".as_ref(), Labels::new())?;
-    let slips = backend.slips(crontab.jobs.iter().map(|job| job.name.as_str()));
-    for warning in backend.warning().iter().chain(&slips) {
-        reporter.warn(warning);
-    }
-    if let Some(warning) = backend.container_warning() {
-        reporter.report(&Event::Notice(&format!("warning: {warning}")));
-    }
-    // This plan only limits the time for opening the backend. The scheduler does the waiting.
-    let no_wait = WaitPlan::new(WaitOptions { no_wait: true, ..WaitOptions::default() }, false, now());
-    let client = match Client::open(main_loop, reporter, backend, Kind::default(), no_wait).await {
+    let client = match open_backend(&crontab, backend, main_loop, reporter).await {
         Ok(client) => client,
         Err(stop) => return stop.conclude(reporter),
     };
-    client.check_records()?;
-    client.warn_if_process_local();
+    let mut slots = Slots::default();
+    for job in PreparedJob::all(&Rc::new(crontab), &client, |_| true)? {
+        slots.insert(job);
+    }
+    let backend = &client.backend.shown_url();
+    reporter.report(&Event::Cron(CronEvent::Scheduling { jobs: slots.new.len(), backend }));
+
     let (sender, notices) = mpsc::channel();
     let daemon = Daemon {
-        crontab,
+        slots: RefCell::new(slots),
         client,
         runners: Runners::new(&main_loop.host),
         notices: sender,
@@ -70,7 +68,7 @@ pub(super) async fn run(
         has_got_signal: Cell::new(false),
         has_got_second_signal: watch::Sender::new(false),
     };
-    let result = daemon.run_loops(&notices).await;
+    let result = daemon.run_loops(file, &notices).await;
     for unreleased in daemon.client.locks.close_and_report(CLOSE_TIMEOUT).await {
         reporter.warn(&format!("a lock is not released yet: {unreleased}"));
     }
@@ -88,29 +86,48 @@ impl Daemon<'_> {
         once_set(&self.has_got_second_signal)
     }
 
-    /// Refuses the options that this backend can't serve, before any request.
-    fn prepare_loops(&self) -> Result<Vec<JobLoop<'_>>, Failure> {
-        let mut loops = Vec::new();
-        let mut problems = String::new();
-        for job in &self.crontab.jobs {
-            match JobLoop::new(self, job) {
-                Ok(job_loop) => loops.push(job_loop),
-                Err(failure) => problems += &format!("\n  line {}: {}", job.line, failure.message),
-            }
+    /// Puts `crontab` in force. Changes nothing if one of its jobs can't run.
+    pub(super) fn reload(&self, crontab: Crontab) -> Result<(), Failure> {
+        let crontab = Rc::new(crontab);
+        let mut slots = self.slots.borrow_mut();
+        let differs = |job: &CronJob| slots.get(&job.name).is_none_or(|old| !old.is_same_as(job, &crontab));
+        let jobs = PreparedJob::all(&crontab, &self.client, differs)?;
+
+        let names = jobs.iter().map(|job| job.line().name.clone());
+        let (changed, added): (Vec<_>, Vec<_>) = names.partition(|name| slots.get(name).is_some());
+        let removed = slots.retain(&crontab);
+        for job in jobs {
+            slots.insert(job);
         }
-        if !problems.is_empty() {
-            return Err(Failure::new(Code::Misconfigured, format!("these jobs can't run:{problems}")));
+
+        let reporter = self.client.reporter;
+        for warning in &crontab.warnings {
+            reporter.warn(warning);
         }
-        Ok(loops)
+        reporter.report(&Event::Cron(CronEvent::Reloaded { added: &added, changed: &changed, removed: &removed }));
+        Ok(())
     }
 
-    async fn run_loops(&self, notices: &Receiver<(String, JobNotice)>) -> Result<(), Failure> {
-        let mut loops: FuturesUnordered<_> = self.prepare_loops()?.into_iter().map(JobLoop::run).collect();
-        self.client.reporter.report(&Event::Cron(CronEvent::Scheduling { jobs: loops.len() }));
+    /// Returns a loop for each job that has none. A first request that fails with `outlasts` doesn't end the daemon.
+    fn new_loops(&self, outlasts: fn(&Error) -> bool) -> Vec<impl Future<Output = Result<(), Failure>>> {
+        let jobs = std::mem::take(&mut self.slots.borrow_mut().new);
+        jobs.into_iter().map(|job| job_loop::run(self, job, outlasts)).collect()
+    }
+
+    async fn run_loops(&self, file: LoadedFile, notices: &Receiver<(String, JobNotice)>) -> Result<(), Failure> {
+        // A database that starts with the machine may be read-only for a while.
+        let mut loops = FuturesUnordered::from_iter(self.new_loops(Error::is_read_only));
+        let mut file = pin!(file.follow(self));
         let mut first_failure = None;
         let turn = |context: &mut Context<'_>| {
             self.handle_signals()?;
             self.runners.reap()?;
+            if !*self.is_stopping.borrow() {
+                let Poll::Pending = file.as_mut().poll(context);
+                // A job that a reload has added must not take the others down.
+                loops.extend(self.new_loops(|_| true));
+            }
+
             while let Poll::Ready(Some(ended)) = loops.poll_next_unpin(context) {
                 // An instance that went on without this job would look healthy.
                 if let Err(failure) = ended {
@@ -118,6 +135,7 @@ impl Daemon<'_> {
                     self.stop();
                 }
             }
+
             // Only the loops send notices, so none can arrive between two turns.
             for (job, notice) in notices.try_iter() {
                 self.client.reporter.report_for(&job, &Event::Cron(CronEvent::Notice { job: &job, notice: &notice }));

@@ -2,6 +2,7 @@
 //!
 //! One process, the [`daemon`], has the connections and holds all locks, so the number of jobs doesn't decide the
 //! number of connections. It has a [`job_loop`] for each job, in which the library's scheduler makes the decisions.
+//! When the [`file`](mod@file) is reloaded, the loops find their new lines in their [`slots`].
 //!
 //! For each run, the daemon starts a [`runner`]: the wrapper and the guardian of `pilotman run`, without a backend. The
 //! daemon sends it the hold's deadline over a [`link`]. So a job ends in time even if the daemon is frozen, and at once
@@ -12,41 +13,51 @@ use std::ffi::OsString;
 use super::main_loop::MainLoop;
 use crate::args::{Cron, Run, Verbosity};
 use crate::backend::VARIABLE;
-use crate::crontab::{self, CronJob, Crontab};
+use crate::crontab::{CronJob, Crontab};
 use crate::events::{Event, Reporter, printable};
 use crate::exit::{Ending, Failure};
 use crate::panics;
 use crate::platform::Host;
 
+mod check;
 mod daemon;
+mod file;
 mod job_loop;
 mod link;
+mod prepare;
 pub(crate) mod runner;
+mod slots;
 
 /// Call it before starting any thread.
 pub(crate) fn cron(args: &Cron, backend: Option<String>) -> Result<Ending, Failure> {
     let verbosity = Verbosity { quiet: args.quiet, verbose: args.verbose, json: args.json };
     // The reporter starts no thread before its first line.
     let reporter = Reporter::new(args.file.display().to_string(), verbosity, None);
-    let crontab = match crontab::read(&args.file) {
-        Ok(crontab) => crontab,
+    let reloads = args.reload_on_hup && !args.check && args.now.is_none();
+    if reloads {
+        Host::ignore_early_reloads()?;
+    }
+    let (file, crontab) = match file::LoadedFile::load(args, backend.is_some()) {
+        Ok(loaded) => loaded,
         Err(failure) if args.json => return Ok(reporter.finish(Err(failure))),
         Err(failure) => return Err(failure),
     };
-    if args.check {
-        return crontab::print(&crontab).map(|()| Ending::Success);
-    }
     if let Some(url) = &crontab.backend {
         set_variable(VARIABLE, url);
+    }
+
+    if args.check {
+        return check::check(crontab, backend);
     }
     if let Some(name) = &args.now {
         return run_now(&crontab, name, verbosity, backend);
     }
-    let main_loop = MainLoop::new(Host::new()?);
+
+    let main_loop = MainLoop::new(if reloads { Host::with_reloads()? } else { Host::new()? });
     for warning in &crontab.warnings {
         reporter.report(&Event::Warning(warning));
     }
-    let result = panics::catch(|| main_loop.run(daemon::run(&crontab, backend, &main_loop, &reporter)));
+    let result = panics::catch(|| main_loop.run(daemon::run(file, crontab, backend, &main_loop, &reporter)));
     Ok(reporter.finish(result.flatten()))
 }
 

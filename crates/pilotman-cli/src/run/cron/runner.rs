@@ -4,6 +4,8 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::ops::ControlFlow;
+use std::path::Path;
+use std::process::Command;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::time::Duration;
 
@@ -14,7 +16,7 @@ use super::link::{Assignment, HoldReport};
 use crate::events::{Event, Reporter};
 use crate::exit::{Code, Ending, Failure};
 use crate::panics;
-use crate::platform::{self, Host, Launch, ProcessTree, now};
+use crate::platform::{self, Host, Launch, ProcessTree, Runners, now};
 use crate::run::limits::Limits;
 use crate::run::loss::Watchdog;
 use crate::run::main_loop::{MainLoop, spawn};
@@ -24,6 +26,13 @@ use crate::run::watch::{HoldWatch, Observation};
 
 /// The first argument of a runner. The job's command follows. Only the daemon of the same version may use it.
 pub(crate) const ARGUMENT: &str = "--cron-runner";
+
+/// Returns the command that starts a runner for this `line` of the `shell`.
+pub(super) fn command(shell: &Path, line: &str) -> std::io::Result<Command> {
+    let mut command = Runners::own_program()?;
+    command.arg(ARGUMENT).arg(shell).args(["-c", line]);
+    Ok(command)
+}
 
 /// Forks, and returns in both processes. The daemon's link is the standard input.
 pub(crate) fn run(command: &[OsString]) -> Result<Ending, Failure> {

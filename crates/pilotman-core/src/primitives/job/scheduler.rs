@@ -22,6 +22,7 @@ use crate::primitives::shutdown::Shutdown;
 use crate::select::{Either, either};
 use crate::{Error, ErrorKind, Guard, Result, Schedule};
 
+mod change;
 mod gaps;
 mod service;
 mod startup;
@@ -42,7 +43,7 @@ pub enum SchedulerStep {
     Run(Guard, JobRun, ScheduledRun),
     /// This due time has not run here.
     Report(SystemTime, NoRun),
-    /// The scheduler has stopped.
+    /// The scheduler has stopped, or was [interrupted](Scheduler::interrupt_at).
     Shutdown,
 }
 
@@ -77,7 +78,10 @@ pub struct Scheduler {
     schedule: Schedule,
     clock: Arc<dyn Clock>,
     shutdown: Arc<Shutdown>,
+    /// When the schedule came into force.
     began: Time,
+    /// When the job was removed. Later due times don't count.
+    removed: Option<SystemTime>,
     /// `None` until the record has been read.
     catch_up: Option<CatchUp>,
     /// The due times that need no further attempt.
@@ -92,6 +96,8 @@ pub struct Scheduler {
     /// An end or a withdrawal that the server may not have. Until it does, the run looks crashed.
     unfinished_write: Option<EndWrite>,
     retries: LoopRetries,
+    /// Selects the errors that don't end the scheduler, although it has never reached its backend.
+    outlasts: fn(&Error) -> bool,
     /// For errors of this job alone, such as a missing permission. All jobs share the engine's log for outages.
     refusal_log: OutageLog,
 }
@@ -149,6 +155,7 @@ impl Scheduler {
             schedule,
             shutdown,
             began: clock.now(),
+            removed: None,
             catch_up: None,
             passed: VecDeque::new(),
             current: Attempts { is_expected: false, ..Attempts::new(due) },
@@ -158,6 +165,7 @@ impl Scheduler {
             has_last_run_failed: false,
             unfinished_write: None,
             retries: LoopRetries::default(),
+            outlasts: |_| false,
             refusal_log: OutageLog::default(),
             clock,
         })
@@ -175,6 +183,12 @@ impl Scheduler {
     pub fn with_patient_ends(mut self, signal: impl Future<Output = ()> + Send + 'static) -> Self {
         self.job.end_shutdown = Some(Arc::new(Shutdown::new(signal)));
         self
+    }
+
+    /// Lets the scheduler wait out these errors at its start too, where they would show a wrong configuration.
+    #[must_use]
+    pub fn outlasting(self, outlasts: fn(&Error) -> bool) -> Self {
+        Self { outlasts, ..self }
     }
 
     /// Waits for a due time, and tries to start its run. Fails if the scheduler must end.
@@ -239,8 +253,13 @@ impl Scheduler {
         // Further due times may have passed during the attempt. Unless the lock is held here, another machine that was
         // just as slow may be about to start one of those, so they wait for the next attempt.
         self.advance_to(self.clock.wall_time());
-        let is_up_to_date = self.current.due == due || matches!(step, Some(SchedulerStep::Run(..)));
+        let has_started = matches!(step, Some(SchedulerStep::Run(..)));
+        let is_up_to_date = self.current.due == due || has_started;
         self.report_gaps(&claim.history, (!is_up_to_date).then_some(due));
+
+        if has_started {
+            self.current.obstacle = MissCause::LongRun;
+        }
         self.steps.extend(step.map(Ok));
         Ok(())
     }
@@ -298,14 +317,17 @@ impl Scheduler {
 
     fn add_gap(&mut self, due: SystemTime, cause: MissCause) {
         if let Some(next) = self.schedule.next_after(due) {
-            self.gaps.add(due..next, cause);
+            self.gaps.add(&self.schedule, due..next, cause);
         }
     }
 
     /// Queues the last steps. `reason` is `Cancelled` after the shutdown signal.
     async fn stop(&mut self, reason: Error) {
-        self.advance_to(self.clock.wall_time());
-        self.report_last_gaps().await;
+        let is_final = reason.kind() == ErrorKind::Closed || self.shutdown.is_requested() || self.removed.is_some();
+        if is_final {
+            self.advance_to(self.clock.wall_time());
+            self.report_last_gaps().await;
+        }
         let last = if reason.kind() == ErrorKind::Cancelled { Ok(SchedulerStep::Shutdown) } else { Err(reason) };
         self.steps.push_back(last);
     }
@@ -318,15 +340,14 @@ impl Scheduler {
         let needs_retry = self.has_last_run_failed && self.job.retries_after(start.attempts);
         self.try_again_after(self.started, needs_retry.then(|| backoff(start.attempts)));
 
-        let now = self.clock.wall_time();
         self.current.obstacle = MissCause::LongRun;
-        self.advance_to(now - self.clock.now().since(ended));
+        self.advance_to(self.wall_time_at(ended));
         // The holder of a lease hears of its end in time. A session may have been over long before.
         let had_lock = end.work != WorkEnd::Lost || self.job.lease().is_some();
         self.gaps.note_run(self.started, had_lock);
 
         self.current.obstacle = end.write.last_error.clone().map_or(MissCause::LongRun, MissCause::Backend);
-        self.advance_to(now);
+        self.advance_to(self.clock.wall_time());
         if end.record == RecordState::Unconfirmed {
             self.unfinished_write = Some(end.write);
         }
@@ -369,12 +390,16 @@ impl Scheduler {
 
     /// Returns the pause before the next request, or the error if it ends the scheduler.
     fn pause_after_error(&mut self, notice: fn(Error) -> JobNotice, error: &Error) -> Result<Duration> {
+        if (self.outlasts)(error) {
+            self.retries.outlast_refusals();
+        }
         let Some(pause) = self.retries.pause_after(error) else {
             // A service may look at the scheduler's result only when it shuts down.
             tracing::error!(lock.name = self.job.mutex.name(), error = %with_causes(error), "a job's loop ends");
             return Err(error.clone());
         };
-        let log = if error.is_outage() { self.job.outage_log() } else { &self.refusal_log };
+        let concerns_all_jobs = error.is_outage() || error.is_read_only();
+        let log = if concerns_all_jobs { self.job.outage_log() } else { &self.refusal_log };
         self.job.notify_of_retry(log, notice, error);
         self.current.obstacle = MissCause::Backend(error.clone());
         Ok(pause)

@@ -43,6 +43,8 @@ pub(super) struct Outlasted {
 
 #[derive(Debug)]
 struct Gap {
+    /// The job may have another one by now.
+    schedule: Schedule,
     /// From the first due time of the gap to the one that follows the gap.
     times: Range<SystemTime>,
     cause: MissCause,
@@ -53,16 +55,19 @@ impl Gaps {
         self.open.is_empty()
     }
 
-    pub(super) fn add(&mut self, mut times: Range<SystemTime>, cause: MissCause) {
+    pub(super) fn add(&mut self, schedule: &Schedule, mut times: Range<SystemTime>, cause: MissCause) {
         if times.is_empty() {
             return;
         }
-        let goes_on =
-            |last: &mut Gap| last.times.end == times.start && discriminant(&last.cause) == discriminant(&cause);
+        let goes_on = |last: &mut Gap| {
+            last.times.end == times.start
+                && last.schedule == *schedule
+                && discriminant(&last.cause) == discriminant(&cause)
+        };
         if let Some(last) = self.open.pop_if(goes_on) {
             times.start = last.times.start;
         }
-        self.open.push(Gap { times, cause });
+        self.open.push(Gap { schedule: schedule.clone(), times, cause });
     }
 
     /// Notes that the work for `due` has ended. Its start has closed all gaps, so an open one is its doing.
@@ -93,16 +98,16 @@ impl Scheduler {
         let gaps: Vec<_> = self.gaps.open.extract_if(.., is_decided).collect();
         for gap in gaps {
             let mut start = self.gaps.sure_from(&gap, history);
-            let Gap { times, cause } = gap;
-            if let Some((_, ticks)) = ticks_in(&self.schedule, times.start..start) {
+            let Gap { schedule, times, cause } = gap;
+            if let Some((_, ticks)) = ticks_in(&schedule, times.start..start) {
                 self.job.notify(JobNotice::Forgotten(ticks));
             }
 
             for due in self.due_times_that_ran(history, start..times.end) {
-                self.report_missed(start..due, &cause);
+                self.report_missed(&schedule, start..due, &cause);
                 start = due + Duration::from_secs(1);
             }
-            self.report_missed(start..times.end, &cause);
+            self.report_missed(&schedule, start..times.end, &cause);
         }
         if self.gaps.is_empty() {
             self.gaps.unused_starts.clear();
@@ -125,8 +130,8 @@ impl Scheduler {
         if let Some(history) = self.try_read().await {
             self.report_gaps(&history, None);
         }
-        for Gap { times, cause } in self.gaps.open.drain(..) {
-            if let Some((_, ticks)) = ticks_in(&self.schedule, times) {
+        for Gap { schedule, times, cause } in self.gaps.open.drain(..) {
+            if let Some((_, ticks)) = ticks_in(&schedule, times) {
                 self.job.notify(JobNotice::Unchecked(ticks, cause));
             }
         }
@@ -158,8 +163,8 @@ impl Scheduler {
         found
     }
 
-    fn report_missed(&mut self, times: Range<SystemTime>, cause: &MissCause) {
-        let Some((first, ticks)) = ticks_in(&self.schedule, times) else { return };
+    fn report_missed(&mut self, schedule: &Schedule, times: Range<SystemTime>, cause: &MissCause) {
+        let Some((first, ticks)) = ticks_in(schedule, times) else { return };
         let error = self.job.missed(&ticks, cause);
         self.job.metrics().count_many("missed", ticks.count);
         tracing::warn!(

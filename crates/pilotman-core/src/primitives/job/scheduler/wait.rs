@@ -72,12 +72,13 @@ impl Scheduler {
         let needs_no_report = left.has_run() || !left.is_expected || self.passed.contains(&left.due);
         let first_unserved = if needs_no_report { self.schedule.next_after(left.due) } else { Some(left.due) };
         if let Some(first) = first_unserved {
-            self.gaps.add(first..due, left.obstacle);
+            self.gaps.add(&self.schedule, first..due, left.obstacle);
         }
     }
 
     /// Moves on to the latest due time at `time`, and blames the current obstacle for those in between.
     pub(super) fn advance_to(&mut self, time: SystemTime) {
+        let time = self.removed.map_or(time, |removed| removed.min(time));
         if let Some(due) = self.schedule.latest_at(time) {
             self.move_to(due.max(self.current.due));
         }
