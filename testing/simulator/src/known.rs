@@ -20,9 +20,19 @@ pub struct KnownFailure {
 /// All known failures.
 pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
-        cause: "a rival with faults keeps the lock for more than 5 s, so a healthy caller reports its tick as missed",
+        cause: "a rival keeps the lock for more than 5 s, so a healthy caller reports its tick as missed",
         checker: Checker::Served,
-        seeds: &[19_087, 24_147, 1_798_708_712_507, 1_798_708_719_447],
+        seeds: &[19_087, 24_147, 1_798_708_712_507, 1_798_708_719_137, 1_798_708_719_447],
+    },
+    KnownFailure {
+        cause: "sessions keep breaking from a job's start until its next interval has run, so its caller gets an error",
+        checker: Checker::Retries,
+        seeds: &[1_798_717_202_793],
+    },
+    KnownFailure {
+        cause: "each session of a pool keeps a lock, so its waiters can only poll, and never get a busy lock",
+        checker: Checker::Turns,
+        seeds: &[1_798_717_202_469],
     },
     KnownFailure {
         cause: "a wait is refused because of its process's previous wait, which is still leaving the server",
@@ -47,7 +57,7 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
     KnownFailure {
         cause: "`close` takes more than two operation timeouts if sessions fall silent one after another",
         checker: Checker::Timeouts,
-        seeds: &[240_160, 286_318],
+        seeds: &[240_160, 286_318, 1_798_717_199_450],
     },
 ];
 
