@@ -144,8 +144,17 @@ impl History {
 
     /// Returns whether the backend forgot its locks and records between two times.
     pub(super) fn has_lost_data(&self, from: f64, until: f64) -> bool {
+        self.data_losses().any(|fault| (from - SLACK..=until).contains(&fault.from))
+    }
+
+    /// Returns whether the record that the server has at `time` is younger than `due`, because it came back empty.
+    pub(super) fn is_older_than_record(&self, due: f64, time: f64) -> bool {
+        self.data_losses().any(|fault| fault.from <= time && due <= fault.until)
+    }
+
+    fn data_losses(&self) -> impl Iterator<Item = &Fault> {
         let forgets = |harm| matches!((self.backend, harm), (Backend::Redis, Harm::Restart) | (_, Harm::RestartTwo));
-        self.faults.iter().any(|fault| forgets(fault.harm) && (from - SLACK..=until).contains(&fault.from))
+        self.faults.iter().filter(move |fault| forgets(fault.harm))
     }
 
     /// Returns whether a fault can have ended the session of a run by then.

@@ -70,7 +70,7 @@ impl Scheduler<'_> {
         }
 
         if report.event == "info" && report.at < (last + REMEMBERED * job.period) as f64 {
-            let excuses = [(Excuse::LostData, history.has_lost_data(first as f64, report.at))];
+            let excuses = [(Excuse::LostData, history.is_older_than_record(first as f64, report.at))];
             verdict.fail_unless(&excuses, Rule::BadReport, self.describe(last, "is too recent to be forgotten"));
         }
         if report.event == "warning" && (report.at < self.stop || !history.is_disturbed(instance, self.stop, report.at))
@@ -95,10 +95,7 @@ impl Scheduler<'_> {
     fn check_miss(&self, report: &Entry, due: u64, verdict: &mut Verdict) {
         let Some(run) = self.run_of(due) else { return };
         let is_elsewhere = run.instance != self.instance;
-        let excuses = [
-            (Excuse::LostData, is_elsewhere && self.history.has_lost_data(run.began(), report.at)),
-            (Excuse::RanAfterReport, is_elsewhere && run.began() > report.at - LOG_DELAY),
-        ];
+        let excuses = [(Excuse::RanAfterReport, is_elsewhere && run.began() > report.at - LOG_DELAY)];
         let problem = format!("is reported as missed at {}, but ran on {}", clock(report.at), run.instance);
         verdict.fail_unless(&excuses, Rule::FalseMiss, self.describe(due, &problem));
     }
