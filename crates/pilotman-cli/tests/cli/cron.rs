@@ -16,6 +16,7 @@ mod file;
 mod machines;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod outages;
+mod reloads;
 mod runs;
 
 const EVERY_SECOND: &str = "* * * * * * *";

@@ -65,6 +65,6 @@ pub(super) fn says(event: &Value, words: &str) -> bool {
     event["message"].as_str().unwrap().contains(words)
 }
 
-fn second_of(tick: &str) -> i64 {
+pub(super) fn second_of(tick: &str) -> i64 {
     tick.parse::<jiff::Timestamp>().unwrap().as_second()
 }
