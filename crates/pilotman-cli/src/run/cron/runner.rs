@@ -24,18 +24,26 @@ use crate::run::program;
 use crate::run::supervise::{Rules, Supervisor};
 use crate::run::watch::{HoldWatch, Observation};
 
-/// The first argument of a runner. The job's command follows. Only the daemon of the same version may use it.
+/// The first argument of a runner. The job's shell and its arguments follow. Only the daemon may use it.
 pub(crate) const ARGUMENT: &str = "--cron-runner";
+
+/// Holds the shell's last argument, the job's line. Among a runner's arguments, the line would mislead a script that
+/// looks for its own copies with `pgrep -f`.
+const LINE_VARIABLE: &str = "PILOTMAN_CRON_LINE";
 
 /// Returns the command that starts a runner for this `line` of the `shell`.
 pub(super) fn command(shell: &Path, line: &str) -> std::io::Result<Command> {
     let mut command = Runners::own_program()?;
-    command.arg(ARGUMENT).arg(shell).args(["-c", line]);
+    command.arg(ARGUMENT).arg(shell).arg("-c").env(LINE_VARIABLE, line);
     Ok(command)
 }
 
 /// Forks, and returns in both processes. The daemon's link is the standard input.
-pub(crate) fn run(command: &[OsString]) -> Result<Ending, Failure> {
+pub(crate) fn run(arguments: &[OsString]) -> Result<Ending, Failure> {
+    // A daemon of version 0.1.5, which may start this program after an update, passes the line as an argument.
+    let mut command = arguments.to_vec();
+    command.extend(std::env::var_os(LINE_VARIABLE));
+
     let link = take_link().map_err(|error| Failure::system("can't take over the standard input", error))?;
     let main_loop = match Host::for_jobs()? {
         ControlFlow::Continue(host) => MainLoop::new(host),
@@ -46,7 +54,7 @@ pub(crate) fn run(command: &[OsString]) -> Result<Ending, Failure> {
     let reporter = Reporter::new(assignment.name.clone(), assignment.verbosity, None);
     let result = panics::catch(|| {
         let hold = ReportedHold::new(lines.filter_map(|line| HoldReport::parse(&line)))?;
-        main_loop.run(supervise(command, &assignment, hold, &main_loop, &reporter))
+        main_loop.run(supervise(&command, &assignment, hold, &main_loop, &reporter))
     });
     let ending = result.flatten().unwrap_or_else(|failure| {
         reporter.report(&Event::Failed(&failure));
@@ -83,7 +91,8 @@ async fn supervise(
         return Err(Failure::new(Code::Lost, format!("the command was not started: {reason}")));
     }
     let deadline = acquired.after(at_most.unwrap_or(Duration::MAX));
-    let launch = Launch { file: &file, command, variables: &[], inherited: &[], deadline, may_restart: false };
+    let variables = &[(LINE_VARIABLE, None)];
+    let launch = Launch { file: &file, command, variables, inherited: &[], deadline, may_restart: false };
     let job = ProcessTree::start(&main_loop.host, &launch).map_err(|error| program::start_failure(shell, error))?;
     let watchdog = Watchdog::new(on_lost, grace, at_most).with_url_limit_after(url_limit.map(|_| Duration::ZERO));
     let rules = Rules { watchdog, on_lost, grace, allows_daemons: true, acquired };
