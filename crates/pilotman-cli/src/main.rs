@@ -55,6 +55,12 @@ fn execute(line: Vec<OsString>) -> Ending {
     {
         return run::cron::runner::run(command).unwrap_or_else(report);
     }
+    #[cfg(unix)]
+    if let [_, only] = &line[..]
+        && only == platform::relay::ARGUMENT
+    {
+        return platform::relay::run().unwrap_or_else(report);
+    }
     match Cli::read(line) {
         Ok(cli) => dispatch(cli),
         Err(error) => {

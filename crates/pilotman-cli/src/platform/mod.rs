@@ -18,4 +18,4 @@ pub(crate) use system::{
     is_descendant_of, kill_leftovers, open_status_output, parse_signal, wait_until_output_is_unread, wake,
 };
 #[cfg(unix)]
-pub(crate) use system::{Runner, Runners};
+pub(crate) use system::{Runner, Runners, relay};

@@ -7,6 +7,7 @@ mod host;
 mod job;
 mod job_group;
 mod procfs;
+pub(crate) mod relay;
 mod runners;
 mod signals;
 mod spawn;

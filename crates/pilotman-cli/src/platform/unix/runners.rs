@@ -17,6 +17,7 @@ use rustix::process::{WaitOptions, wait};
 use tokio::sync::oneshot;
 
 use super::host::Host;
+use super::relay::Relays;
 use crate::exit::{Code, Ending, Failure};
 
 /// The children that have not been reaped. Their ids thus can't be reused.
@@ -24,6 +25,7 @@ use crate::exit::{Code, Ending, Failure};
 pub(crate) struct Runners<'a> {
     host: &'a Host,
     running: RefCell<HashMap<Pid, oneshot::Sender<u32>>>,
+    relays: RefCell<Relays>,
 }
 
 #[derive(Debug)]
@@ -38,7 +40,7 @@ impl Runner {
 
 impl<'a> Runners<'a> {
     pub(crate) fn new(host: &'a Host) -> Self {
-        Self { host, running: RefCell::default() }
+        Self { host, running: RefCell::default(), relays: RefCell::default() }
     }
 
     /// Returns a command that starts this program. On Linux, that works even after an update has replaced its file.
@@ -53,6 +55,8 @@ impl<'a> Runners<'a> {
     ///
     /// The child and its job inherit a file's `lock`, which thus outlasts them even if this process is killed.
     pub(crate) fn start(&self, mut command: Command, lock: Option<Arc<OwnedFd>>) -> io::Result<Runner> {
+        self.relays.borrow_mut().redirect(&mut command)?;
+
         let blocked = self.host.blocked;
         let prepare = move || {
             setsid()?;
@@ -98,7 +102,10 @@ impl<'a> Runners<'a> {
                 Some(signal) => Ending::Signal(signal).status(),
                 None => status.exit_status().map_or(Code::Internal as u32, i32::cast_unsigned),
             };
-            if let Some(runner) = self.running.borrow_mut().remove(&Pid::from_raw(pid.as_raw_nonzero().get())) {
+
+            let pid = Pid::from_raw(pid.as_raw_nonzero().get());
+            self.relays.borrow_mut().forget(pid);
+            if let Some(runner) = self.running.borrow_mut().remove(&pid) {
                 // The job's loop keeps the receiver until it has the status.
                 let _ = runner.send(status);
             }
