@@ -18,6 +18,7 @@ use crate::events::{printable, say};
 use crate::exit::{Ending, Failure};
 use crate::output::{print, print_json};
 use crate::records::add_job;
+use crate::run::nested::OuterHolds;
 use problems::{DEFAULT_GRACE, Rule};
 
 /// The exit status of an alert.
@@ -27,6 +28,16 @@ const ALERT: Ending = Ending::Own(1);
 struct Checked {
     job: JobStatus,
     problem: Option<String>,
+    /// Whether the verdict leaves the job out, because this call is a part of it. An alert makes that job fail, which
+    /// would be the reason for the next alert.
+    is_exempt: bool,
+}
+
+impl Checked {
+    /// Returns the problem, if it counts for the verdict.
+    fn alert(&self) -> Option<&str> {
+        self.problem.as_deref().filter(|_| !self.is_exempt)
+    }
 }
 
 pub(crate) fn jobs(args: &Jobs, backend: Option<String>) -> Result<Ending, Failure> {
@@ -38,32 +49,44 @@ pub(crate) fn jobs(args: &Jobs, backend: Option<String>) -> Result<Ending, Failu
     if let Some(name) = &args.history {
         return history::show(&locks, name, args.json);
     }
+
     // A due time that passes during the reads must not count.
     let now = SystemTime::now();
     let rule = Rule::of(args);
-    let check = |job| Checked { problem: rule.and_then(|rule| rule.problem(&job, now)), job };
-    let jobs: Vec<_> = read(&locks, &args.names)?.into_iter().map(check).collect();
+    let judges_all = rule.is_some() && args.names.is_empty();
+    let outer = OuterHolds::from_env();
+    let async_locks = pilotman::Locks::from(locks.as_async().clone());
+    let mut jobs = Vec::new();
+    for job in read(&locks, &args.names)? {
+        let problem = rule.and_then(|rule| rule.problem(&job, now));
+        let is_exempt = judges_all && outer.has_job(&job.name, &async_locks, &backend)?;
+        jobs.push(Checked { job, problem, is_exempt });
+    }
     locks.report_warnings();
+
     if args.prometheus {
         print(&prometheus::render(&jobs, SystemTime::now()))?;
         if !args.check {
             return Ok(Ending::Success);
         }
     } else if args.json {
-        let shown = jobs.iter().filter(|checked| !args.quiet || checked.problem.is_some());
+        let shown = jobs.iter().filter(|checked| !args.quiet || checked.alert().is_some());
         print_json(&shown.map(|checked| as_json(checked, rule.is_some())).collect())?;
     } else if !args.quiet && !jobs.is_empty() {
         let shown: Vec<_> = jobs.iter().map(|checked| &checked.job).collect();
         print(&text::render_jobs(&shown, args.grace.unwrap_or(DEFAULT_GRACE), now))?;
     }
-    if jobs.is_empty() {
-        let what = "no job has run with --schedule, --once-per, --tick or --at-least, or all are retired";
-        say(&format!("{what}; this call read the URL {}", backend.shown()));
+
+    let lacks_jobs = jobs.iter().all(|checked| checked.is_exempt);
+    if lacks_jobs {
+        let who = if jobs.is_empty() { "no job" } else { "no job but this check's own" };
+        let what = "has run with --schedule, --once-per, --tick or --at-least, or all are retired";
+        say(&format!("{who} {what}; this call read the URL {}", backend.shown()));
     }
-    let mut is_alert = rule.is_some() && jobs.is_empty();
-    for Checked { job, problem } in &jobs {
-        if let Some(problem) = problem {
-            say(&format!("'{}' {problem}", printable(&job.name)));
+    let mut is_alert = rule.is_some() && lacks_jobs;
+    for checked in &jobs {
+        if let Some(problem) = checked.alert() {
+            say(&format!("'{}' {problem}", printable(&checked.job.name)));
             is_alert = true;
         }
     }
@@ -108,7 +131,7 @@ fn host(run: &LastRun) -> Option<String> {
     holder.host
 }
 
-fn as_json(Checked { job, problem }: &Checked, has_rule: bool) -> Value {
+fn as_json(Checked { job, problem, .. }: &Checked, has_rule: bool) -> Value {
     let host = job.last_run.as_ref().and_then(host);
     let is_overdue = has_rule.then_some(problem.is_some());
     let mut value = json!({ "name": job.name, "state": state(job), "host": host, "overdue": is_overdue });

@@ -4,7 +4,7 @@ use std::cell::LazyCell;
 use std::env;
 use std::time::Duration;
 
-use pilotman::{Locks, Primitive, Result};
+use pilotman::{ErrorKind, Locks, Primitive, Result};
 
 use super::lock_request::LockRequest;
 use crate::backend::Backend;
@@ -57,6 +57,12 @@ struct OuterHold {
     has_ended: bool,
 }
 
+impl OuterHold {
+    fn is_of(&self, lock: u64, namespace: u64) -> bool {
+        self.lock == lock && self.namespace.is_none_or(|outer| outer == namespace)
+    }
+}
+
 /// The locks that outer jobs hold.
 #[derive(Debug)]
 pub(crate) struct OuterHolds(Vec<OuterHold>);
@@ -73,6 +79,21 @@ impl OuterHolds {
             !held.has_ended || inherited.contains(&held.lock)
         });
         Self(all)
+    }
+
+    /// Returns whether this process is a part of the job `name` on this backend.
+    pub(crate) fn has_job(&self, name: &str, locks: &Locks, backend: &Backend) -> Result<bool> {
+        if self.0.is_empty() {
+            return Ok(false);
+        }
+        let hashes = Hashes::new(locks, backend)?;
+        let spellings = match hashes.of_lock(name, Primitive::Mutex) {
+            // Another client may have recorded a name that this one can't lock.
+            Err(error) if error.kind() == ErrorKind::InvalidName => return Ok(false),
+            spellings => spellings?,
+        };
+        let mut mutexes = self.0.iter().filter(|held| held.kind == letter(Primitive::Mutex) && !held.has_ended);
+        Ok(mutexes.any(|held| spellings.iter().any(|lock| held.is_of(*lock, hashes.namespace()))))
     }
 
     /// Returns a cap on the wait if an outer job could block the request.
@@ -106,8 +127,8 @@ impl OuterHolds {
     }
 
     fn limit_for(&self, lock: u64, namespace: u64, primitive: Primitive) -> Option<Duration> {
-        let is_same = |held: &OuterHold| held.lock == lock && held.namespace.is_none_or(|outer| outer == namespace);
-        let count_holds = |kinds: &str| self.0.iter().filter(|held| is_same(held) && kinds.contains(held.kind)).count();
+        let count_holds =
+            |kinds: &str| self.0.iter().filter(|held| held.is_of(lock, namespace) && kinds.contains(held.kind)).count();
         let is_excluded = match primitive {
             Primitive::Mutex => count_holds("m") > 0,
             // Only a queued writer can block this read. That writer waits for the outer job, which waits for this
