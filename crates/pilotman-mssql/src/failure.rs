@@ -115,7 +115,8 @@ pub(crate) fn statement_error(failure: Failure) -> Error {
         Some(_) if failure.is_denied() => Error::misconfigured(text("the login lacks a permission"))
             .with_advice("grant the permissions that the backend's documentation lists"),
         Some(3906) => Error::misconfigured(text("the database is read-only"))
-            .with_advice("connect to the primary, or use another database"),
+            .with_advice("connect to the primary, or use another database")
+            .read_only(),
         Some(11728 | 11732) => Error::misconfigured(text("the fencing token sequence is exhausted"))
             .with_advice("drop it, or replace it with a bigint sequence without MAXVALUE"),
         // A TDS attention signal or a lock timeout cancelled the statement.
@@ -148,6 +149,7 @@ pub(crate) fn read_only_error(host: &str, database: &str, had_session: bool) -> 
     );
     if had_session { Error::unavailable(text) } else { Error::misconfigured(text) }
         .with_advice("connect to the primary, or through the listener of the availability group")
+        .read_only()
         .no_effect(true)
 }
 

@@ -169,6 +169,7 @@ pub(crate) fn create_table_error(error: ClientError, advice: String) -> Error {
 pub(crate) fn read_only_error(host: &str) -> Error {
     Error::misconfigured(format!("{host} is read-only, like a replica: its locks don't exclude clients of the primary"))
         .with_advice(pilotman_session::STANDBY_ADVICE)
+        .read_only()
         .no_effect(true)
 }
 

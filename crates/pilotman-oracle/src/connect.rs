@@ -108,6 +108,7 @@ impl Connector {
                 printable(&role.unwrap_or_default(), 30)
             ))
             .with_advice("connect to the primary through a service that runs only there")
+            .read_only()
             .no_effect(true));
         }
         let id = worker

@@ -113,7 +113,8 @@ pub(crate) fn map_database_error(failure: Failure) -> Error {
         (SessionState::Usable, Some(1918)) => Error::misconfigured("the schema doesn't exist").with_source(failure),
         (SessionState::Usable, Some(16_000)) => Error::misconfigured("the database is read-only, like a standby")
             .with_source(failure)
-            .with_advice("connect to the primary"),
+            .with_advice("connect to the primary")
+            .read_only(),
         (SessionState::Usable, _) => {
             Error::unavailable("the database rejected the statement").with_source(failure).no_effect(true)
         }

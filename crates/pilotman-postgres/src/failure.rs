@@ -49,7 +49,7 @@ pub(crate) fn statement_error(error: tokio_postgres::Error) -> Error {
         Error::unavailable(with_cause("the server has no room for more locks"))
             .with_advice("raise max_locks_per_transaction at the server")
     } else if code == SqlState::READ_ONLY_SQL_TRANSACTION {
-        Error::misconfigured(with_cause("the server is read-only")).with_advice("connect to the primary")
+        Error::misconfigured(with_cause("the server is read-only")).with_advice("connect to the primary").read_only()
     } else if is_in_class(&code, &["08", "57"]) {
         // A pooler sends such an error when it gives up on a statement, which the server can still commit.
         return Error::unavailable(with_cause("the server ended the session")).may_have_taken_effect();
