@@ -16,8 +16,13 @@ mod file;
 mod machines;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod outages;
+mod own_check;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "mysql"))]
+mod read_only;
 mod reloads;
 mod runs;
+#[cfg(target_os = "linux")]
+mod scripts;
 
 const EVERY_SECOND: &str = "* * * * * * *";
 /// A command that lasts until the file `end` exists.
