@@ -40,6 +40,12 @@ pub(super) fn classify(line: &str) -> Line<'_> {
     }
 }
 
+/// Returns the schedule and the command of a comment that has the form of a job.
+pub(super) fn commented_job(line: &str) -> Option<(String, &str)> {
+    let Line::Job(job) = classify(line.trim_start_matches(['#', ' ', '\t'])) else { return None };
+    split_job(job).ok()
+}
+
 fn variable(line: &str) -> Option<Line<'_>> {
     let (name, value) = line.split_once('=')?;
     let name = unquote(name).filter(|name| !name.is_empty() && !name.contains(BLANKS))?;
@@ -144,6 +150,29 @@ pub(super) fn unescape(written: &str) -> Command {
         command.text.extend(escaped);
     }
     command
+}
+
+/// Returns whether a command ends with the shell's operator `&`, apart from a comment.
+pub(super) fn ends_in_background(command: &str) -> bool {
+    let mut quoting = Quoting::default();
+    let mut is_in_background = false;
+    let mut previous = ' ';
+    let mut characters = command.chars();
+    while let Some(character) = characters.next() {
+        let is_bare = quoting.0.is_empty();
+        if is_bare && character == '#' && " \t&;".contains(previous) {
+            break;
+        }
+        if !BLANKS.contains(&character) {
+            is_in_background = is_bare && character == '&' && !"&<>|".contains(previous);
+        }
+        if character == '\\' && quoting.0.last() != Some(&'\'') {
+            characters.next();
+        }
+        quoting.note(character, previous == '$');
+        previous = character;
+    }
+    is_in_background
 }
 
 /// The characters that will close the open quotes and substitutions. It is only exact enough for a warning.

@@ -119,6 +119,8 @@ struct Heading<Options> {
     line: usize,
     /// The name and the options, unless they are refused.
     accepted: Option<(String, Options)>,
+    /// The line and the command of the last job below it that is commented out.
+    commented_job: Option<(usize, String)>,
 }
 
 impl<C: Context> Parser<C> {
@@ -133,7 +135,10 @@ impl<C: Context> Parser<C> {
             return Err("the line is not plain text in UTF-8; save the file in that encoding".to_owned());
         }
         match line {
-            Line::Ignored => Ok(()),
+            Line::Ignored => {
+                self.read_comment(&text);
+                Ok(())
+            }
             Line::Heading(words) => self.read_heading(words),
             Line::Variable { name, value } => self.read_variable(name, value),
             Line::Job(job) => self.read_job(job),
@@ -143,17 +148,29 @@ impl<C: Context> Parser<C> {
         }
     }
 
+    /// Notes a job that is commented out below its name, because the next job would take that name.
+    fn read_comment(&mut self, text: &str) {
+        let Some((schedule, command)) = self.heading.as_ref().and_then(|_| line::commented_job(text)) else { return };
+        // Prose may begin with a schedule too, as in "@daily is often enough".
+        let (first, rest) = line::split_word(command);
+        let is_prose = !rest.is_empty() && !rest.contains(['/', '-']) && self.is_unknown_program(first);
+        let is_job = !is_prose && Schedule::without_zone(&schedule).is_ok();
+        if is_job && let Some(heading) = &mut self.heading {
+            heading.commented_job = Some((self.line, command.to_owned()));
+        }
+    }
+
     fn read_heading(&mut self, text: &str) -> Result<(), String> {
         self.drop_heading();
         // Even a refused heading counts, so that its job gets no second complaint.
-        self.heading = Some(Heading { line: self.line, accepted: None });
+        self.heading = Some(Heading { line: self.line, accepted: None, commented_job: None });
         let words: Vec<_> = text.split_whitespace().collect();
         let Some((name, options)) = words.split_first().filter(|(name, _)| !name.starts_with('-')) else {
             return Err(format!("the name is missing; put it before the options, as in {NAME_EXAMPLE}"));
         };
         Name::new(*name).map_err(|error| error.to_string())?;
         let accepted = Some(((*name).to_owned(), self.context.options(options)?));
-        self.heading = Some(Heading { line: self.line, accepted });
+        self.heading = Some(Heading { line: self.line, accepted, commented_job: None });
         Ok(())
     }
 
@@ -194,8 +211,20 @@ impl<C: Context> Parser<C> {
 
     fn read_job(&mut self, text: &str) -> Result<(), String> {
         self.job_count += 1;
+        let commented_job = self.heading.as_mut().and_then(|heading| heading.commented_job.take());
         let heading = self.take_heading();
         let (schedule, command) = line::split_job(text)?;
+
+        // With the same command, it is the same job on a new schedule.
+        if let (Some((name, _)), Some((line, old_command))) = (&heading, commented_job)
+            && old_command.trim_end() != command.trim_end()
+        {
+            self.warn(&format!(
+                "this job takes the name '{name}' from the one that is commented out in line {line}; give it its own \
+                 name, or move that comment above the name"
+            ));
+        }
+
         let schedule = self.read_schedule(&schedule)?;
         let command = self.read_command(command)?;
         if let Some((name, options)) = heading {
@@ -262,13 +291,15 @@ impl<C: Context> Parser<C> {
         if command.has_quoted_escape {
             self.warn("the quoted \\% becomes %, as in cron; supercronic keeps the backslash");
         }
+        if line::ends_in_background(&command.text) {
+            self.warn("the & ends the run at once, and the command goes on without the lock; remove it");
+        }
         Ok(command.text)
     }
 
     /// `mail`, `mysql` and `sync` are users and programs. A user's name may also be unknown here, as in a container.
     fn check_for_user_column(&mut self, word: &str) -> Result<(), String> {
-        let is_name = word.chars().all(|character| character.is_ascii_alphanumeric() || "-_".contains(character));
-        if !is_name || SHELL_WORDS.contains(&word) || self.context.is_program(word, self.value("PATH").as_deref()) {
+        if !self.is_unknown_program(word) {
             return Ok(());
         }
         if self.context.is_user(word) {
@@ -278,6 +309,12 @@ impl<C: Context> Parser<C> {
         }
         self.warn(&format!("there is no program '{word}' here; if that is a user, remove that column"));
         Ok(())
+    }
+
+    /// Returns whether `word` is a plain name that a shell wouldn't find.
+    fn is_unknown_program(&mut self, word: &str) -> bool {
+        let is_name = word.chars().all(|character| character.is_ascii_alphanumeric() || "-_".contains(character));
+        is_name && !SHELL_WORDS.contains(&word) && !self.context.is_program(word, self.value("PATH").as_deref())
     }
 
     /// An empty value brings the default back.
