@@ -1,7 +1,7 @@
 //! Selects the backend from the command line, the environment or the default, and redacts its URL for display.
 
 use std::env;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 
 use pilotman::backend::{Finding, Identity};
 use pilotman::{Error, Labels, Locks, plain_url};
@@ -10,6 +10,8 @@ use crate::connection::Connection;
 use crate::events::{escape, say};
 use crate::exit::{Code, Failure};
 
+#[cfg(unix)]
+pub(crate) mod credentials;
 mod default;
 mod secret;
 mod slips;
@@ -47,6 +49,8 @@ pub(crate) enum Origin {
 #[derive(Clone)]
 pub(crate) struct Backend {
     url: String,
+    /// The program to record as the holder.
+    holder: Option<OsString>,
     pub(crate) origin: Origin,
     /// The labels that are displayed when this process holds a lock.
     labels: Labels,
@@ -64,7 +68,7 @@ impl Backend {
 
     /// Chooses `argument`, else the environment variable, else this user's lock directory.
     pub(crate) fn choose(argument: Option<String>) -> Result<Self, Failure> {
-        let new_backend = |url, origin| Self { url, origin, labels: Labels::new() };
+        let new_backend = |url, origin| Self { url, holder: None, origin, labels: Labels::new() };
         if let Some(url) = argument {
             return Ok(new_backend(plain_url(&url), Origin::Argument));
         }
@@ -87,9 +91,23 @@ impl Backend {
     /// Chooses the backend for a job. A backend that can record `program` as the holder does so.
     pub(crate) fn choose_for_job(argument: Option<String>, program: &OsStr, labels: Labels) -> Result<Self, Failure> {
         let mut backend = Self::choose(argument)?;
-        backend.url = default::with_holder(backend.url, program);
+        backend.holder = Some(program.to_owned());
         backend.labels = labels;
         Ok(backend)
+    }
+
+    /// Returns the URL with the options that record the holder.
+    fn full_url(&self) -> String {
+        match &self.holder {
+            Some(program) => default::with_holder(self.url.clone(), program),
+            None => self.url.clone(),
+        }
+    }
+
+    /// Returns whether `argument` or the environment names a backend. Choosing the default one may create a directory.
+    #[cfg(unix)]
+    pub(crate) fn is_named(argument: Option<&str>) -> bool {
+        argument.is_some() || env::var_os(VARIABLE).is_some_and(|url| !plain_url(&url.to_string_lossy()).is_empty())
     }
 
     /// Returns whether the locks are on this machine, without opening the backend.
@@ -110,8 +128,9 @@ impl Backend {
             locks
                 .map_err(|error| Failure::from(advise_install(error, url, &install_source(|name| env::var(name).ok()))))
         };
-        open(&self.url).map_err(|Failure { code, message, .. }| {
-            let message = secret::scrub_error(&self.url, message, |url| Some(open(url).err()?.message));
+        let url = self.full_url();
+        open(&url).map_err(|Failure { code, message, .. }| {
+            let message = secret::scrub_error(&url, message, |url| Some(open(url).err()?.message));
             Failure::new(code, format!("the URL {}: {message}", self.origin()))
         })
     }
@@ -169,6 +188,21 @@ impl Backend {
         })
     }
 
+    /// Returns a warning for a scheduler on the default backend, which no other machine shares.
+    #[cfg(unix)]
+    pub(crate) fn default_warning(&self) -> Option<String> {
+        if self.origin != Origin::Default {
+            return None;
+        }
+        let warning = self.container_warning().unwrap_or_else(|| {
+            format!(
+                "the default backend keeps its files on this machine, so each machine runs every job for itself; \
+                 set {VARIABLE} to a server or a shared directory"
+            )
+        });
+        Some(format!("{warning}, or to {} to keep the default", self.url))
+    }
+
     /// Decides whether the job inherits [`VARIABLE`]. The variable must name this backend and contain no secret.
     pub(crate) fn inheritance(&self) -> Inheritance {
         match self.origin {
@@ -199,12 +233,16 @@ impl Backend {
     /// Returns the URL without secrets, and its origin. Use it only for a valid URL: an invalid one may have secrets
     /// where redaction misses them.
     pub(crate) fn shown(&self) -> String {
-        format!("{} {}", self.shown_url(), self.origin())
+        format!("{} {}", secret::redact(&self.full_url()), self.origin())
     }
 
-    /// Like [`Self::shown`], without the origin.
+    /// Like [`Self::shown`], without the origin and the options that the command adds.
+    #[cfg(unix)]
     pub(crate) fn shown_url(&self) -> String {
-        secret::redact(&self.url)
+        match self.url.split_once('?') {
+            Some((directory, _)) if self.origin == Origin::Default => directory.to_owned(),
+            _ => secret::redact(&self.url),
+        }
     }
 
     fn origin(&self) -> &'static str {

@@ -3,12 +3,13 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::Read;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::SystemTime;
 
 use nix::unistd::User;
 
-use crate::events::{escape, say};
+use crate::events::escape;
 use crate::exit::{Code, Failure};
 use crate::output::print_parts;
 use crate::run::program;
@@ -50,17 +51,23 @@ pub(crate) fn parse(path: &Path, text: &[u8]) -> Result<Crontab, Failure> {
         let lines: Vec<_> = problems.iter().map(|problem| escape(problem)).collect();
         refusal(path, &format!("has errors, so none of it is used:\n  {}", lines.join("\n  ")))
     })?;
+    if is_writable_by_all(path) {
+        let warning = "every user may write the crontab, and so run commands as the user of pilotman; use chmod o-w";
+        crontab.warnings.push(warning.to_owned());
+    }
     for warning in &mut crontab.warnings {
         *warning = escape(warning);
     }
     Ok(crontab)
 }
 
-/// Prints the warnings, and each job with its next due times.
+/// The mode means nothing for a pipe, a device, or a file without a name, such as a shell's here-document.
+fn is_writable_by_all(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| file.is_file() && file.nlink() > 0 && file.mode() & 0o002 != 0)
+}
+
+/// Prints each job with its next due times.
 pub(crate) fn print(crontab: &Crontab) -> Result<(), Failure> {
-    for warning in &crontab.warnings {
-        say(&format!("warning: {warning}"));
-    }
     let now = SystemTime::now();
     print_parts(crontab.jobs.iter().map(|job| describe(job, now)))
 }

@@ -9,7 +9,7 @@ pub(crate) struct Cron {
     /// The crontab. A comment such as `# pilotman: backup --at-most 2h` names the job below it
     pub(crate) file: PathBuf,
 
-    /// Only read the file, and print each job with its next three due times
+    /// Only check the file and the backend's URL, without a server, and print each job's next three due times
     #[arg(long, conflicts_with_all = ["now", "json"])]
     pub(crate) check: bool,
 

@@ -37,6 +37,20 @@ impl Limits {
         Ok(Self { lease, url_limit, at_most, grace: plan.grace(lease, at_most)? })
     }
 
+    /// Returns why the library would refuse every attempt to take the lock. It says so only at an attempt.
+    #[cfg(unix)]
+    pub(super) fn obstacle(&self, client: &Client<'_>) -> Option<String> {
+        if let Some((lease, bounds)) = self.lease.zip(client.capabilities.lease)
+            && !(bounds.min..=bounds.max).contains(&lease)
+        {
+            let [lease, min, max] = [lease, bounds.min, bounds.max].map(crate::duration::format_duration);
+            return Some(format!("a lease of {lease} is outside the allowed range of {min} to {max}"));
+        }
+        let durations = [("hold-at-most", self.url_limit), ("retry", client.locks.default_options().retry)];
+        let (option, _) = durations.into_iter().find(|(_, duration)| *duration == Some(Duration::ZERO))?;
+        Some(format!("the URL's {option} must be greater than 0"))
+    }
+
     /// Returns how much of the lease must be left so that a new job isn't signalled at once. A hand-off may grant less,
     /// until the first renewal.
     pub(super) fn lease_needed_to_start(&self) -> Option<Duration> {

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use crate::common::*;
 
+mod check;
 mod due_times;
 mod file;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
@@ -23,6 +24,7 @@ mod reloads;
 mod runs;
 #[cfg(target_os = "linux")]
 mod scripts;
+mod warnings;
 
 const EVERY_SECOND: &str = "* * * * * * *";
 /// A command that lasts until the file `end` exists.

@@ -28,20 +28,70 @@ pub(super) async fn open_backend<'a>(
     main_loop: &'a MainLoop,
     reporter: &'a Reporter,
 ) -> Result<Client<'a>, Stop> {
+    let backend = choose_backend(crontab, backend, reporter)?;
+    open_chosen(backend, main_loop, reporter).await
+}
+
+/// Chooses the backend, and reports its warnings. `backend` is that of the command line.
+pub(super) fn choose_backend(
+    crontab: &Crontab,
+    backend: Option<String>,
+    reporter: &Reporter,
+) -> Result<Backend, Failure> {
     let backend = Backend::choose_for_job(backend, "pilotman cron".as_ref(), Labels::new())?;
     let slips = backend.slips(crontab.jobs.iter().map(|job| job.name.as_str()));
     for warning in backend.warning().iter().chain(&slips) {
         reporter.warn(warning);
     }
-    if let Some(warning) = backend.container_warning() {
+    if let Some(warning) = backend.default_warning() {
         reporter.report(&Event::Notice(&format!("warning: {warning}")));
     }
+    Ok(backend)
+}
+
+pub(super) async fn open_chosen<'a>(
+    backend: Backend,
+    main_loop: &'a MainLoop,
+    reporter: &'a Reporter,
+) -> Result<Client<'a>, Stop> {
     // This plan only limits the time for opening the backend. The scheduler does the waiting.
     let no_wait = WaitPlan::new(WaitOptions { no_wait: true, ..WaitOptions::default() }, false, now());
     let client = Client::open(main_loop, reporter, backend, Kind::default(), no_wait).await?;
     client.check_records()?;
     client.warn_if_process_local();
     Ok(client)
+}
+
+/// Fails with one message that lists each job that no backend could run.
+pub(super) fn check_without_backend(crontab: &Crontab) -> Result<(), Failure> {
+    each_job(crontab, |_| true, |index| plan_and_shell(&crontab.jobs[index]).map(drop)).map(drop)
+}
+
+/// The part of a job's preparation that needs no backend.
+fn plan_and_shell(job: &CronJob) -> Result<(Plan, PathBuf), Failure> {
+    let plan = Plan::new(as_run(job), None, false)?;
+    plan.grace(plan.args.lease, plan.args.hold_at_most)?;
+    Ok((plan, program::resolve((*job.shell).as_ref())?))
+}
+
+/// Calls `prepare` with the index of each job that `filter` selects, and puts all failures into one.
+fn each_job<T>(
+    crontab: &Crontab,
+    filter: impl Fn(&CronJob) -> bool,
+    prepare: impl Fn(usize) -> Result<T, Failure>,
+) -> Result<Vec<T>, Failure> {
+    let mut prepared = Vec::new();
+    let mut problems = String::new();
+    for (index, job) in crontab.jobs.iter().enumerate().filter(|(_, job)| filter(job)) {
+        match prepare(index) {
+            Ok(job) => prepared.push(job),
+            Err(failure) => problems += &format!("\n  line {}: {}", job.line, failure.message),
+        }
+    }
+    if !problems.is_empty() {
+        return Err(Failure::new(Code::Misconfigured, format!("these jobs can't run:{problems}")));
+    }
+    Ok(prepared)
 }
 
 /// A job of a crontab, whose options the backend can serve.
@@ -58,29 +108,41 @@ pub(super) struct PreparedJob {
 
 impl PreparedJob {
     /// Prepares the jobs that `filter` selects. Fails with one message that lists each that can't run.
+    ///
+    /// A job that will never get its lock only causes a warning, so that an upgrade doesn't stop the file's other jobs.
     pub(super) fn all(
         crontab: &Rc<Crontab>,
         client: &Client<'_>,
         filter: impl Fn(&CronJob) -> bool,
     ) -> Result<Vec<Self>, Failure> {
-        let mut prepared = Vec::new();
-        let mut problems = String::new();
-        for (index, job) in crontab.jobs.iter().enumerate().filter(|(_, job)| filter(job)) {
-            match Self::new(crontab, index, client) {
-                Ok(job) => prepared.push(job),
-                Err(failure) => problems += &format!("\n  line {}: {}", job.line, failure.message),
+        let jobs = each_job(crontab, filter, |index| Self::new(crontab, index, client))?;
+        for job in &jobs {
+            if let Some(obstacle) = job.limits.obstacle(client) {
+                let warning = format!("warning: line {}: this job can't run: {obstacle}", job.line().line);
+                client.reporter.report(&Event::Notice(&warning));
             }
         }
-        if !problems.is_empty() {
-            return Err(Failure::new(Code::Misconfigured, format!("these jobs can't run:{problems}")));
-        }
-        Ok(prepared)
+        Ok(jobs)
+    }
+
+    /// Like [`Self::all`], but also refuses a job that will never get its lock.
+    pub(super) fn all_strictly(
+        crontab: &Rc<Crontab>,
+        client: &Client<'_>,
+        filter: impl Fn(&CronJob) -> bool,
+    ) -> Result<Vec<Self>, Failure> {
+        each_job(crontab, filter, |index| {
+            let job = Self::new(crontab, index, client)?;
+            match job.limits.obstacle(client) {
+                Some(obstacle) => Err(Failure::new(Code::Misconfigured, obstacle)),
+                None => Ok(job),
+            }
+        })
     }
 
     fn new(crontab: &Rc<Crontab>, index: usize, client: &Client<'_>) -> Result<Self, Failure> {
         let job = &crontab.jobs[index];
-        let plan = Plan::new(as_run(job), None, false)?;
-        let shell = program::resolve((*job.shell).as_ref())?;
+        let (plan, shell) = plan_and_shell(job)?;
         client.locks.physical_name(&job.name, Primitive::Mutex)?;
         let limits = Limits::new(&plan, client)?;
         let scheduled = record::job_without_tick(&plan, &client.locks).schedule(job.schedule.clone());
