@@ -199,7 +199,7 @@ fn miss_is_true_and_reported_once() {
 
     let restarted = missed().on("b", "quick", 63).succeed(63.0).fault("Restart", "a", 65.0, 68.0);
     restarted.breaks("etcd", &["FalseMiss"]);
-    restarted.breaks("redis", &[]);
+    restarted.breaks("redis", &["FalseMiss"]);
 }
 
 #[test]
@@ -212,6 +212,8 @@ fn miss_is_reported_soon() {
 fn instance_that_cannot_tell_has_a_reason() {
     scheduling().gap(120.0, "info", 63, 66, 2).breaks("etcd", &[]);
     scheduling().gap(100.0, "info", 63, 66, 2).breaks("etcd", &["BadReport"]);
+    scheduling().gap(70.0, "info", 63, 66, 2).fault("Restart", "a", 55.0, 69.0).breaks("redis", &[]);
+    scheduling().gap(70.0, "info", 63, 66, 2).fault("Restart", "a", 55.0, 62.0).breaks("redis", &["BadReport"]);
     scheduling().gap(72.0, "warning", 63, 66, 2).fault("StopInCut", "a", 62.0, 73.0).breaks("etcd", &[]);
     scheduling().gap(72.0, "warning", 63, 66, 2).fault("StopInCut", "b", 62.0, 73.0).breaks("etcd", &["BadReport"]);
 }

@@ -91,7 +91,7 @@ impl Daemon<'_> {
         let crontab = Rc::new(crontab);
         let mut slots = self.slots.borrow_mut();
         let differs = |job: &CronJob| slots.get(&job.name).is_none_or(|old| !old.is_same_as(job, &crontab));
-        let jobs = PreparedJob::all(&crontab, &self.client, differs)?;
+        let jobs = PreparedJob::all_strictly(&crontab, &self.client, differs)?;
 
         let names = jobs.iter().map(|job| job.line().name.clone());
         let (changed, added): (Vec<_>, Vec<_>) = names.partition(|name| slots.get(name).is_some());

@@ -100,6 +100,17 @@ fn memory_and_descriptors_stay_flat_over_many_reloads() {
 }
 
 #[test]
+fn reload_refuses_a_lease_that_the_backend_cannot_serve() {
+    let server = Node::start(&[]).unwrap();
+    let scratch = Scratch::new();
+    write_jobs(&scratch, &[("job", LEAP_DAY, "true")]);
+    let mut instance = start_on(&scratch, &server.url());
+    write_jobs(&scratch, &[("job --lease 1ms", LEAP_DAY, "true")]);
+    assert_eq!(hang_up(&instance, "error")["code"], 78);
+    instance.stop();
+}
+
+#[test]
 fn added_job_that_the_server_refuses_does_not_stop_the_others() {
     let server = Node::start(&[
         "--user",
