@@ -230,6 +230,13 @@ impl Backend {
         Ok(if is_unknown { Identity::of(secret::redact(&self.url)) } else { identity })
     }
 
+    /// Returns whether `locks` need a server, but don't know which.
+    #[cfg(unix)]
+    pub(crate) fn lacks_server(&self, locks: &Locks) -> pilotman::Result<bool> {
+        let capabilities = locks.capabilities();
+        Ok(capabilities.cross_process && !capabilities.local && locks.identity(&self.url)?.servers.is_empty())
+    }
+
     /// Returns the URL without secrets, and its origin. Use it only for a valid URL: an invalid one may have secrets
     /// where redaction misses them.
     pub(crate) fn shown(&self) -> String {

@@ -51,9 +51,9 @@ async fn check_with_backend(
         return Ok(check_without_backend(crontab)?);
     };
     PreparedJob::all_strictly(crontab, &client, |_| true)?;
-    // This backend reads its configuration only when it needs it, and can't name its cluster without one.
-    if client.locks.backend_kind() == "kubernetes" && client.locks.identity("")?.servers.is_empty() {
-        reporter.warn("a start would fail here: there is no usable kubeconfig or service account");
+    // A backend that finds its server in a file reads that only when it needs it.
+    if client.backend.lacks_server(&client.locks)? {
+        reporter.warn("a start would fail here: no usable configuration, such as a kubeconfig, names the server");
     }
     client.report_warnings();
     Ok(())

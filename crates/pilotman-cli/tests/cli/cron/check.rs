@@ -84,6 +84,7 @@ fn missing_credentials_are_warnings_and_hide_no_mistake() {
         let output = check(&url, "");
         assert!(code(&output) == 0 && err(&output).contains("warning: a start would fail"), "{url}: {output:?}");
         assert!(!err(&output).contains("hunter2"), "{output:?}");
+        assert_eq!(err(&output).contains("names the server"), url.contains("kubeconfig"), "{url}: {output:?}");
 
         assert_eq!(code(&check(&format!("{url}&prefx=a"), "")), 78, "{url}");
         assert_eq!(code(&check(&url, "--lease 1ms")), 78, "{url}");

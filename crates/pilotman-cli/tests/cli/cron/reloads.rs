@@ -94,9 +94,10 @@ fn running_job_finishes_under_its_old_line_and_keeps_its_due_times() {
 }
 
 #[test]
-fn due_times_of_a_schedule_that_is_gone_are_neither_run_nor_missed() {
+fn due_times_of_an_old_schedule_count_only_until_the_reload() {
     let (scratch, mut instance) = start(&["removed", "moved"].map(|name| (name, EVERY_SECOND, UNTIL_END)));
     eventually("both jobs run", || scratch.read("pid").lines().count() == 2);
+    sleep(Duration::from_secs(1));
     write_jobs(&scratch, &[("moved", LEAP_DAY, "true"), ("clock", EVERY_SECOND, "true")]);
     hang_up(&instance, "reloaded");
     let reloaded = pilotman::Schedule::tick(std::time::SystemTime::now());
@@ -108,7 +109,8 @@ fn due_times_of_a_schedule_that_is_gone_are_neither_run_nor_missed() {
 
     let of_old_jobs = |kind| instance.events(kind).into_iter().filter(|event| event["name"] != "clock");
     assert_eq!(of_old_jobs("started").count(), 2, "{}", instance.log());
-    assert!(of_old_jobs("missed").all(|gap| gap["last_tick"].as_str() < Some(&reloaded)), "{}", instance.log());
+    assert!(of_old_jobs("missed").any(|gap| says(&gap, "the schedule changed")), "{}", instance.log());
+    assert!(of_old_jobs("missed").all(|gap| gap["last_tick"].as_str() <= Some(&reloaded)), "{}", instance.log());
 }
 
 #[test]

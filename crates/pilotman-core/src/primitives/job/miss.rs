@@ -22,6 +22,8 @@ pub enum MissCause {
     Backend(Error),
     /// The scheduler's caller could not begin the work, and withdrew the start.
     Withdrawn,
+    /// The job got another schedule while the tick was waiting.
+    Rescheduled,
     /// The time passed without an error.
     Delayed,
 }
@@ -38,6 +40,7 @@ impl MissCause {
             Self::Backend(error) if error.is_quarantine() => "the backend was in quarantine".into(),
             Self::Backend(_) => "the backend could not serve the job".into(),
             Self::Withdrawn => "the work could not be started".into(),
+            Self::Rescheduled => "the schedule changed before it could start".into(),
             Self::Delayed => "a pause, a slow answer or a step of the clock held the scheduler up".into(),
         }
     }

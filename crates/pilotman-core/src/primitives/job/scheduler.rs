@@ -194,8 +194,8 @@ impl Scheduler {
     /// Waits for a due time, and tries to start its run. Fails if the scheduler must end.
     pub async fn next(&mut self) -> Result<SchedulerStep> {
         loop {
-            if let Some(outlasted) = self.gaps.outlasted.take() {
-                Box::pin(self.report_outlasted(outlasted)).await;
+            if let Some(report) = self.gaps.early_report.take() {
+                Box::pin(self.make_early_report(report)).await;
             }
             if let Some(step) = self.steps.pop_front() {
                 return step;

@@ -9,6 +9,7 @@ use std::time::SystemTime;
 
 use super::{Attempts, Scheduler};
 use crate::clock::Time;
+use crate::primitives::MissCause;
 use crate::primitives::shutdown::Shutdown;
 use crate::select::either;
 use crate::{Job, Result};
@@ -34,14 +35,19 @@ impl Scheduler {
         let changed = self.wall_time_at(since).max(self.current.due);
         let (due, _) = schedule.around(changed)?;
         self.advance_to(changed);
-        self.schedule = schedule;
 
         // Unless both schedules agree on it, the latest due time could be an extra run. The rule of a start decides.
         if due != self.current.due {
+            if self.is_unserved(&self.current) {
+                self.add_gap(self.current.due, MissCause::Rescheduled);
+            }
+            // The next attempt may be a long way off.
+            self.gaps.report_early(false);
             self.current = Attempts { is_expected: false, ..Attempts::new(due) };
             self.began = since;
             self.catch_up = None;
         }
+        self.schedule = schedule;
         Ok(())
     }
 

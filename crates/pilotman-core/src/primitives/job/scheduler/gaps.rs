@@ -30,14 +30,15 @@ pub(super) struct Gaps {
     pub(super) unused_starts: Vec<u64>,
     /// A due time that has been on record. A record that doesn't go back to it has been lost since.
     known_run: Option<SystemTime>,
-    pub(super) outlasted: Option<Outlasted>,
+    pub(super) early_report: Option<EarlyReport>,
 }
 
-/// A gap that the last run has caused. Its report doesn't wait for the next attempt.
+/// A report that doesn't wait for the next attempt.
 #[derive(Debug)]
-pub(super) struct Outlasted {
-    first: SystemTime,
-    /// Whether the run has kept the others out for all that time.
+pub(super) struct EarlyReport {
+    /// When the last of its gaps begins.
+    latest: SystemTime,
+    /// Whether a run has kept the others out for all that time.
     had_lock: bool,
 }
 
@@ -73,7 +74,12 @@ impl Gaps {
     /// Notes that the work for `due` has ended. Its start has closed all gaps, so an open one is its doing.
     pub(super) fn note_run(&mut self, due: SystemTime, had_lock: bool) {
         self.known_run = Some(due);
-        self.outlasted = self.open.last().map(|gap| Outlasted { first: gap.times.start, had_lock });
+        self.report_early(had_lock);
+    }
+
+    /// Asks for a report of the gaps that are open now.
+    pub(super) fn report_early(&mut self, had_lock: bool) {
+        self.early_report = self.open.last().map(|gap| EarlyReport { latest: gap.times.start, had_lock });
     }
 
     /// Returns the time in `gap` from which `history` would show each run.
@@ -115,10 +121,10 @@ impl Scheduler {
         }
     }
 
-    pub(super) async fn report_outlasted(&mut self, outlasted: Outlasted) {
-        let history = self.try_read().await.or_else(|| outlasted.had_lock.then(History::default));
+    pub(super) async fn make_early_report(&mut self, report: EarlyReport) {
+        let history = self.try_read().await.or_else(|| report.had_lock.then(History::default));
         if let Some(history) = history {
-            self.report_gaps(&history, Some(outlasted.first));
+            self.report_gaps(&history, Some(report.latest));
         }
     }
 

@@ -69,11 +69,14 @@ impl Scheduler {
             return;
         }
         let left = std::mem::replace(&mut self.current, Attempts::new(due));
-        let needs_no_report = left.has_run() || !left.is_expected || self.passed.contains(&left.due);
-        let first_unserved = if needs_no_report { self.schedule.next_after(left.due) } else { Some(left.due) };
+        let first_unserved = if self.is_unserved(&left) { Some(left.due) } else { self.schedule.next_after(left.due) };
         if let Some(first) = first_unserved {
             self.gaps.add(&self.schedule, first..due, left.obstacle);
         }
+    }
+
+    pub(super) fn is_unserved(&self, attempts: &Attempts) -> bool {
+        attempts.is_expected && !attempts.has_run() && !self.passed.contains(&attempts.due)
     }
 
     /// Moves on to the latest due time at `time`, and blames the current obstacle for those in between.
