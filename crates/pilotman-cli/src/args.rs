@@ -7,16 +7,21 @@ use clap::error::ErrorKind;
 use clap::{ArgGroup, Args, CommandFactory, Parser, Subcommand};
 use pilotman::{Schedule, parse_duration};
 
+use self::labels::LabelOptions;
+use self::on_lost::OnLost;
+use self::period::Period;
 use crate::exit;
-use crate::labels::LabelOptions;
-use crate::on_lost::OnLost;
-use crate::period::Period;
 
 mod cron;
 mod help;
 mod jobs;
+mod kind;
+mod labels;
 mod lease;
+pub(crate) mod on_lost;
 mod pair;
+pub(crate) mod period;
+pub(crate) mod zone;
 
 pub(crate) use cron::Cron;
 pub(crate) use jobs::Jobs;

@@ -6,13 +6,16 @@ use std::ffi::{OsStr, OsString};
 use pilotman::backend::{Finding, Identity};
 use pilotman::{Error, Labels, Locks, plain_url};
 
-use crate::connection::Connection;
-use crate::events::{escape, say};
+use self::connection::Connection;
 use crate::exit::{Code, Failure};
+use crate::output::say;
+use crate::text::escape;
 
+pub(crate) mod connection;
 #[cfg(unix)]
 pub(crate) mod credentials;
 mod default;
+pub(crate) mod queries;
 mod secret;
 mod slips;
 

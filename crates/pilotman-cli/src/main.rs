@@ -1,4 +1,16 @@
 //! The `pilotman` command. See the README for its manual.
+//!
+//! A module uses only those below it:
+//!
+//! | module | holds |
+//! |---|---|
+//! | [`commands`] | one module for each subcommand |
+//! | [`supervision`] | waiting for a lock, and running a job under it |
+//! | [`backend`] | choosing the backend, its secrets, and queries that subcommands share |
+//! | [`output`] | events, tables and messages |
+//! | [`args`] | the command line and its values |
+//! | [`platform`] | processes, signals and the terminal |
+//! | [`panics`], [`exit`], [`text`] | failures, exit statuses, and texts that are safe to print |
 
 use std::ffi::OsString;
 
@@ -6,40 +18,17 @@ use clap::error::ErrorKind;
 
 mod args;
 mod backend;
-mod backends;
-mod connection;
-#[cfg(unix)]
-mod crontab;
-mod doctor;
-mod duration;
-mod elect;
-mod events;
+mod commands;
 mod exit;
-mod holder;
-mod jobs;
-mod kind;
-mod labels;
-mod layout;
-mod list;
-mod on_lost;
 mod output;
-mod pages;
 mod panics;
-mod period;
-mod physical;
 mod platform;
-mod prune;
-mod records;
-mod release;
-mod run;
-mod status;
-mod table;
-mod top;
-mod wait;
-mod zone;
+mod supervision;
+mod text;
 
-use args::{Cli, Command};
-use exit::{Code, Ending, Failure};
+use args::Cli;
+use exit::{Code, Ending};
+use output::report;
 
 fn main() {
     panics::silence();
@@ -51,9 +40,9 @@ fn main() {
 fn execute(line: Vec<OsString>) -> Ending {
     #[cfg(unix)]
     if let [_, first, command @ ..] = &line[..]
-        && first == run::cron::runner::ARGUMENT
+        && first == commands::cron::runner::ARGUMENT
     {
-        return run::cron::runner::run(command).unwrap_or_else(report);
+        return commands::cron::runner::run(command).unwrap_or_else(report);
     }
     #[cfg(unix)]
     if let [_, only] = &line[..]
@@ -62,7 +51,7 @@ fn execute(line: Vec<OsString>) -> Ending {
         return platform::relay::run().unwrap_or_else(report);
     }
     match Cli::read(line) {
-        Ok(cli) => dispatch(cli),
+        Ok(cli) => commands::dispatch(cli),
         Err(error) => {
             // If printing fails, there is nowhere to report that.
             let _ = error.print();
@@ -72,38 +61,4 @@ fn execute(line: Vec<OsString>) -> Ending {
             }
         }
     }
-}
-
-fn report(failure: Failure) -> Ending {
-    events::say(&failure.message);
-    failure.code.into()
-}
-
-fn dispatch(cli: Cli) -> Ending {
-    let backend = cli.backend;
-    let result = match cli.command {
-        Command::Run(args) => return run::run(*args, backend),
-        Command::Wait(args) => return wait::wait(args, backend),
-        Command::Elect(args) => return elect::elect(*args, backend),
-        Command::Acquire(args) => return run::detach::acquire(&args, backend),
-        #[cfg(unix)]
-        Command::Cron(args) => run::cron::cron(&args, backend),
-        #[cfg(windows)]
-        Command::Cron(_) => Err(Failure::new(
-            Code::Misconfigured,
-            "`pilotman cron` is not available on Windows; let the Task Scheduler start `pilotman run --schedule`",
-        )),
-        Command::Jobs(args) => jobs::jobs(&args, backend),
-        Command::Status(args) => status::status(&args, backend),
-        Command::List(args) => list::list(&args, backend),
-        Command::Top(args) => top::top(&args, backend),
-        Command::Name(args) => physical::name(&args, backend),
-        Command::Release(args) => release::release(&args, backend),
-        Command::Prune(args) => prune::prune(&args, backend),
-        Command::Doctor(args) => doctor::doctor(&args, backend),
-        Command::Backends(args) => backends::backends(&args),
-        Command::Completions(args) => pages::completions(&args),
-        Command::Man(args) => pages::man(&args),
-    };
-    result.unwrap_or_else(report)
 }

@@ -1,8 +1,26 @@
-//! Writes to standard output, tolerating a closed pipe, and asks the user.
+//! What the user sees. This module writes it, tolerating a closed pipe, and its children format it.
 
 use std::io::{ErrorKind, IsTerminal, Write, stderr, stdin, stdout};
 
-use crate::exit::Failure;
+use crate::exit::{Ending, Failure};
+
+pub(crate) mod events;
+pub(crate) mod holder;
+pub(crate) mod layout;
+pub(crate) mod records;
+pub(crate) mod table;
+
+/// Prints a message on standard error. This can block, so don't call it while holding a lock.
+pub(crate) fn say(message: &str) {
+    // There is nowhere else to report a failed write.
+    let _ = stderr().write_all(layout::message(message).as_bytes());
+}
+
+/// Prints the message of `failure`, and returns how the process ends.
+pub(crate) fn report(failure: Failure) -> Ending {
+    say(&failure.message);
+    failure.code.into()
+}
 
 /// Prints `text`. A closed pipe (`pilotman list | head`) is not an error.
 pub(crate) fn print(text: &str) -> Result<(), Failure> {

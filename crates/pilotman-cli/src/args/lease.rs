@@ -22,7 +22,7 @@ pub(crate) struct Acquire {
     pub(crate) lease_id: Option<LeaseId>,
 
     /// Show KEY=VALUE, such as reason=freeze, next to the lock's holder. Can be repeated
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = crate::labels::parse)]
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = crate::args::labels::parse)]
     pub(crate) labels: Vec<(String, String)>,
 
     #[command(flatten)]

@@ -4,8 +4,8 @@
 //! They are only warnings, because the text may be meant, and must keep selecting the same lock or tick.
 
 use super::secret;
-use crate::events::{escape, printable};
-use crate::period::Period;
+use crate::args::period::Period;
+use crate::text::{escape, printable};
 
 /// A suspicious text, and what to do about it.
 #[derive(Debug)]

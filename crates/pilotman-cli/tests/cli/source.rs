@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The help texts, and the choice of the default backend.
-const EXEMPT: [&str; 4] = ["args", "help", "pages", "backend/default"];
+const EXEMPT: [&str; 3] = ["args", "commands/man", "backend/default"];
 
 fn rust_files(directory: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());

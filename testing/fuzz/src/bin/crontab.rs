@@ -6,9 +6,9 @@ use libfuzzer_sys::fuzz_target;
 use pilotman::Schedule;
 
 // The command has no library.
-#[path = "../../../../crates/pilotman-cli/src/crontab/line.rs"]
+#[path = "../../../../crates/pilotman-cli/src/commands/cron/crontab/line.rs"]
 mod line;
-#[path = "../../../../crates/pilotman-cli/src/crontab/parse.rs"]
+#[path = "../../../../crates/pilotman-cli/src/commands/cron/crontab/parse.rs"]
 mod parse;
 
 struct InUtc;

@@ -1,0 +1,78 @@
+//! `pilotman cron --check`: the steps of a start, up to its first request.
+//!
+//! It must pass on a build machine, which may have no backend, certificates or credentials.
+
+use std::rc::Rc;
+
+use super::crontab::{self, Crontab};
+use super::prepare::{PreparedJob, check_without_backend, choose_backend, open_chosen};
+use crate::args::Verbosity;
+use crate::backend::{Backend, VARIABLE, credentials};
+use crate::exit::{Ending, Failure};
+use crate::output::events::Reporter;
+use crate::output::say;
+use crate::platform::Host;
+use crate::supervision::client::{Client, Stop};
+use crate::supervision::main_loop::MainLoop;
+
+/// `backend` is that of the command line. The crontab's is in the environment by now. No thread has started yet.
+pub(super) fn check(crontab: Crontab, backend: Option<String>) -> Result<Ending, Failure> {
+    for warning in &crontab.warnings {
+        say(&format!("warning: {warning}"));
+    }
+    // Print first: once the main loop has taken over the signals, they couldn't end a blocked write.
+    crontab::print(&crontab)?;
+
+    if !Backend::is_named(backend.as_deref()) {
+        check_without_backend(&crontab)?;
+        say(&format!("{VARIABLE} names no backend here, so what depends on one is not checked"));
+        return Ok(Ending::Success);
+    }
+
+    let main_loop = MainLoop::new(Host::new()?);
+    let reporter = Reporter::new(String::new(), Verbosity::default(), None);
+    let result = main_loop.run(async {
+        match check_with_backend(&Rc::new(crontab), backend, &main_loop, &reporter).await {
+            Ok(()) => Ok(Ending::Success),
+            Err(stop) => stop.conclude(&reporter),
+        }
+    });
+    Ok(reporter.finish(result))
+}
+
+async fn check_with_backend(
+    crontab: &Rc<Crontab>,
+    backend: Option<String>,
+    main_loop: &MainLoop,
+    reporter: &Reporter,
+) -> Result<(), Stop> {
+    let backend = choose_backend(crontab, backend, reporter)?;
+    let Some(client) = open_with_stand_ins(backend, main_loop, reporter).await? else {
+        reporter.warn("without that, the rest of what depends on the backend is not checked");
+        return Ok(check_without_backend(crontab)?);
+    };
+    PreparedJob::all_strictly(crontab, &client, |_| true)?;
+    // A backend that finds its server in a file reads that only when it needs it.
+    if client.backend.lacks_server(&client.locks)? {
+        reporter.warn("a start would fail here: no usable configuration, such as a kubeconfig, names the server");
+    }
+    client.report_warnings();
+    Ok(())
+}
+
+/// Warns of each missing certificate or credential. Returns `None` if nothing can stand in for one.
+async fn open_with_stand_ins<'a>(
+    mut backend: Backend,
+    main_loop: &'a MainLoop,
+    reporter: &'a Reporter,
+) -> Result<Option<Client<'a>>, Stop> {
+    loop {
+        let failure = match open_chosen(backend.clone(), main_loop, reporter).await {
+            Err(Stop::Failed(failure)) if credentials::are_missing(&failure) => failure,
+            other => return other.map(Some),
+        };
+        reporter.warn(&format!("a start would fail here: {}", failure.message));
+        let Some(next) = credentials::with_stand_in(&backend, &failure) else { return Ok(None) };
+        backend = next;
+    }
+}

@@ -1,0 +1,112 @@
+//! Reads the crontab of `pilotman cron`, and prints it for `--check`.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::SystemTime;
+
+use nix::unistd::User;
+
+use crate::args::zone;
+use crate::exit::{Code, Failure};
+use crate::output::print_parts;
+use crate::supervision::program;
+use crate::text::escape;
+
+mod line;
+mod options;
+mod parse;
+
+use options::JobOptions;
+
+const MAX_BYTES: usize = 1024 * 1024;
+const SHOWN_DUE_TIMES: usize = 3;
+/// System crontabs often name these, but a container may not have them.
+const COMMON_USERS: [&str; 3] = ["root", "nobody", "www-data"];
+
+pub(crate) type Crontab = parse::Crontab<JobOptions>;
+pub(crate) type CronJob = parse::CronJob<JobOptions>;
+
+/// Returns the contents of the file.
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, Failure> {
+    let mut text = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut text));
+    read.map_err(|error| refusal(path, &format!("can't be read: {error}")))?;
+    if text.len() > MAX_BYTES {
+        return Err(refusal(path, "is larger than 1 MiB; split it, or move long commands into scripts"));
+    }
+    Ok(text)
+}
+
+/// Returns the error for a file that can't be used.
+pub(crate) fn refusal(path: &Path, why: &str) -> Failure {
+    Failure::new(Code::Misconfigured, format!("the crontab {} {why}", escape(&path.to_string_lossy())))
+}
+
+/// Parses the `text` of the file at `path`. Fails with one message that lists every bad line.
+pub(crate) fn parse(path: &Path, text: &[u8]) -> Result<Crontab, Failure> {
+    let mut crontab = parse::parse(text, ThisMachine::default()).map_err(|problems| {
+        let lines: Vec<_> = problems.iter().map(|problem| escape(problem)).collect();
+        refusal(path, &format!("has errors, so none of it is used:\n  {}", lines.join("\n  ")))
+    })?;
+    if is_writable_by_all(path) {
+        let warning = "every user may write the crontab, and so run commands as the user of pilotman; use chmod o-w";
+        crontab.warnings.push(warning.to_owned());
+    }
+    for warning in &mut crontab.warnings {
+        *warning = escape(warning);
+    }
+    Ok(crontab)
+}
+
+/// The mode means nothing for a pipe, a device, or a file without a name, such as a shell's here-document.
+fn is_writable_by_all(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| file.is_file() && file.nlink() > 0 && file.mode() & 0o002 != 0)
+}
+
+/// Prints each job with its next due times.
+pub(crate) fn print(crontab: &Crontab) -> Result<(), Failure> {
+    let now = SystemTime::now();
+    print_parts(crontab.jobs.iter().map(|job| describe(job, now)))
+}
+
+fn describe(job: &CronJob, now: SystemTime) -> String {
+    let schedule = &job.schedule;
+    let mut text = format!("{}: {schedule}\n  runs {}\n", escape(&job.name), escape(&job.command));
+    let due_times = std::iter::successors(schedule.next_after(now), |due| schedule.next_after(*due));
+    for due in due_times.take(SHOWN_DUE_TIMES) {
+        text += &format!("  due  {} ({})\n", schedule.local_time(due), pilotman::Schedule::tick(due));
+    }
+    text
+}
+
+/// Remembers the zones, because finding one reads many files, and a crontab may have thousands of jobs.
+#[derive(Default)]
+struct ThisMachine {
+    zones: HashMap<Option<String>, Result<String, String>>,
+}
+
+impl parse::Context for ThisMachine {
+    type Options = JobOptions;
+
+    fn options(&mut self, words: &[&str]) -> Result<JobOptions, String> {
+        JobOptions::read(words)
+    }
+
+    fn default_zone(&mut self, tz: Option<&str>) -> Result<String, String> {
+        self.zones.entry(tz.map(str::to_owned)).or_insert_with(|| zone::for_crontab(tz)).clone()
+    }
+
+    fn is_user(&mut self, word: &str) -> bool {
+        COMMON_USERS.contains(&word) || matches!(User::from_name(word), Ok(Some(_)))
+    }
+
+    fn is_program(&mut self, name: &str, path: Option<&str>) -> bool {
+        program::exists(name, path)
+    }
+}
+
+#[cfg(test)]
+mod tests;

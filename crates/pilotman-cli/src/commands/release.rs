@@ -1,0 +1,134 @@
+//! `pilotman release`: ends the hold of `acquire`, or force-releases ("breaks") a lock.
+
+use std::num::NonZeroU32;
+
+use pilotman::Primitive;
+use pilotman::blocking::Locks;
+
+use crate::args::{Kind, Release};
+use crate::backend::{Backend, queries};
+use crate::exit::{Code, Ending, Failure};
+use crate::output::events::{describe_first_holders, describe_holders};
+use crate::output::holder::{actual_holders, owner};
+use crate::output::{confirm, print, say};
+use crate::text::printable;
+
+pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending, Failure> {
+    if let Some(id) = &args.lease_id {
+        let locks = Backend::choose_and_warn(backend)?.connect()?.with_name_mode(args.kind);
+        if locks.mutex(&args.name).release_lease(id)? == pilotman::Release::Released {
+            return Ok(Ending::Success);
+        }
+        return Err(lease_has_ended(&args.name));
+    }
+    if !args.force {
+        return Err(Failure::usage(
+            "only the holder can release a lock; pass the --lease-id of `acquire`, or use --force to break it, but \
+             the holder may still be running when the next one starts",
+        ));
+    }
+    let primitive = args.kind.primitive();
+    let locks = Backend::choose_and_warn(backend)?.connect()?.with_name_mode(args.kind);
+    if !locks.capabilities().force_release {
+        return Err(Failure::new(
+            Code::Misconfigured,
+            format!("the {} backend can't break a lock; terminate the process that holds it", locks.backend_kind()),
+        ));
+    }
+    let name = printable(&args.name);
+    // Some backends report the holders of every primitive that shares the name.
+    let mut reported = locks.inspect(&args.name, primitive)?.holders;
+    loop {
+        let shown = actual_holders(primitive, &reported);
+        if shown.is_empty() {
+            print(&not_held_message(&locks, &args.name, args.kind))?;
+            if let Some(hint) = &queries::physical_name_hint(&locks, &args.name, args.kind) {
+                say(hint);
+            }
+            return Ok(Ending::Success);
+        }
+        if !args.yes {
+            say(&format!(
+                "'{name}' is {}; a holder may keep running after its lock is broken",
+                describe_first_holders(&shown, shown.len())
+            ));
+            if locks.capabilities().force_release_ends_session {
+                say("breaking it ends the holder's database session, and all other locks of that session");
+            }
+            if !confirm("Break the lock?", "break the lock")? {
+                say("nothing was done");
+                return Ok(Code::NotAcquired.into());
+            }
+        }
+        // Look up the holders' names first: a holder may exit as soon as its lock is broken.
+        let holder_names: Vec<_> = shown.iter().map(|holder| owner(holder).into_owned()).collect();
+        let broken = locks.force_release_of(&args.name, primitive, &reported)?;
+        // A broken hold counts as ended even if it is still listed: a server may need a moment to end its session.
+        let spared: Vec<_> = shown.iter().filter(|holder| !holder.is_among(&broken)).cloned().collect();
+        reported = if spared.is_empty() { Vec::new() } else { locks.inspect(&args.name, primitive)?.holders };
+        let (remaining, others): (Vec<_>, Vec<_>) =
+            actual_holders(primitive, &reported).into_iter().partition(|holder| holder.is_among(&spared));
+        if !broken.is_empty() || others.is_empty() {
+            let broken_holders = shown.iter().zip(&holder_names).filter(|(holder, _)| holder.is_among(&broken));
+            if !broken.is_empty() || remaining.is_empty() {
+                print(&summary(&name, broken_holders.map(|(_, owner)| &**owner)))?;
+            }
+            if remaining.is_empty() {
+                return Ok(Ending::Success);
+            }
+            let message = format!("can't break every hold: '{name}' is still {}", describe_holders(&remaining));
+            return Err(Failure::new(Code::NotAcquired, message));
+        }
+        // The lock has a new holder, whose hold the user didn't agree to break. With `--yes`, give up. Otherwise
+        // ask again.
+        if args.yes {
+            say(&format!("'{name}' now has a different holder; nothing was done"));
+            return Ok(Code::NotAcquired.into());
+        }
+    }
+}
+
+/// Returns the failure for a `--lease-id` that names no hold of this lock.
+pub(crate) fn lease_has_ended(name: &str) -> Failure {
+    let name = printable(name);
+    let message = format!(
+        "this lease of '{name}' had already ended, so others may have held the lock; if --for was long enough, check \
+         the name and the backend"
+    );
+    Failure::new(Code::Lost, message)
+}
+
+/// Says that nobody holds the lock, and names the held locks of other types that share its name.
+fn not_held_message(locks: &Locks, name: &str, kind: Kind) -> String {
+    let shown = printable(name);
+    let (requested, _) = type_and_advice(kind.primitive());
+    let hint = |other| {
+        let (lock_type, advice) = Some(type_and_advice(other)).filter(|(lock_type, _)| *lock_type != requested)?;
+        // An error only costs the hint: the backend may lack this type of lock.
+        let holders = actual_holders(other, &locks.inspect(name, other).ok()?.holders);
+        (!holders.is_empty())
+            .then(|| format!("the {lock_type} '{shown}' is {}; to break it, {advice}\n", describe_holders(&holders)))
+    };
+    let all = [Primitive::Mutex, Primitive::Write, Primitive::Permit(NonZeroU32::MIN)];
+    // As another type, a physical name can cover unrelated locks: PostgreSQL's semaphore 0 includes the key 1.
+    let hints: String = if kind.physical { String::new() } else { all.into_iter().filter_map(hint).collect() };
+    if hints.is_empty() {
+        format!("nobody holds '{shown}'\n")
+    } else {
+        format!("nobody holds '{shown}' as a {requested}\n{hints}")
+    }
+}
+
+/// Returns the type of lock that `primitive` belongs to, and how to select that type.
+fn type_and_advice(primitive: Primitive) -> (&'static str, &'static str) {
+    match primitive {
+        Primitive::Mutex => ("mutex", "omit -s, -x and --permits"),
+        Primitive::Read | Primitive::UpgradeableRead | Primitive::Write => ("reader-writer lock", "use -x"),
+        Primitive::Permit(_) => ("semaphore", "use --permits N"),
+    }
+}
+
+fn summary<'a>(name: &str, owners: impl Iterator<Item = &'a str>) -> String {
+    let lines: String = owners.map(|owner| format!("took '{name}' from {}\n", printable(owner))).collect();
+    if lines.is_empty() { format!("'{name}' was already free\n") } else { lines }
+}

@@ -1,0 +1,157 @@
+//! The first phase: one attempt, which shows whether the backend answers and the lock is held, and then the wait.
+
+use std::io;
+use std::time::Duration;
+
+use pilotman::backend::Inspection;
+use pilotman::clock::Time;
+use pilotman::unstable::{Acquisition, JobClaim};
+use pilotman::{Error, ErrorKind};
+
+use super::client::{Client, Stop, interruptible};
+use super::hold::Hold;
+use super::lock_request::LockRequest;
+use super::nested::OuterHolds;
+use super::plan::WaitPlan;
+use crate::output::events::Event;
+use crate::output::holder::{conflicts_with_holders, holders_of_lock};
+use crate::platform::now;
+
+/// How long a query for the holders may delay the wait or the exit.
+const INSPECT_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The maximum age of a list of holders that a message presents as current.
+const MAX_HOLDERS_AGE: Duration = Duration::from_millis(500);
+
+/// Acquires the locks. Returns [`Hold::Nothing`] if the request only waits, and has found the lock free.
+pub(crate) async fn acquire(
+    client: &Client<'_>,
+    request: &LockRequest,
+    wait: WaitPlan,
+    claim: Option<&mut JobClaim>,
+) -> Result<Hold, Stop> {
+    // A job that holds the lock may itself be waiting for this process.
+    let nested = OuterHolds::from_env().wait_limit(request, &client.locks, &client.backend)?;
+    let wait = nested.map_or(wait, |nested| wait.at_most(nested.wait));
+    // The backend keeps the limit too, so one that is still silent at this deadline counts as hung. On a busy machine,
+    // the kernel is slow to list its locks. A local backend can have the time that closing a connection would take.
+    let deadline = wait.overrun(if client.capabilities.local { 3 } else { 1 });
+    let acquire = Acquire { client, request, deadline };
+    let mut holders = None;
+    let announce = async {
+        client.is_contended.set(true);
+        let inspection = acquire.query_holders().await;
+        let backend = client.locks.backend_kind();
+        client.reporter.report(&Event::Waiting { backend, inspection: inspection.as_ref() });
+        holders = inspection.map(|inspection| (inspection, now()));
+    };
+    let report = |error: &Error| client.reporter.report(&Event::Unreachable(&error.clone().into()));
+    let mut acquisition =
+        Acquisition::new(&client.locks, wait.retries_end(), wait.limit.is_some(), request.only_waits_until_free);
+    let acquired = acquisition.run(async |limit| acquire.attempt(limit).await, claim, announce, report);
+    client.report_warnings();
+    let answer = interruptible(client.main_loop, client.main_loop.within(deadline, acquired)).await?;
+    client.report_warnings();
+    let silence = || format!("the {} backend did not answer before the timeout", client.locks.backend_kind());
+    if let Some(hold) = answer.unwrap_or_else(|| acquisition.timed_out(Error::unavailable(silence())))? {
+        return Ok(hold);
+    }
+    let holders = acquire.current_holders(holders, wait.end()).await.map(Box::new);
+    if let Some(nested) = nested {
+        client.reporter.warn(nested.warning);
+    }
+    let waited = wait.limit.map_or(Duration::ZERO, |_| now().since(wait.start));
+    Err(Stop::NotAcquired { waited, holders, ending: wait.conflict })
+}
+
+struct Acquire<'a> {
+    client: &'a Client<'a>,
+    request: &'a LockRequest,
+    deadline: Time,
+}
+
+impl Acquire<'_> {
+    async fn attempt(&self, limit: Duration) -> Result<Option<Hold>, Error> {
+        let Self { client, request, .. } = self;
+        if request.only_waits_until_free
+            && client.capabilities.inspect
+            && let [name] = &request.names[..]
+        {
+            match client.inspect(name, request.primitive).await {
+                Ok(found) if conflicts_with_holders(request.primitive, &found.holders) => return Ok(None),
+                Ok(_) => return Ok(Some(Hold::Nothing)),
+                Err(error) if hides_holders(&error, client.capabilities.local) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        match request.acquire(&client.locks, limit).await {
+            // One lock was lost during the wait for another, and all have been released. So the wait starts over.
+            Err(error) if error.kind() == ErrorKind::Lost && request.is_all && !limit.is_zero() => Ok(None),
+            result => result,
+        }
+    }
+
+    /// Returns the holders of the first lock that is held, for a message.
+    async fn query_holders(&self) -> Option<Inspection> {
+        let Self { client, request, .. } = self;
+        let query = async {
+            for name in &request.names {
+                // The attempt itself reports an unreachable backend.
+                let Ok(mut inspection) = client.inspect(name, request.primitive).await else { continue };
+                inspection.holders = holders_of_lock(request.primitive, inspection.holders);
+                if !request.is_all || !inspection.holders.is_empty() {
+                    return Some(inspection);
+                }
+            }
+            None
+        };
+        // A local query only uses the processor, so a busy machine must not cut it short.
+        let patience = if client.capabilities.local { MAX_HOLDERS_AGE } else { INSPECT_TIMEOUT };
+        let deadline = client.allow_for_distance(now().after(patience)).min(self.deadline);
+        if client.reporter.shows_holders() { client.main_loop.within(deadline, query).await? } else { None }
+    }
+
+    /// Returns the holders at the end of the wait, which may differ from those at its start.
+    async fn current_holders(&self, at_start: Option<(Inspection, Time)>, end: Time) -> Option<Inspection> {
+        match at_start {
+            // The first query has outlasted the wait, and a second one would end too late.
+            Some((holders, seen)) if seen >= end => Some(holders),
+            earlier => self.query_holders().await.or_else(|| {
+                earlier.filter(|(_, seen)| now().since(*seen) <= MAX_HOLDERS_AGE).map(|(holders, _)| holders)
+            }),
+        }
+    }
+}
+
+/// Returns whether a query for the holders failed because the backend can't show them, or not to this user.
+fn hides_holders(error: &Error, is_local: bool) -> bool {
+    let io_error = std::error::Error::source(error).and_then(|source| source.downcast_ref::<io::Error>());
+    match error.kind() {
+        ErrorKind::Unsupported => true,
+        // A server's refusal has no kind of its own. Other errors of this kind, such as a wrong password, fail the
+        // acquire too.
+        ErrorKind::Misconfigured => {
+            !is_local || io_error.is_some_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wait_takes_the_lock_only_if_the_holders_are_hidden() {
+        let file_error = |kind| Error::misconfigured("can't open").with_source(io::Error::from(kind));
+        for (error, is_hidden) in [
+            (Error::unsupported("no such view"), true),
+            (file_error(io::ErrorKind::PermissionDenied), true),
+            (file_error(io::ErrorKind::IsADirectory), false),
+            (Error::unavailable("bad disk").retryable(false), false),
+            (Error::new(ErrorKind::Internal, "invalid response"), false),
+        ] {
+            assert_eq!(hides_holders(&error, true), is_hidden, "{error}");
+        }
+    }
+}
