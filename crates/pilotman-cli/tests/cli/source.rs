@@ -1,4 +1,4 @@
-//! Checks that the command asks a backend what it can do, instead of knowing backends by name.
+//! Checks the command's source: it asks a backend what it can do instead of knowing it by name, and keeps its layers.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -33,4 +33,19 @@ fn command_names_no_backend() {
         found.extend(code.filter(names_backend).map(|line| format!("{}: {}", path.display(), line.trim())));
     }
     assert!(found.is_empty(), "use Capabilities, Holder or Backend::identity instead: {found:#?}");
+}
+
+#[test]
+fn modules_use_only_those_below_them() {
+    const LAYERS: [&str; 10] =
+        ["main", "commands", "supervision", "backend", "output", "args", "platform", "panics", "exit", "text"];
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    for path in rust_files(&source) {
+        let module = path.strip_prefix(&source).unwrap().with_extension("");
+        let level = LAYERS.iter().position(|layer| module.starts_with(layer)).expect("each module is in a layer");
+        let text = fs::read_to_string(&path).unwrap();
+        for above in &LAYERS[..level] {
+            assert!(!text.contains(&format!("crate::{above}")), "{} uses {above}", path.display());
+        }
+    }
 }
