@@ -33,10 +33,12 @@ pub(crate) async fn acquire(
     // A job that holds the lock may itself be waiting for this process.
     let nested = OuterHolds::from_env().wait_limit(request, &client.locks, &client.backend)?;
     let wait = nested.map_or(wait, |nested| wait.at_most(nested.wait));
+
     // The backend keeps the limit too, so one that is still silent at this deadline counts as hung. On a busy machine,
     // the kernel is slow to list its locks. A local backend can have the time that closing a connection would take.
     let deadline = wait.overrun(if client.capabilities.local { 3 } else { 1 });
     let acquire = Acquire { client, request, deadline };
+
     let mut holders = None;
     let announce = async {
         client.is_contended.set(true);
@@ -49,6 +51,7 @@ pub(crate) async fn acquire(
     let mut acquisition =
         Acquisition::new(&client.locks, wait.retries_end(), wait.limit.is_some(), request.only_waits_until_free);
     let acquired = acquisition.run(async |limit| acquire.attempt(limit).await, claim, announce, report);
+
     client.report_warnings();
     let answer = interruptible(client.main_loop, client.main_loop.within(deadline, acquired)).await?;
     client.report_warnings();
@@ -56,6 +59,7 @@ pub(crate) async fn acquire(
     if let Some(hold) = answer.unwrap_or_else(|| acquisition.timed_out(Error::unavailable(silence())))? {
         return Ok(hold);
     }
+
     let holders = acquire.current_holders(holders, wait.end()).await.map(Box::new);
     if let Some(nested) = nested {
         client.reporter.warn(nested.warning);

@@ -89,12 +89,14 @@ impl<'a> Client<'a> {
             let message = "timed out opening the backend; check that its password and certificate files can be read";
             opened.ok_or_else(|| Failure::new(Code::Unavailable, message))??.map_err(platform::advise_on_secret)?
         };
+
         let mut options = locks.default_options();
         options.retry_unreachable = wait.retries_unreachable;
         options.will_wait = wait.limit.is_some();
         options.wait_limit = wait.limit;
         let locks = locks.with_options(options);
         let locks = Locks::from(if kind.physical { locks.with_physical_names() } else { locks });
+
         reporter.explain(|| format!("backend: {}", backend.shown()));
         let capabilities = locks.capabilities();
         Ok(Self {

@@ -74,6 +74,7 @@ impl Hold {
                 self.0.unpark();
             }
         }
+
         let handles: Vec<_> = self.guards().iter().map(Guard::held).collect();
         move || {
             let waker = Waker::from(Arc::new(Unpark(thread::current())));

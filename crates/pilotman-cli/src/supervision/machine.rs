@@ -57,6 +57,7 @@ pub(super) async fn run(
         Ok(prepared) => prepared,
         Err(stop) => return stop.conclude(reporter),
     };
+
     let mut retries = LoopRetries::default();
     let mut has_led = false;
     loop {
@@ -66,6 +67,7 @@ pub(super) async fn run(
             retries.note_success();
         }
         has_led |= result.is_ok();
+
         let pause = match &result {
             _ if !plan.restarts => None,
             Ok(outcome) if outcome.was_asked_to_end || outcome.wrapper_died => None,
@@ -81,8 +83,10 @@ pub(super) async fn run(
             }
             Err(_) => None,
         };
+
         let result = round.release(result, pause.is_none()).await;
         let Some(pause) = pause else { return result };
+
         let pause = LoopRetries::with_jitter(pause, SystemRandom::new().next());
         match &result {
             Ok(ending) => reporter.report(&Event::Restarting { ending: *ending, pause }),
@@ -114,9 +118,11 @@ impl<'a> Setup<'a> {
         let args = &plan.args;
         plan.check()?;
         let tick = Tick::choose(args)?;
+
         let name = args.command.first().map(|program| program.as_os_str()).unwrap_or_default();
         let labels = args.label_options.labels(&args.command).map_err(|error| Failure::usage(error.to_string()))?;
         let backend = Backend::choose_for_job(backend, name, labels)?;
+
         let mut slips = backend.slips(plan.request.names.iter().map(String::as_str));
         slips.extend(crate::backend::tick_warning(args.tick.as_deref(), args.once_per));
         slips.extend(args.schedule.as_ref().and_then(Schedule::warning));
@@ -126,14 +132,17 @@ impl<'a> Setup<'a> {
         for warning in backend.warning().iter().chain(&slips) {
             reporter.warn(warning);
         }
+
         nested::check_size(&plan.request)?;
         let file = program::resolve(name).map_err(|failure| plan.explain_missing_program(failure))?;
         main_loop.host.track_descendants(|warning| reporter.warn(warning));
+
         let wait = plan.wait(now(), tick.as_ref());
         let client = Client::open(main_loop, reporter, backend, args.kind, wait).await?;
         if plan.leader_value.is_some() || args.has_record() {
             client.check_records()?;
         }
+
         let limits = Limits::new(plan, &client)?;
         client.warn_if_process_local();
         let job = record::job(plan, tick.as_ref(), &client.locks, main_loop.host.pid())?;
@@ -226,6 +235,7 @@ impl<'a> Round<'a> {
                 Err(Stop::Failed(failure)) => failure,
                 result => return result,
             };
+
             let Some((claim, error)) = self.claim.as_mut().zip(failure.cause.clone()) else {
                 return Err(failure.into());
             };
@@ -234,6 +244,7 @@ impl<'a> Round<'a> {
             let Some(pause) = pause.filter(|pause| now().after(*pause) < self.wait.end()) else {
                 return Err(failure.into());
             };
+
             if !pause.is_zero() && !std::mem::replace(&mut has_warned, true) {
                 reporter.warn(&format!("trying again: {}", failure.message));
             }
@@ -328,7 +339,8 @@ impl<'a> Round<'a> {
         let written = match interruptible(main_loop, main_loop.within(deadline, write.as_mut())).await {
             Ok(written) => written.ok_or_else(|| not_started(Code::Unavailable, "timed out recording its start"))??,
             Err(stop) => {
-                // Only a term that is known can be withdrawn.
+                // The server may still publish the term, and only a term that is known can be withdrawn. So wait
+                // briefly for the answer.
                 if plan.leader_value.is_some()
                     && let Some(Ok(Ok(record))) = self.cleanup.step(write).await
                 {
@@ -353,20 +365,25 @@ impl<'a> Round<'a> {
         let owner = self.hold.list(Guard::owner_id);
         client.reporter.report(&Event::Acquired { backend, waited, token, owner: &owner });
         client.reporter.flush_briefly();
+
         let own_variables = plan.args.variables.iter().map(|(name, value)| (name.as_str(), Some(value.clone())));
         let mut variables: Vec<_> = own_variables.collect();
         variables.append(&mut variables::for_job(client, &self.hold, self.setup.tick.clone(), held_variable));
-        // This process may have been stopped, or recording the start may have been slow.
+
+        // Check as late as possible. If this process was stopped, or recording the start was slow, the hold may be
+        // over, and the command would start beside the next holder.
         if let Some(reason) = self.hold.loss().or((now() >= limit_end).then_some(LossReason::HoldLimit)) {
             let failure = not_started(Code::Lost, &reason.to_string());
             return Err(Failure { cause: Some(Error::lost(reason)), ..failure });
         }
+
         let command = &plan.args.command;
         let may_restart = plan.restarts;
         let inherited = if plan.args.close { &[] } else { self.hold.guards() };
         let launch = Launch { file, command, variables: &variables, inherited, deadline: limit_end, may_restart };
         let job = ProcessTree::start(&client.main_loop.host, &launch)
             .map_err(|error| program::start_failure(&command[0], error))?;
+
         self.has_started = true;
         self.cleanup.restart();
         Ok(job)
@@ -399,6 +416,7 @@ impl<'a> Round<'a> {
             // The option has had no effect, so the usual rule for the end of a run applies.
             return Ok(());
         }
+
         if let Some(reason) = self.hold.loss() {
             outcome.lost = self.was_held_at_exit == Some(false);
             self.report_late_loss(&reason, outcome.lost);

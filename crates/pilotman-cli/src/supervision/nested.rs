@@ -112,6 +112,7 @@ impl OuterHolds {
                 _ => *held,
             };
             let outer = Self(self.0.iter().map(normalize).collect());
+
             for (name, primitive) in request.locks() {
                 let all = hashes.of_lock(name, primitive)?;
                 let primitive =
@@ -155,6 +156,7 @@ impl OuterHolds {
             let held = |lock| OuterHold { guardian, kind: letter(primitive), lock, namespace, has_ended: false };
             self.0.extend(hashes.of_lock(name, primitive)?.into_iter().map(held));
         }
+
         let entry = |OuterHold { guardian, kind, lock, namespace, .. }| match namespace {
             Some(namespace) => format!("{guardian}:{kind}:{lock:016x}:{namespace:016x}"),
             None => format!("{guardian}:{kind}:{lock:016x}"),

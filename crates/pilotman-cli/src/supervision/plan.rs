@@ -93,7 +93,8 @@ impl Plan {
         let Run { wait_options, skip_if_held, .. } = self.args;
         // A winner records its start after its grant. Without a wait, a loser would report a miss in between.
         let awaits_start = skip_if_held && tick.is_some();
-        // The claim limits that wait, from the refusal on. During an outage, only the period keeps ticks from piling up.
+        // The claim limits that wait, from the refusal on. During an outage, only the period keeps ticks from piling
+        // up.
         let period = tick.filter(|_| !skip_if_held || wait_options.retry_unreachable).and_then(|tick| tick.wait);
         let wait = wait_options.wait.or(period).or(awaits_start.then_some(Duration::MAX));
         let no_wait = wait_options.no_wait && !awaits_start;

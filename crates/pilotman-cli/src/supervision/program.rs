@@ -27,6 +27,7 @@ fn find(program: &OsStr, path: &OsStr) -> Result<PathBuf, Failure> {
     if program.is_empty() {
         return Err(Failure::new(Code::NotFound, "the command is empty"));
     }
+
     let places: Vec<PathBuf> = if program.to_string_lossy().contains(std::path::is_separator) {
         vec![program.into()]
     } else {
@@ -36,6 +37,7 @@ fn find(program: &OsStr, path: &OsStr) -> Result<PathBuf, Failure> {
             .map(|directory| Path::new(".").join(directory).join(program))
             .collect()
     };
+
     let mut refusal = None;
     for file in places.into_iter().flat_map(platform::executable_names) {
         let check = match file.metadata() {

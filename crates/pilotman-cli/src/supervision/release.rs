@@ -124,6 +124,7 @@ impl<'a> Cleanup<'a> {
             None if is_held => hold.remaining().max(),
             _ => self.client.lease(self.request.lease),
         };
+
         let mut release = pin!(hold.release());
         let answer = match self.patient_step(release.as_mut()).await {
             Some(_) if !is_held && self.request.names.len() > 1 => {
@@ -139,6 +140,7 @@ impl<'a> Cleanup<'a> {
             }
             answer => answer,
         };
+
         self.has_release_failed = !matches!(answer, Some(Ok(_)));
         if is_held && matches!(answer, Some(Ok(_))) && !capabilities.slow_close {
             // Only the slower nodes of a quorum are left, and a hung one must not delay the exit.

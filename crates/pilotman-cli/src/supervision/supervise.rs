@@ -115,14 +115,16 @@ impl<'a> Supervisor<'a> {
         let main_loop = self.main_loop;
         loop {
             if let Some(ending) = self.job.ending()? {
-                // A signal for all processes may have ended the command before this process has read it.
+                // A signal for all processes may have ended the command before this process has read it. Left unread,
+                // it would make the end look voluntary, and the command's leftovers could outlive the lock.
                 main_loop.collect_notices()?;
                 self.forward_notices()?;
                 if !self.awaits_leftovers(ending) {
                     return self.finish(ending);
                 }
             }
-            // The hold comes first: a suspended job must not continue without its lock.
+            // The hold comes first. The lock may have been lost while the job was suspended, and a forwarded `CONT`
+            // would let the job go on before that is noticed.
             let next_check = self.check_hold()?;
             self.forward_notices()?;
             let next_check = next_check.min(self.signal_leftovers()?).min(self.job.tend()?);
@@ -228,7 +230,7 @@ impl<'a> Supervisor<'a> {
         while let Some(action) = self.rules.watchdog.step(&self.snapshot) {
             match action {
                 Action::Notify(reason) => {
-                    // The cause may be the job itself, and so end with the signal.
+                    // Ask before signalling. The cause may be the job itself, and would be gone once that has ended.
                     let cause = self.hold.loss_cause();
                     self.progress.lost = true;
                     match self.rules.on_lost {

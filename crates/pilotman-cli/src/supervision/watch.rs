@@ -82,6 +82,7 @@ impl HoldWatch for OwnHold<'_> {
         if matches!(self.watch, LossWatch::NotYet) && now() >= self.watch_start {
             self.watch = self.start_watch();
         }
+
         let mut lost = match &self.watch {
             LossWatch::Thread(loss) => loss.try_recv().ok().and_then(Result::ok),
             LossWatch::NotYet | LossWatch::Poll => None,
@@ -92,6 +93,7 @@ impl HoldWatch for OwnHold<'_> {
             remaining = self.hold.remaining().min();
             lost = lost.or_else(|| self.hold.loss());
         }
+
         let next = match self.watch {
             LossWatch::NotYet if capabilities.loss => self.watch_start,
             LossWatch::Poll => now().after(CHECK_INTERVAL),

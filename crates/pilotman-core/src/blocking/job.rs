@@ -122,6 +122,7 @@ impl Job {
         let done = work(guard.held(), watchdog.token.clone()).into_result();
         let overran = watchdog.has_timed_out();
         drop(watchdog);
+
         let outcome = match done {
             Ok(done) if overran => JobOutcome::Overran(Some(done)),
             Ok(done) => JobOutcome::Ran(done),

@@ -476,6 +476,7 @@ impl Job {
             };
             either(pin!(guard.lost()), pin!(limited)).await
         };
+
         let outcome = match ended {
             Either::First(reason) => JobOutcome::Failed(Error::lost(reason).into()),
             Either::Second(Some(Ok(done))) => JobOutcome::Ran(done),

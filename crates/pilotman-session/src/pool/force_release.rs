@@ -37,6 +37,7 @@ impl<D: Driver> Sessions<D> {
         let environment = &self.0.environment;
         let deadline = environment.now().after(KILL_TIMEOUT);
         loop {
+            // Read the clock first. Otherwise a slow answer from before the deadline could count as the last check.
             let is_last_check = environment.now() >= deadline;
             let check = self.visit(find_holder.clone());
             let Some(holder) = check.await.map_err(Error::may_have_taken_effect)? else { return Ok(()) };

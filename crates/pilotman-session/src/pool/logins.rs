@@ -63,12 +63,14 @@ impl<D: Driver> Pool<D> {
             if pool.is_full() {
                 return Err(pool.full_error());
             }
+
             // The next caller can't use this session if each hold needs its own. The first login runs alone, so that a
             // server that is down or refuses it gets one request. So do the logins at a server that has been full.
             let was_full = pool.registry.shortage.lasts_at(pool.environment.now());
             if !pool.driver.shares_sessions() && pool.has_open_session() && !was_full {
                 permit.admit_next();
             }
+
             match catch_connect_panic(async { pool.driver.connect_unless_queued(pool.queue_timer()).await }).await {
                 Ok(session) => pool.add(session).map(|()| None),
                 Err(error) => {
@@ -80,6 +82,7 @@ impl<D: Driver> Pool<D> {
                 }
             }
         });
+
         let opened = tokio::select! {
             biased;
             opened = task => opened,
@@ -206,11 +209,14 @@ impl<D: Driver> Pool<D> {
         let drop_guard = SessionDropGuard::new(handle.clone(), registry, environment, self.options.heartbeat);
         let task = Task::new(session, commands, drop_guard, self.options.idle);
         let callers = handle.callers.clone();
+
         self.registry.handles().push(handle);
         self.registry.shortage.note_login(self.open_count());
         // The task ends with its session, so its join handle is not needed.
         drop(self.spawn(callers.serve(Box::pin(task.run()))));
-        // If `close` ran after the check in `open`, it missed this session.
+
+        // A `close` during the login has missed this session. Check only after listing it: in the other order, `close`
+        // could come between the two steps, and the session would stay open.
         if self.closed.load(Ordering::Acquire) {
             self.end_all();
             return Err(self.closed_error());

@@ -26,8 +26,8 @@ pub(crate) type WaiterId = u64;
 enum Role {
     /// Only waits that have just begun. Most of those end soon, and shouldn't have to displace a standby first.
     New,
-    /// The waiter with the shortest stay, so that a wait of some seconds gets ahead of the standbys. A stay of more than
-    /// `safe_stay` is cut short for a shorter one.
+    /// The waiter with the shortest stay, so that a wait of some seconds gets ahead of the standbys. A stay of more
+    /// than `safe_stay` is cut short for a shorter one.
     Shortest { safe_stay: Duration },
     /// All waiters in turn, each for its whole stay. This place alone ensures that nobody starves.
     Rotating,
@@ -142,7 +142,8 @@ impl Places {
             }
         }
 
-        // Tell them only now. A waiter that has lost one place and got another stays in the server's queue.
+        // Tell them only now. A waiter may have lost one place and got another. If it heard of the loss in between, it
+        // could leave the server's queue for nothing.
         for id in changed {
             self.waiters[&id].has_place.send_replace(self.occupants.contains(&Some(id)));
         }

@@ -80,6 +80,7 @@ impl<S: Session> Registry<S> {
     /// Completes when these attempts have been abandoned, or their sessions have ended.
     pub(crate) async fn until_gone(&self, ids: &[AttemptId]) {
         loop {
+            // Subscribe before the check. Otherwise an attempt that ends between the two would wake nobody.
             let freed = self.freed.notified();
             if ids.iter().all(|id| !self.attempts().contains_key(id)) {
                 return;
@@ -123,7 +124,8 @@ impl<S: Session> SessionDropGuard<S> {
     }
 
     /// Stops a broken session from accepting commands, and reports its locks as unsettled: the server's end may outlive
-    /// this one. Call it before any caller learns of the failure. Returns the engine's ids for those locks.
+    /// this one. Call it before any caller learns of the failure. Otherwise that caller could retry on another session,
+    /// be refused by this one's lock, and take it for a rival's. Returns the engine's ids for those locks.
     pub(crate) fn mark_broken(&self) -> &[(Name, AttemptId)] {
         self.unsettled.get_or_init(|| {
             let Some(registry) = self.registry.upgrade() else { return Vec::new() };

@@ -164,6 +164,7 @@ impl<D: Driver> Pool<D> {
         let patience = SHARE_SESSION_AFTER.min(timeout / 4);
         let began = self.environment.now();
         let waited = || self.environment.now().since(began);
+
         loop {
             let freed = self.registry.freed.notified();
             match self.session_for(Need::Visit { is_patient: waited() < patience }, None, &[]).await? {
@@ -171,6 +172,7 @@ impl<D: Driver> Pool<D> {
                 Offer::Shared(handle) => return Ok((handle, false)),
                 Offer::Later | Offer::Full => {}
             }
+
             if waited() >= VISIT_SESSION_TIMEOUT.max(timeout) {
                 return Err(self.full_error());
             }

@@ -155,6 +155,7 @@ impl<S: Session> State<S> {
         if self.is_over {
             return None;
         }
+
         let activity = match self.reserved {
             Some(Purpose::Wait) => Activity::Waiting,
             Some(Purpose::Visit) => Activity::Visited,
@@ -164,6 +165,7 @@ impl<S: Session> State<S> {
             None if self.is_idle() => Activity::Idle,
             None => Activity::Shared,
         };
+
         Some(SessionSnapshot {
             activity,
             has_holds: self.has_holds(),

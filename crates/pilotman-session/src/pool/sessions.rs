@@ -220,7 +220,8 @@ impl<D: Driver> Sessions<D> {
             if excludes(&held, attempt.spec.target.primitive) || (attempt.waits && !held.is_empty()) {
                 return Ok(None);
             }
-            // Another thread may have released that hold since the offer.
+            // Another thread may have released a hold between the offer and that check. Its session suits now, so the
+            // old offer would report a full pool that has room.
             if self.0.open_session_for(request, tried).is_some() {
                 continue;
             }
@@ -282,10 +283,12 @@ impl<D: Driver> Sessions<D> {
         let reply =
             self.send_attempt(handle, attempt, |reply| handle.offer((id, request), shares_sessions, reply)).await;
         drop_guard.disarm();
+
         if matches!(reply, Some(Ok(Attempted::Granted(_)))) {
             self.0.note_round_trip(begun);
             return reply;
         }
+
         self.0.registry.attempts().remove(&id);
         match (&reply, self.events_of(attempt)) {
             (_, None) => {}
@@ -355,6 +358,7 @@ impl<D: Driver> Sessions<D> {
                     .map(|handle| (answer, handle.callers.join())),
             );
         }
+
         for (attempt, answer) in attempts.iter().zip(answers) {
             if let Some((answer, _caller)) = answer {
                 // A session that breaks instead of replying reports its locks as unsettled.
@@ -362,6 +366,7 @@ impl<D: Driver> Sessions<D> {
             }
             self.0.registry.attempts().remove(&attempt.id);
         }
+
         self.0.registry.freed.notify_waiters();
         attempts.iter().map(|_| Ok(())).collect()
     }
@@ -390,6 +395,7 @@ impl<D: Driver> Sessions<D> {
                 None => handles.push((handle.clone(), vec![position])),
             }
         }
+
         let mut pending = Vec::new();
         for (handle, positions) in handles {
             let ids = positions.iter().map(|position| holds[*position].attempt.id).collect();
@@ -397,6 +403,7 @@ impl<D: Driver> Sessions<D> {
             handle.send(Command::Release { ids, reply });
             pending.push((positions, answer, handle.callers.join()));
         }
+
         let mut received = Vec::new();
         let all = async {
             for (_, answer, _) in &mut pending {
@@ -405,6 +412,7 @@ impl<D: Driver> Sessions<D> {
             Ok(())
         };
         let timeout = Budget::current().request(all).await.err();
+
         let mut received = received.into_iter();
         let mut results: Vec<_> = holds.iter().map(|_| Ok(Released::Gone(LossReason::SessionEnded))).collect();
         for (positions, mut answer, _) in pending {
@@ -418,8 +426,10 @@ impl<D: Driver> Sessions<D> {
                 results[position] = released;
             }
         }
+
         let mut attempts = self.0.registry.attempts();
-        // A session that hasn't answered may still have the lock when it breaks.
+        // A session that hasn't answered may still have the lock when it breaks. Its attempts stay registered, so that
+        // `mark_broken` can report them as unsettled.
         for (hold, _) in holds.iter().zip(&results).filter(|(_, result)| result.is_ok()) {
             attempts.remove(&hold.attempt.id);
         }

@@ -68,7 +68,7 @@ impl<'a, D: Driver> Ticket<'a, D> {
             let _ = self.has_place.wait_for(|has_place| !has_place).await;
             let next_displacement = self.pool.next_displacement.lock().await;
             Sleep::until(clock.clone(), *next_displacement).await;
-            // The waiter may have got another place meanwhile.
+            // The waiter may have got another place meanwhile. Leaving would then cost its position for nothing.
             if !*self.has_place.borrow() {
                 return next_displacement;
             }

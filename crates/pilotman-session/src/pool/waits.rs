@@ -46,6 +46,7 @@ impl<D: Driver> Sessions<D> {
         let failed_connects = self.0.connect_gate.failure_count();
         let dropped = self.0.dropped_on_lock(request);
         let mut tried = self.try_on_any_session(attempt, request).await;
+
         // One of our own dropped attempts may hold the lock. Wait locally until it is abandoned. Keep polling, though:
         // the holder may be another client, while the dropped attempt is stuck on an unresponsive session.
         let clock = &self.0.environment.get()?.clock;
@@ -60,6 +61,7 @@ impl<D: Driver> Sessions<D> {
             };
             tried = self.try_on_any_session(attempt, request).await;
         }
+
         tried.or_else(|error| {
             // Ignore the error and go on to wait, unless connecting just failed and no open session can run the wait.
             let has_connect_failed = self.0.connect_gate.failure_count() > failed_connects;
@@ -72,7 +74,8 @@ impl<D: Driver> Sessions<D> {
         })
     }
 
-    /// Makes an attempt, on a new session if no open one suits. Returns `None` if the lock is taken or the pool is full.
+    /// Makes an attempt, on a new session if no open one suits. Returns `None` if the lock is taken or the pool is
+    /// full.
     async fn try_on_any_session(&self, attempt: &Attempt, request: &RequestOf<D>) -> Result<Option<Grant>> {
         match self.try_acquire(attempt, request).await {
             Ok(Outcome::Granted(grant)) => Ok(Some(grant)),
@@ -208,7 +211,8 @@ impl<D: Driver> Sessions<D> {
     }
 
     /// Frees the session that has won a lock: releases the lock, and takes it again on a shared session. That is safe,
-    /// because no guard exists yet. Returns `None` if the caller must wait again, as when a rival was next in the queue.
+    /// because no guard exists yet. Returns `None` if the caller must wait again, as when a rival was next in the
+    /// queue.
     async fn move_grant(
         &self,
         winner: HandleOf<D>,
@@ -217,8 +221,8 @@ impl<D: Driver> Sessions<D> {
     ) -> Result<Option<Grant>> {
         self.abandon(slice::from_ref(attempt)).await;
         let shared = self.0.open_session_for(request, slice::from_ref(&winner)).unwrap_or(winner);
-        // To the engine, this is still the request that was granted. If the released grant has kept out another call of
-        // this process, that call thus doesn't take it for a rival's.
+        // The released grant may have kept out another call of this process. To the engine, this is still the request
+        // that was granted, so that call doesn't take the grant for a rival's.
         match self.try_announced(&shared, attempt, request).await {
             Some(Ok(Attempted::Granted(granted))) => Ok(Some(self.grant(&shared, granted))),
             Some(Err(error)) if !is_session_failure(&error, &shared) => Err(error),

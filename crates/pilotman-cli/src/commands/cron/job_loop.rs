@@ -28,8 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The runner must hear of a renewal before the grace period begins, which can be a sixth of the lease later.
 const REPORTS_PER_LEASE: u32 = 20;
 
-/// Returns when the daemon stops, or the job is removed. Fails only for a wrong configuration at the first request, such
-/// as a wrong password, unless `outlasts` selects that error.
+/// Returns when the daemon stops, or the job is removed. Fails only for a wrong configuration at the first request,
+/// such as a wrong password, unless `outlasts` selects that error.
 pub(super) async fn run(
     daemon: &Daemon<'_>,
     job: Rc<PreparedJob>,
@@ -117,7 +117,8 @@ impl JobLoop<'_> {
         let (status, end) = self.record_end_and_release(run, hold, status, duration).await;
         self.report(&Event::Cron(CronEvent::Ended { tick, status, duration }));
 
-        // A reload decides which of the due times that the run has outlasted still count.
+        // A reload during the run decides which of the due times that it has outlasted still count. If `conclude` came
+        // first, it would count those of a replaced or removed schedule as missed.
         self.follow_change()?;
         self.scheduler.conclude(end);
         Ok(())
@@ -135,6 +136,7 @@ impl JobLoop<'_> {
         if let Some(reason) = hold.loss() {
             return Err(Failure::new(Code::Lost, format!("the command was not started: {reason}")));
         }
+
         let assignment = Assignment {
             name: self.name().to_owned(),
             verbosity: client.reporter.verbosity(),
@@ -142,6 +144,7 @@ impl JobLoop<'_> {
             limits: self.job.limits,
             acquired,
         };
+
         let failed = |error| Failure::system("can't start the command", error);
         let (reports, runners_end) = ReportSender::open(&assignment, &HoldReport::of(hold, client)).map_err(failed)?;
         let mut command = runner::command(&self.job.shell, &self.job.line().command).map_err(failed)?;
@@ -153,6 +156,7 @@ impl JobLoop<'_> {
                 None => command.env_remove(name),
             };
         }
+
         let runner = runners.start(command, hold.guards().first().and_then(Guard::descriptor)).map_err(failed)?;
         Ok((runner, reports))
     }
@@ -161,7 +165,8 @@ impl JobLoop<'_> {
     async fn accompany(&self, runner: Runner, reports: ReportSender, hold: &mut Hold, acquired: Time) -> u32 {
         let ended = async {
             let status = runner.status().await;
-            // If the wrapper was killed, the guardian is still killing the job.
+            // If the wrapper was killed, the guardian is still killing the job. A release now would let the next run
+            // start beside it.
             while !reports.is_closed() {
                 sleep(POLL_INTERVAL).await;
             }

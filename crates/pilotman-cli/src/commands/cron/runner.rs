@@ -87,6 +87,7 @@ async fn supervise(
     let shell = command.first().ok_or_else(not_from_cron)?;
     let file = program::resolve(shell)?;
     main_loop.host.track_descendants(|warning| reporter.warn(warning));
+
     if let Some(reason) = hold.loss() {
         return Err(Failure::new(Code::Lost, format!("the command was not started: {reason}")));
     }
@@ -94,6 +95,7 @@ async fn supervise(
     let variables = &[(LINE_VARIABLE, None)];
     let launch = Launch { file: &file, command, variables, inherited: &[], deadline, may_restart: false };
     let job = ProcessTree::start(&main_loop.host, &launch).map_err(|error| program::start_failure(shell, error))?;
+
     let watchdog = Watchdog::new(on_lost, grace, at_most).with_url_limit_after(url_limit.map(|_| Duration::ZERO));
     let rules = Rules { watchdog, on_lost, grace, allows_daemons: true, acquired };
     let outcome = Supervisor::new(main_loop, reporter, job, &mut hold, rules).run().await?;

@@ -29,7 +29,7 @@ struct Slot {
     interruption: Option<oneshot::Sender<()>>,
 }
 
-/// What a loop has to catch up with.
+/// What reloads have done to a job since its loop last asked.
 pub(super) enum Change {
     Replaced {
         job: Rc<PreparedJob>,

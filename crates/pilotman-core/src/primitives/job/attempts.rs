@@ -39,7 +39,7 @@ impl Job {
     }
 
     fn has_backed_off(&self, run: &LastRun) -> bool {
-        // A loop sleeps for the whole pause by its own clock. The server's clock may show less of it.
+        // A scheduler sleeps for the whole pause by its own clock. The server's clock may show less of it.
         !self.in_scheduler || run.since_end() >= backoff(run.attempts) / 2
     }
 }

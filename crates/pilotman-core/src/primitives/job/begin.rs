@@ -73,6 +73,7 @@ impl Job {
         if !self.skip_if_held && self.tick.is_none() {
             return queue().await;
         }
+
         loop {
             match lock.attempt_in_turn().await {
                 // The scheduler goes on waiting with its next due time.
@@ -88,6 +89,7 @@ impl Job {
             }
             Sleep::new(self.mutex.engine().clock.clone(), QUARANTINE_POLL_INTERVAL).await;
         }
+
         claim.wait(Time::NEVER, ready(()), queue).await
     }
 

@@ -291,6 +291,7 @@ impl JobClaim {
         if !self.job.has_record() {
             return guard.ensure_held().map(|()| StartOutcome::Started(run));
         }
+
         let records = Records::new(&self.job.mutex, RecordKind::Job)?.of_holder();
         let waited = self.waited();
         let record = records.read().await?;
@@ -298,6 +299,7 @@ impl JobClaim {
         if is_in_future && self.job.at_least.is_some() {
             self.warn(FUTURE_RUN_WARNING.into());
         }
+
         let (history, time, attempts) = match record.as_ref().and_then(|record| Some((record, self.own_start(record)?)))
         {
             // A second write with the same token keeps the record's age.
@@ -316,16 +318,20 @@ impl JobClaim {
                 (history, records.engine.clock.now(), attempts)
             }
         };
+
         guard.ensure_held()?;
         let start = Some(Arc::new(Start { job: self.job.clone(), records, history, time, attempts }));
         let run = JobRun { start, warning: self.warning.clone(), ..run };
-        // Remember the start first, because the caller may drop this future.
+        // Remember the start before writing it. If the caller drops this future, the server may still store the start.
+        // Unless `withdraw` knows of it, the others then skip for work that never began.
         self.starts.push(run.clone());
         let written = run.write(State::Running).await;
         if written.as_ref().map_or_else(Error::has_no_effect, |is_written| !is_written) {
             self.starts.pop();
         }
+
         let is_written = written?;
+        // The hold may have ended during the write, and the work would then begin beside the next holder.
         guard.ensure_held()?;
         if !is_written {
             self.retries.give_up();
@@ -359,20 +365,23 @@ impl JobClaim {
             return self.confirm_refusal_of_tick(deadline).await;
         }
 
-        // While this job's start may be on record, the holder may be a machine that skips for it. Then only the record
-        // of a later run counts.
+        // While this job's start may be on record, the holder may be a machine that skips for it. If this job skipped
+        // for that holder in turn, neither would run. So only the record of a later run counts.
         let Some((loss, own)) = self.loss.as_ref().zip(self.starts.last()) else {
-            // A request that arrived late keeps the lock beyond its lapse. Only the record shows that the job has run.
+            // The server may have granted a request after this process gave up on it. That grant looks like another
+            // machine's, but no work runs under it. Only the record shows that the job has run.
             let is_in_doubt = self.job.has_record() && (self.had_unsettled || self.has_unsettled());
             if is_in_doubt && self.read_without_lock().await?.in_the_way.is_none() {
                 return Err(Error::unsettled().with_lock(self.job.mutex.name()));
             }
             return Ok(Refusal::Held);
         };
+
         let is_run = |record: &Record| {
             let History { last, is_withdrawn, .. } = History::of(Some(record));
             !is_withdrawn && self.own_start(record).is_none() && !last.is_some_and(|run| self.is_of_next_interval(&run))
         };
+
         match Records::new(&self.job.mutex, RecordKind::Job)?.read().await? {
             Some(record) if record.version.token > own.token && is_run(&record) => Ok(Refusal::Held),
             _ => Err(loss.clone()),
@@ -395,6 +404,7 @@ impl JobClaim {
             }
             Sleep::until(clock.clone(), deadline.min(clock.now().after(wait::FIRST_PAUSE))).await;
         };
+
         // The holder is to blame only if the job has had time to wait for it.
         Ok(Refusal::Missed(if self.is_late { cause } else { MissCause::LockHeld }))
     }

@@ -56,7 +56,8 @@ impl Job {
         history.due_runs(&now).min_by_key(|run| &run.tick).filter(|oldest| oldest.tick.as_ref() > Some(own))
     }
 
-    /// Returns whether this is a scheduler's attempt, and a later due time has started. One in the future doesn't count.
+    /// Returns whether this is a scheduler's attempt, and a later due time has started. One in the future doesn't
+    /// count.
     pub(super) fn is_overtaken(&self, history: &History) -> bool {
         let Some(schedule) = self.schedule.as_ref().filter(|_| self.in_scheduler) else { return false };
         let Ok((latest, _)) = schedule.due(self.mutex.engine().clock.wall_time()) else { return false };

@@ -92,6 +92,7 @@ impl History {
         let (head, fields) = text.split_once(SEPARATOR).unwrap_or((text, ""));
         let field = |key: &str| fields.split(' ').find_map(|field| field.strip_prefix(key));
         let ago = |offset: &str| Some(age.saturating_add(parse_millis(offset)?));
+
         let (state, owner) = head.split_once(' ').unwrap_or((head, UNKNOWN_OWNER));
         let state = [JobState::Succeeded, JobState::Failed].into_iter().find(|known| known.as_str() == state);
         let last = LastRun {
@@ -100,6 +101,7 @@ impl History {
             attempts: field("attempts=").and_then(|count| count.parse().ok()).unwrap_or(1),
             ..LastRun::new(state.unwrap_or(JobState::Unfinished), owner, age, field("tick=").filter(|it| is_tick(it)))
         };
+
         let earlier_tick = |(field, next): (&str, &str)| {
             let (state, rest) = field.split_once(':')?;
             let (offset, tick) = rest.split_once(':').filter(|(_, tick)| is_tick(tick))?;
@@ -109,6 +111,7 @@ impl History {
             Some(LastRun { attempts, ..LastRun::new(state, UNKNOWN_OWNER, ago(offset)?, Some(tick)) })
         };
         let next_fields = fields.split(' ').skip(1).chain([""]);
+
         let last_success = match last.state {
             JobState::Succeeded if age == Duration::MAX => Some(age),
             JobState::Succeeded => Some(age.saturating_sub(last.duration.unwrap_or_default())),
@@ -119,6 +122,7 @@ impl History {
             let due = field("due=")?.to_owned();
             Some(RecordedSchedule { text, due, keep: parse_millis(field("keep=")?)? })
         };
+
         Self {
             last: Some(last),
             earlier: fields.split(' ').zip(next_fields).filter_map(earlier_tick).collect(),
@@ -182,6 +186,7 @@ impl History {
             previous.filter(|previous| previous.state != JobState::Succeeded).map(|_| "after=failure".into()),
             schedule.map(|it| format!("schedule={} due={} keep={}", escape(&it.text), it.due, millis(it.keep))),
         ];
+
         let mut text = format!("{} {}{SEPARATOR}", run.state.as_str(), run.owner);
         text.extend(own.into_iter().flatten().map(|field| field + " "));
         text.extend(self.earlier_fields(run, schedule, MAX_RUN_BYTES.saturating_sub(text.len())));

@@ -17,8 +17,8 @@ const CONCURRENT_READS: usize = 64;
 const MAX_ROUNDS: usize = 8;
 
 impl Locks {
-    /// Returns the [status](crate::Job::status) of every job that has run with a schedule, a tick or an interval,
-    /// sorted by name. It leaves out retired jobs.
+    /// Returns the [status](crate::Job::status) of the jobs that have run with a schedule, a tick or an interval,
+    /// sorted by name. It leaves out retired jobs, and those whose records have expired or were pruned.
     ///
     /// # Errors
     ///
@@ -44,6 +44,7 @@ impl Locks {
         for mutex in &mutexes {
             mutex.target()?;
         }
+
         let limit = self.read_limit();
         let mut records = HashMap::new();
         if limit.is_some_and(|limit| names.len() > limit * MAX_ROUNDS) {
@@ -54,6 +55,7 @@ impl Locks {
                 Err(error) => tracing::debug!(%error, "can't list the jobs; reading each record instead"),
             }
         }
+
         let status = |mutex: Mutex| {
             let listed = mutex.target().ok().and_then(|target| records.get(&target.name));
             let listed = listed.map(|record| History::of(Some(record))).filter(has_ended);
@@ -118,6 +120,7 @@ impl Locks {
                 return Ok(Some(JobStatus::new(history.name.clone().unwrap_or(shown), history)));
             }
         };
+
         let history = match history {
             Some(history) => history,
             None => match read_history(&self.job_mutex(listed.clone())).await? {
@@ -125,6 +128,7 @@ impl Locks {
                 (None, _) => return Ok(None),
             },
         };
+
         let name = self.writers_name(Some(&listed), &history).unwrap_or(listed);
         Ok(Some(JobStatus::new(name.as_str().to_owned(), history)))
     }
@@ -148,6 +152,7 @@ where
     let mut results: Vec<_> = items.iter().map(|_| None).collect();
     let mut waiting = VecDeque::from_iter(items.into_iter().enumerate());
     let mut running = Vec::new();
+
     poll_fn(|context| {
         let mut at = 0;
         loop {
@@ -156,11 +161,13 @@ where
             {
                 running.push((Box::pin(read(item.clone())), index, item, limit == 1));
             }
+
             let Some((reading, ..)) = running.get_mut(at) else { break };
             let Poll::Ready(result) = reading.as_mut().poll(context) else {
                 at += 1;
                 continue;
             };
+
             let (_, index, item, was_alone) = running.swap_remove(at);
             match result {
                 Ok(value) => results[index] = Some(value),
@@ -174,6 +181,7 @@ where
         if running.is_empty() { Poll::Ready(Ok(())) } else { Poll::Pending }
     })
     .await?;
+
     Ok(results.into_iter().flatten().collect())
 }
 

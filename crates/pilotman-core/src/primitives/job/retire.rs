@@ -18,7 +18,9 @@ impl Job {
         if records.read().await?.is_none() {
             return Ok(false);
         }
+
         let guard = self.mutex.fenced()?.0.attempt_in_turn().await?.ok_or_else(|| self.mutex.timed_out(None))?;
+        // Read again under the lock. A run may have ended since the first read, and the write would erase it.
         let history = History::of(records.read().await?.as_ref());
         let token = guard.token().unwrap_or_default();
         let record = NewRecord {
@@ -26,6 +28,7 @@ impl Job {
             value: history.text_retired(&self.owner()),
             keep: Some(history.schedule.map_or(TICK_LIFETIME, |schedule| schedule.keep)),
         };
+
         guard.ensure_held()?;
         if !records.write(record).await? {
             return Err(newer_record_error(token).with_lock(guard.name()));

@@ -99,9 +99,11 @@ impl StartRetries {
         if !(engine.adapter.has_outages && (is_loss || may_pass)) {
             return None;
         }
+
         if is_loss {
             self.first_loss.get_or_insert(now);
         }
+
         let is_first = !std::mem::replace(&mut self.has_failed, true);
         let has_unanswered = engine.unanswered() > self.unanswered;
         // The jobs that have taken the connections free them when they end.
@@ -111,6 +113,7 @@ impl StartRetries {
             // tells a bad reply from an outage.
             return (is_first && engine.backend.ready_to_read().is_none()).then(|| requested_pause(error));
         }
+
         let first_error = *self.first_error.get_or_insert(now);
         let mut deadline = first_error.after(job.retry_limit(SHORT_OUTAGE, job.is_interrupted()));
         if let Some(loss) = self.first_loss {

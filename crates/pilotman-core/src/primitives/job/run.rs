@@ -95,6 +95,7 @@ impl JobRun {
         // A backfill keeps the schedule. A job that was retired starts afresh.
         let carried = history.schedule.as_ref().filter(|_| !history.is_retired);
         let schedule = job.due.as_ref().map(|due| &due.recorded).or(carried);
+
         let text = |state, duration| {
             let run = LastRun::new(state, &owner, Duration::ZERO, job.tick.as_deref());
             let run = LastRun { duration, exit_status: self.exit_status, attempts: *attempts, ..run };
@@ -107,6 +108,7 @@ impl JobRun {
             State::Failed => text(JobState::Failed, duration),
             State::Withdrawn => history.text_withdrawn(&owner),
         };
+
         let keep = Some(job.record_lifetime(history, schedule));
         Some(NewRecord { version: RecordVersion { token: self.token, revision: state as u32 }, value, keep })
     }

@@ -146,10 +146,12 @@ impl Scheduler {
                 .with_advice("call Job::schedule")
                 .with_lock(job.mutex.name())
         })?;
+
         let clock = job.mutex.engine().clock.clone();
         clock.check().map_err(|error| error.with_lock(job.mutex.name()))?;
         let shutdown = Arc::new(Shutdown::new(shutdown));
         let (due, _) = schedule.around(clock.wall_time())?;
+
         Ok(Self {
             job: Job { in_scheduler: true, shutdown: Some(shutdown.clone()), ..job.clone() },
             schedule,
@@ -251,7 +253,8 @@ impl Scheduler {
         };
 
         // Further due times may have passed during the attempt. Unless the lock is held here, another machine that was
-        // just as slow may be about to start one of those, so they wait for the next attempt.
+        // just as slow may be about to start one of those. A report now could call that one missed, so they wait for
+        // the next attempt.
         self.advance_to(self.clock.wall_time());
         let has_started = matches!(step, Some(SchedulerStep::Run(..)));
         let is_up_to_date = self.current.due == due || has_started;

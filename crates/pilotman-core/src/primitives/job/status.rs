@@ -157,10 +157,12 @@ pub(super) async fn read_history(mutex: &Mutex) -> Result<(Option<Record>, Histo
         let Some(start) = record.as_ref().filter(|_| is_unfinished) else {
             return Ok((record, history.with_unfinished_as(JobState::Crashed)));
         };
+
         let is_local = mutex.engine().capabilities.local;
         let state = match mutex_holders(mutex, RecordKind::Job).await {
             Ok(holders) if holders.iter().any(|holder| may_have_written(holder, start, is_local)) => JobState::Running,
-            // The run may have ended just after the read.
+            // The run may have recorded its end and released the lock between the read and the query for the holders.
+            // Without a second read, that would look like a crash.
             Ok(_) => match records.read().await? {
                 Some(again) if again.version == start.version => JobState::Crashed,
                 later => {
@@ -174,6 +176,7 @@ pub(super) async fn read_history(mutex: &Mutex) -> Result<(Option<Record>, Histo
                 JobState::Unfinished
             }
         };
+
         return Ok((record, history.with_unfinished_as(state)));
     }
 }

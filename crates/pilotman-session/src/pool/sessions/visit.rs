@@ -90,6 +90,7 @@ impl<D: Driver> Sessions<D> {
         loop {
             let permits = self.0.permits_to_visit(kind).await?;
             let (handle, is_idle) = self.0.session_to_visit().await?;
+
             let (reply, answer) = oneshot::channel();
             let _caller = handle.callers.join();
             let budget = Budget::current();
@@ -107,6 +108,7 @@ impl<D: Driver> Sessions<D> {
                 })
             }));
             let sent = handle.send(command);
+
             match answer.await {
                 Ok(Ok(visited)) => return visited,
                 Ok(Err((unused_visit, _))) if skipped < self.0.max_tries() => {
@@ -165,6 +167,7 @@ impl<D: Driver> Sessions<D> {
                 }
             }
         }
+
         let visited = self.visit(move |session| visit(session, true)).await;
         visited.map_err(|error| if has_no_effect { error } else { error.may_have_taken_effect() })
     }

@@ -62,6 +62,7 @@ impl<S: Session> Task<S> {
     /// Runs the next command of the backlog, or waits for one.
     async fn step(&mut self) -> SessionResult {
         let Some(command) = self.backlog.pop_front() else { return self.receive().await };
+
         self.handle.state().start_command(self.watchdog.clock().now());
         let was_release = is_release(&command);
         let performed = self.perform(command).await.and_then(|()| self.ensure_usable());
@@ -69,13 +70,16 @@ impl<S: Session> Task<S> {
             self.handle.state().close();
         }
         self.handle.state().finish_command();
-        // Wake the callers that need a session. This session counts as idle only after `finish_command`.
+
+        // Wake the callers that need a session. Before `finish_command`, they would find this one still busy, and go
+        // back to sleep.
         if let Some(registry) = self.watchdog.guard.registry.upgrade() {
             registry.freed.notify_waiters();
         }
         if let Some(reply) = self.visit_reply.take() {
             reply();
         }
+
         // Each queued command may be slow, as on a locked token table. Let newer releases go first.
         if !was_release && self.backlog.back().is_some_and(can_be_overtaken) {
             let next = self.commands.try_recv().ok();
@@ -91,7 +95,8 @@ impl<S: Session> Task<S> {
         while let Some(command) = next {
             next = if can_be_overtaken(&command) { self.commands.try_recv().ok() } else { None };
             let goes_first = match &command {
-                // Without a hold, the attempt may still be in the backlog, and must run before it is abandoned.
+                // Without a hold, the attempt may still be in the backlog. If this command overtook it, the attempt
+                // could then win a lock that nobody releases.
                 Command::Abandon { id, .. } => self.handle.state().held(*id).is_some(),
                 command => is_release(command),
             };
@@ -111,6 +116,7 @@ impl<S: Session> Task<S> {
             self.idle_timeout().max(MIN_IDLE_TIMEOUT)
         };
         let timer = Sleep::until(self.watchdog.clock(), self.watchdog.last_reply_at.after(pause));
+
         let command = tokio::select! {
             biased;
             command = self.commands.recv() => command.ok_or(EndReason::Requested)?,
@@ -208,6 +214,7 @@ impl<S: Session> Task<S> {
             let Some(Command::Try { id, request, reply }) = self.next_if(has_distinct_key) else { break };
             batch.push((id, request, reply));
         }
+
         let (batch, refused, requests) = {
             let mut shared = self.handle.state();
             // The server would grant a session the same lock twice, so refuse requests that conflict with this
@@ -225,6 +232,7 @@ impl<S: Session> Task<S> {
         for (_, _, reply) in refused {
             let _ = reply.send(Ok(Attempted::Contended));
         }
+
         let answers = match &requests[..] {
             [] => return Ok(()),
             [(request, held)] => {
@@ -233,10 +241,12 @@ impl<S: Session> Task<S> {
             several => self.watchdog.run(async { Ok(self.session.try_lock_each(several).await) }).await?,
         };
         let answers = answers.unwrap_or_default();
+
         // A session that has no holds and still can't make attempts, as on an old primary, only takes up room.
         let is_useless =
             answers.iter().all(|answer| matches!(answer, Ok(Attempted::Elsewhere))) && !self.handle.state().has_holds();
         let usable = self.ensure_usable();
+
         let mut answers = answers.into_iter();
         for (id, request, reply) in batch {
             let answer = answers.next().unwrap_or_else(|| Err(session_ended_error()));
@@ -283,6 +293,7 @@ impl<S: Session> Task<S> {
                 holds.extend(held.map(|held| (held.request, held.cookie)));
             }
         }
+
         let mut server_answers = Vec::new();
         // Each chunk has its own time limit, so that many releases don't end a session on a slow network.
         for part in holds.chunks(self.session.releases_at_once().max(1)) {
@@ -291,6 +302,7 @@ impl<S: Session> Task<S> {
                 self.watchdog.broken(EndReason::Unknown)
             })?);
         }
+
         let mut server_answers = server_answers.into_iter();
         Ok(was_held
             .into_iter()
@@ -311,6 +323,7 @@ impl<S: Session> Task<S> {
             EndReason::Closed | EndReason::Unknown => guard.mark_broken(),
         };
         guard.report_losses();
+
         self.commands.close();
         while let Some(command) = self.commands.recv().await {
             self.backlog.push_back(command);
@@ -322,6 +335,7 @@ impl<S: Session> Task<S> {
                 end_replies.push(reply);
             }
         }
+
         // A proxy may have closed only this end of the connection.
         let may_live_on = matches!(reason, EndReason::Unknown) || !unsettled.is_empty();
         let remote_termination = may_live_on.then(|| self.session.terminate());
@@ -335,6 +349,7 @@ impl<S: Session> Task<S> {
         for end in end_replies {
             let _ = end.send(());
         }
+
         if let Some(remote_termination) = remote_termination
             && remote_termination.await
         {

@@ -27,7 +27,7 @@ impl<S: Session> Task<S> {
                         self.handle.state().unfinished_commands -= 1;
                         let _ = reply.send(());
                     }
-                    // An earlier wait was granted just as it was displaced.
+                    // An earlier wait was granted just as it was displaced. Its late command must not end this wait.
                     Command::Displace { id: other } if other != id => self.backlog.push_back(command),
                     Command::Abandon { .. } | Command::Displace { .. } | Command::End { .. } => {
                         self.backlog.push_back(command);
@@ -38,6 +38,7 @@ impl<S: Session> Task<S> {
             }
             let _ = stopper.send(true);
         };
+
         let answer = match self.watchdog.run_wait(self.session.lock(&request, stop), stopped).await? {
             Ok(Some(granted)) => {
                 self.watchdog.guard.environment.events.asking(id);
@@ -51,6 +52,7 @@ impl<S: Session> Task<S> {
             Ok(None) => Ok(Waited::Stopped),
             Err(error) => Err(error),
         };
+
         let usable = self.ensure_usable();
         if let Ok(Waited::Granted(granted)) = &answer {
             let mut state = self.handle.state();
@@ -74,6 +76,7 @@ impl<S: Session> Task<S> {
             let _ = reply.send(Err(Error::lost(LossReason::Gone)));
             return Ok(());
         };
+
         let answer = if waits {
             let (stopper, stop) = Stop::new();
             let stopped = async {
@@ -89,6 +92,7 @@ impl<S: Session> Task<S> {
         } else {
             self.watchdog.run(self.session.upgrade(&request, &cookie, None)).await?
         };
+
         self.ensure_usable()?;
         let _ = reply.send(answer);
         Ok(())

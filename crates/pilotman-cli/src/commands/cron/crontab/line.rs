@@ -81,6 +81,7 @@ pub(super) fn split_job(line: &str) -> Result<(String, &str), &'static str> {
         fields.push(word);
         command = rest;
     }
+
     let schedule = match fields[..] {
         ["@reboot"] => return Err("@reboot has no due time that machines could share; start that job separately"),
         // Any other message would quote the field, which may be the start of the command.
@@ -98,6 +99,7 @@ pub(super) fn split_job(line: &str) -> Result<(String, &str), &'static str> {
     if schedule.contains('~') {
         return Err("a random time (~) would differ between machines; choose a fixed one");
     }
+
     // To cronie, this option means that only a failure sends mail.
     if let ("-n", rest) = split_word(command) {
         command = rest;

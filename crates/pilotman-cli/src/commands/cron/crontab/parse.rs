@@ -71,6 +71,7 @@ pub(super) fn parse<C: Context>(text: &[u8], context: C) -> Result<Crontab<C::Op
     if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
         return Err(vec!["line 1: the file is in UTF-16; save it as UTF-8".to_owned()]);
     }
+
     let mut parser = Parser {
         context,
         crontab: Crontab { backend: None, jobs: Vec::new(), warnings: Vec::new(), variables: Vec::new() },
@@ -81,6 +82,7 @@ pub(super) fn parse<C: Context>(text: &[u8], context: C) -> Result<Crontab<C::Op
         name_lines: HashMap::new(),
         heading: None,
     };
+
     for line in text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text).split(|byte| *byte == b'\n') {
         parser.line += 1;
         if let Err(problem) = parser.read_line(line.strip_suffix(b"\r").unwrap_or(line)) {
@@ -91,6 +93,7 @@ pub(super) fn parse<C: Context>(text: &[u8], context: C) -> Result<Crontab<C::Op
             break;
         }
     }
+
     parser.drop_heading();
     if parser.job_count == 0 {
         parser.crontab.warnings.push("the crontab has no jobs".to_owned());
@@ -134,6 +137,7 @@ impl<C: Context> Parser<C> {
         if line != Line::Ignored && (matches!(text, Cow::Owned(_)) || text.contains('\0')) {
             return Err("the line is not plain text in UTF-8; save the file in that encoding".to_owned());
         }
+
         match line {
             Line::Ignored => {
                 self.read_comment(&text);
@@ -201,6 +205,7 @@ impl<C: Context> Parser<C> {
             "RANDOM_DELAY" => self.warn("RANDOM_DELAY has no effect; each job starts at its due time"),
             _ => {}
         }
+
         let previous = self.values.insert(name.to_owned(), value.into());
         if self.job_count > 0 && previous.as_deref() != Some(value) && name != "MAILTO" {
             self.warn(&format!("{name} counts only for the jobs below it, as in cron; supercronic applies it to all"));

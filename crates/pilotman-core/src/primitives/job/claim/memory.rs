@@ -6,7 +6,7 @@ use crate::primitives::JobNotice;
 use crate::primitives::job::history::History;
 use crate::{Job, JobState, LastRun};
 
-/// What the record has shown so far. A loop passes it from each claim of a due time to the next.
+/// What the record has shown so far. A scheduler passes it from each claim of a due time to the next.
 #[derive(Debug, Clone, Default)]
 pub(in crate::primitives::job) struct TickMemory {
     seen: Option<SeenRun>,
@@ -37,12 +37,15 @@ impl TickMemory {
             self.seen = Some(SeenRun { run: run.clone(), token, time: now });
             return Some(run.clone());
         }
+
         let seen = self.seen.as_ref()?;
-        // A server that has gone back to a snapshot may show an older withdrawal.
+        // A withdrawal frees the tick, unless it is older than the run that was seen. A server that has gone back to a
+        // snapshot can show such a one, and the work would then run twice.
         if history.is_withdrawn && token >= seen.token {
             self.seen = None;
             return None;
         }
+
         let mut run = seen.run.clone();
         run.ago = run.ago.saturating_add(now.since(seen.time));
         if run.succeeded.is_none() {

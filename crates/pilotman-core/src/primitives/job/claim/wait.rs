@@ -38,6 +38,7 @@ impl JobClaim {
             announce.await;
             return queue().await;
         }
+
         let first = self.read_unless_away().await?;
         if first.version.is_some() {
             // The server answers again, although the decision may have to wait for the end of a long run.
@@ -46,10 +47,12 @@ impl JobClaim {
         if self.is_skipped() {
             return Ok(None);
         }
+
         let clock = self.clock();
         let limit = self.wait_limit();
         self.is_late = self.job.is_past_its_turn();
         let end = end.min(clock.now().after(limit));
+
         let wait = async {
             announce.await;
             let mut reading = self.await_start(first, end).await?;
@@ -113,6 +116,7 @@ impl JobClaim {
             let half_of_rest = FIRST_PAUSE.max(end.since(clock.now()) / 2);
             Sleep::new(clock.clone(), pause.min(half_of_rest)).await;
             pause = LONGEST_PAUSE.min(pause * 2);
+
             match self.read_for_skip().await {
                 Ok(next) => {
                     reading = next;
@@ -142,7 +146,9 @@ impl JobClaim {
         loop {
             Sleep::new(self.clock(), pause).await;
             let reading = self.read_unless_away().await?;
-            // Where holders show no token, this job's own grant makes a crashed run look running.
+            // Where holders show no token, this job's own grant makes a crashed run look running. If the read sees that
+            // grant before `queue` does, leaving would give the lock up to watch a dead run. So only a new start
+            // counts.
             let is_new = reading.version != before.version;
             if self.is_skipped() || is_new && self.can_watch(&reading) {
                 return Ok(reading);

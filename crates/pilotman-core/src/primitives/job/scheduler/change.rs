@@ -15,8 +15,8 @@ use crate::select::either;
 use crate::{Job, Result};
 
 impl Scheduler {
-    /// Lets `signal` end a wait as the shutdown does. But the scheduler keeps its state, and goes on once this method has
-    /// been called again.
+    /// Lets `signal` end a wait as the shutdown does. But the scheduler keeps its state, and goes on once this method
+    /// has been called again.
     pub fn interrupt_at(&mut self, signal: impl Future<Output = ()> + Send + 'static) {
         let shutdown = self.shutdown.clone();
         let first_of_both = async move {

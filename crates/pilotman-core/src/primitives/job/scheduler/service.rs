@@ -63,8 +63,8 @@ impl fmt::Debug for ScheduledRun {
 }
 
 impl Job {
-    /// Runs `work` at each due time of the job's [`schedule`](Self::schedule), until `shutdown` completes. Call it in
-    /// every replica of a service: each due time runs on one of them.
+    /// Runs `work` at each due time of the job's [`schedule`](Self::schedule), until `shutdown` completes. Run this
+    /// *scheduler* in every replica of a service: each due time runs on one of them.
     ///
     /// ```
     /// # use pilotman_core as pilotman;
@@ -84,26 +84,27 @@ impl Job {
     /// ```
     ///
     /// `report` gets the due time and the result of each attempt, as [`run`](Self::run) would return it. A failed run,
-    /// a missed tick and an outage are also logged, and don't end the loop. A panic in the work counts as a failed run.
-    /// Due times that were missed in a row get one `TimedOut`, with the first of them. Its message has their number.
+    /// a missed tick and an outage are also logged, and don't end the scheduler. A panic in the work counts as a failed
+    /// run. Due times that were missed in a row get one `TimedOut`, with the first of them. Its message has their
+    /// number.
     ///
-    /// If due times have passed while all replicas were down or the backend was away, the latest one is made up for.
-    /// [`start_within`](Self::start_within) limits how late that may be. A job that has never run waits for its first
-    /// due time. A change of the schedule causes no extra run.
+    /// If due times have passed while all replicas were down or the backend was away, the scheduler catches up on the
+    /// latest one. [`start_within`](Self::start_within) limits how late that may be. A job that has never run waits for
+    /// its first due time. A change of the schedule causes no extra run.
     ///
     /// A failed run is repeated only with [`retry_failed`](Self::retry_failed), until the next due time. The pause
     /// before that doubles from one second to five minutes. [`max_attempts`](Self::max_attempts) sets a limit.
     /// A replica whose last run has failed starts up to a second late, so that a healthy one takes over.
     ///
-    /// After the shutdown signal, the loop no longer waits for a due time or for the lock. A run that already has the
-    /// lock goes on, because the other replicas skip for it. Its work sees the signal through
-    /// [`ScheduledRun::stopping`], and this method returns once that work has.
-    /// [`Locks::close`](crate::Locks::close) ends the loop too, and also lets running work finish.
+    /// After the shutdown signal, the scheduler no longer waits for a due time or for the lock. A run that already has
+    /// the lock goes on, because the other replicas skip for it. Its work sees the signal through
+    /// [`ScheduledRun::stopping`], and this method returns once that work has. [`Locks::close`](crate::Locks::close)
+    /// ends the scheduler too, and also lets running work finish.
     ///
     /// # Errors
     ///
     /// `Misconfigured` if the job has no schedule, `Closed`, or an error that shows a wrong configuration at the start,
-    /// such as a wrong password. Once the loop has read the job's record, no answer of a server ends it.
+    /// such as a wrong password. Once the scheduler has read the job's record, no answer of a server ends it.
     ///
     /// # Cancel safety
     ///
@@ -148,8 +149,8 @@ impl Job {
     }
 }
 
-/// Turns a panic of the work into a failed run. Without that, one bad input would end the loop of each replica in turn,
-/// while the service goes on.
+/// Turns a panic of the work into a failed run. Without that, one bad input would end the scheduler of each replica in
+/// turn, while the service goes on.
 pub(crate) fn catch_panic<T>(work: impl FnOnce() -> T) -> Result<T, JobError> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
         let message = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());

@@ -1,4 +1,4 @@
-//! What a loop does once, with the record that it finds at its start.
+//! What a scheduler does once, with the record that it finds at its start.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,7 +12,7 @@ use crate::primitives::records::Records;
 use crate::schedule::MAX_LEAD;
 use crate::{Job, JobState, Result, Schedule};
 
-/// How far back the loop makes up for due times. It counts in ages, because a step of the clock would falsify a date.
+/// How far back the catch-up goes. It counts in ages, because a step of the clock would falsify a date.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CatchUp {
     decided: Time,
@@ -35,10 +35,12 @@ impl Scheduler {
         let (record, history) = read_history(&self.job.mutex).await?;
         let now = self.clock.now();
         let limit = self.job.catch_up_limit(&self.schedule, &history, self.clock.wall_time());
-        // Due times after the loop's start always count.
+
+        // Due times after the scheduler's start always count.
         self.catch_up = Some(CatchUp { decided: now, max_age: limit.max(now.since(self.began)) });
         self.retries.note_success();
         self.note_recovery();
+
         self.job.metrics().last_success(&*self.clock, history.last_success);
         self.job.check_write_access(&records, record, &history).await;
         Ok(())
@@ -46,7 +48,7 @@ impl Scheduler {
 }
 
 impl Job {
-    /// Returns how old a due time from before the loop's start may be, to be made up for.
+    /// Returns how old a due time from before the scheduler's start may be to get a catch-up run.
     fn catch_up_limit(&self, schedule: &Schedule, history: &History, now: SystemTime) -> Duration {
         // Nobody has expected the due times of a retired job.
         if history.is_retired {
@@ -74,6 +76,7 @@ impl Job {
             // If both schedules have that tick, its run on record decides.
             return Some(due == last_due);
         }
+
         let failed =
             history.run_of(&recorded.due).filter(|run| matches!(run.state, JobState::Failed | JobState::Crashed));
         let awaits_retry = failed.is_some_and(|run| self.retries_after(run.attempts));

@@ -21,7 +21,8 @@ impl Scheduler {
             let start = if self.passed.contains(&due) { Time::NEVER } else { self.current.next };
             let is_idle = self.clock.now() < start;
 
-            // Any start would take the unfinished record for a crash, so it comes first.
+            // Until the last run's end or withdrawal is stored, that run looks crashed. A new start would record it as
+            // such, and its higher token would make the server reject this write. So the write comes first.
             if let Some(write) = &self.unfinished_write {
                 match Box::pin(write.send()).await {
                     Ok(_) => {
@@ -88,7 +89,8 @@ impl Scheduler {
         self.current.obstacle = MissCause::Delayed;
     }
 
-    /// Without this delay, a broken machine whose clock leads would win every run. It is random, in case all have failed.
+    /// Without this delay, a broken machine whose clock leads would win every run. It is random, in case all have
+    /// failed.
     async fn let_others_go_first(&self, job: &Job) {
         let Some(due) = job.due.as_ref().filter(|_| self.has_last_run_failed) else { return };
         let longest = LONGEST_DELAY.min(due.wait_end.since(self.clock.now()) / 4);
