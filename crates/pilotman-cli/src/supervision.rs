@@ -9,7 +9,7 @@
 //! | start | awaits a full lease, writes the [`record`], starts the job | `-w`, and the hold limit | ends the wait |
 //! | [`supervise`] | watches the job and the [`hold`] | the end of the hold, minus the grace period | goes to the job |
 //! | stop | signals and then kills the job's processes, as [`loss`] decides | the end of the hold | goes to the job |
-//! | [`release`] | releases the lock, closes the connection | 375 ms, or longer for a job with a record | ends the extra time |
+//! | [`release`] | releases the lock, disconnects | 375 ms, or longer for a job with a record | ends the extra time |
 //!
 //! The library judges errors. Its `Acquisition` decides which of them end the first phase, and its `JobClaim` whether a
 //! scheduled job or a candidate repeats the first two.

@@ -368,7 +368,7 @@ impl Locks {
     }
 
     /// Returns one page of [`Self::list`], so that a long listing needs little memory. Pass `None` for the first page,
-    /// and then each page's [`next`](Page::next). Only backends on a store, such as S3, have more than one.
+    /// and then each page's [`next`](Page::next). Only some backends, such as S3, have more than one.
     ///
     /// A lock that is created or removed between two calls may be missing.
     ///
@@ -427,8 +427,8 @@ impl Locks {
     /// awaited locks, fences, and token counters that could go back are never removed.
     ///
     /// **A job whose record is pruned can run again**, so `older_than` must be longer than every job's period and
-    /// [`at_least`](crate::Job::at_least) interval. Only a job with a schedule is safe: unless it is retired, its record
-    /// stays for two periods and 100 days.
+    /// [`at_least`](crate::Job::at_least) interval. Only a job with a schedule is safe: unless it is retired, its
+    /// record stays for two periods and 100 days.
     ///
     /// # Errors
     ///

@@ -84,11 +84,12 @@ impl fmt::Debug for Name {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum NameRule {
-    /// Maps names like the .NET DistributedLock library, so that both libraries can share locks. If that library maps
-    /// two names to the same physical name, so does this rule.
+    /// Maps names like the .NET DistributedLock library, so that both libraries can share locks on the backends whose
+    /// pages say so. If that library maps two names to the same physical name, so does this rule.
     #[default]
     DotNet,
-    /// Different names never become the same physical name.
+    /// Keeps different names apart, unless their hashes collide. That is practically impossible, except with
+    /// PostgreSQL's keys of 64 bits: among a million names, the odds are 1 in 37 million.
     Strict,
     /// The name itself is the physical name. The caller must choose a valid one.
     Exact,

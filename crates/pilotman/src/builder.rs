@@ -197,7 +197,7 @@ impl Builder {
     }
 
     /// Sets how long a server may take to answer one request. It never extends a lease. Default: 2 s, or a sixth of the
-    /// lease if that is shorter.
+    /// lease if that is shorter. [Some backends](pilotman_core::LockOptions::operation_timeout) get more time.
     pub fn operation_timeout(mut self, timeout: Duration) -> Self {
         self.options.operation_timeout = Some(timeout);
         self

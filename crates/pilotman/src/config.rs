@@ -13,7 +13,8 @@ use crate::{Locks, parse_duration};
 /// ```
 /// # #[cfg(feature = "file")]
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// let config: pilotman::Config = serde_json::from_str(r#"{ "url": "file:///var/lib/myjob/locks", "hold_at_most": "1h" }"#)?;
+/// let config: pilotman::Config =
+///     serde_json::from_str(r#"{ "url": "file:///var/lib/myjob/locks", "hold_at_most": "1h" }"#)?;
 /// let locks = config.build()?;
 /// # drop(locks);
 /// # Ok(())

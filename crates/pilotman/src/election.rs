@@ -30,7 +30,7 @@
 //! is over. Send [`Term::fence`] with each write, so that the resource can [reject the old leader](crate::fence).
 //!
 //! An election uses the mutex of the same name, so don't use that name for anything else. Elections work on every
-//! backend but `os`.
+//! backend but `os` and an Azure client for a single blob.
 //!
 //! # Other tasks
 //!

@@ -29,12 +29,13 @@
 //!
 //! A run that fails or whose machine dies is not repeated, because half of its work may have been done. If your work is
 //! safe to repeat, add [`retry_failed`](Job::retry_failed). Give each job its own name: two jobs with one name count as
-//! one. Ticks work on every backend but `os`.
+//! one. Ticks work on every backend but `os` and an Azure client for a single blob.
 //!
 //! # On a schedule
 //!
 //! With the feature `schedule`, call [`run_on_schedule`](Job#method.run_on_schedule) in every replica of your service.
-//! It waits for each due time, and uses that time as the tick.
+//! This *scheduler* waits for each due time, and uses that time as the tick. After downtime, it catches up on the
+//! latest one.
 //!
 //! ```
 //! # #[cfg(feature = "schedule")]

@@ -96,17 +96,19 @@
 //! | `memory` (default) | the tasks and threads of one process | `memory://` |
 //! | [`file`](https://docs.rs/pilotman-file) (default) | the processes of one machine | `file:///var/lib/myjob/locks` |
 //! | [`os`](https://docs.rs/pilotman-os) (default) | the processes of one Linux or Windows machine | `os://` |
-//! | [`redis`](https://docs.rs/pilotman-redis) | machines, on Redis or Valkey, or on a quorum of them | `redis://10.0.0.5` |
+//! | [`redis`](https://docs.rs/pilotman-redis) | machines, on Redis, Valkey or a quorum of them | `redis://10.0.0.5` |
 //! | [`postgres`](https://docs.rs/pilotman-postgres) | machines, on PostgreSQL | `postgres://app@db/shop` |
 //! | [`mysql`](https://docs.rs/pilotman-mysql) | machines, on MySQL or MariaDB | `mysql://app@db/shop` |
 //! | [`mongodb`](https://docs.rs/pilotman-mongodb) | machines, on MongoDB | `mongodb://db1,db2,db3/shop` |
 //! | [`etcd`](https://docs.rs/pilotman-etcd) | machines, on etcd | `etcd://etcd1,etcd2,etcd3` |
 //! | [`zookeeper`](https://docs.rs/pilotman-zookeeper) | machines, on ZooKeeper | `zookeeper://zk1,zk2,zk3` |
 //! | [`kubernetes`](https://docs.rs/pilotman-kubernetes) | pods, on Leases | `kubernetes://` |
-//! | [`s3`](https://docs.rs/pilotman-s3) | machines, in a bucket; tested only on MinIO | `s3://reports/locks` |
-//! | [`azure`](https://docs.rs/pilotman-azure) | machines, on blobs; tested only on the emulator | `azblob://locks` |
-//! | [`mssql`](https://docs.rs/pilotman-mssql) | machines, on SQL Server; not tested on a real one | `mssql://app@db/shop` |
-//! | [`oracle`](https://docs.rs/pilotman-oracle) | machines, on Oracle; not tested on a real one | `oracle://app@db/SHOP` |
+//! | [`s3`](https://docs.rs/pilotman-s3) | machines, in a bucket | `s3://reports/locks` |
+//! | [`azure`](https://docs.rs/pilotman-azure) | machines, on blobs | `azblob://locks` |
+//! | [`mssql`](https://docs.rs/pilotman-mssql) | machines, on SQL Server | `mssql://app@db/shop` |
+//! | [`oracle`](https://docs.rs/pilotman-oracle) | machines, on Oracle | `oracle://app@db/SHOP` |
+//!
+//! `s3`, `azure`, `mssql` and `oracle` are not tested on their real services.
 //!
 //! | feature | what it adds |
 //! |---|---|

@@ -38,8 +38,8 @@ impl Locks {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for an invalid URL, an unknown scheme or option, or conflicting options. No error quotes the URL,
-    /// because it may contain a password.
+    /// `Misconfigured` for an invalid URL, an unknown scheme or option, or conflicting options. No error quotes the
+    /// URL, because it may contain a password.
     ///
     /// # Cancel safety
     ///

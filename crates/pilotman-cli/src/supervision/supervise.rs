@@ -44,7 +44,7 @@ struct Progress {
     lost: bool,
     wrapper_died: bool,
     was_terminated: bool,
-    /// The last [ambiguous](Request::Ambiguous) signal, and when it came.
+    /// The last [ambiguous](Demand::Ambiguous) signal, and when it came.
     ambiguous_signal: Option<(i32, Time)>,
     /// When the command ended. Set only if the processes that it left behind (*leftovers*) must end too.
     ended_at: Option<Time>,

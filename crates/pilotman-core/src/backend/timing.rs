@@ -45,7 +45,7 @@ impl Spec {
 }
 
 impl Environment {
-    /// Returns the [time limit](crate::LockOptions::operation_timeout) for a request that belongs to no particular lock.
+    /// Returns the [time limit](crate::LockOptions::operation_timeout) for a request that belongs to no lock.
     pub fn operation_timeout(&self) -> Duration {
         operation_timeout(self.events.operation_timeout, None)
     }

@@ -8,7 +8,7 @@ impl_deref!(Guard, FencedGuard, UpgradeableGuard, MultiGuard);
 /// Generates the release and loss methods of a guard.
 macro_rules! guard_methods {
     () => {
-        /// Releases the lock, and returns whether it was held until now; see [`crate::Guard::release`].
+        /// Releases the lock, and returns whether it is known to have been lost; see [`crate::Guard::release`].
         pub fn release(self) -> Result<Release> {
             block_on(self.0.release())
         }

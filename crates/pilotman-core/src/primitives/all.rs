@@ -73,8 +73,8 @@ impl MultiGuard {
         self.guards.iter().try_for_each(Guard::ensure_held)
     }
 
-    /// Completes when any of the locks is lost, and returns that lock's name and the reason. Never completes after a
-    /// release.
+    /// Completes when any of the locks is lost, and returns that lock's name and the reason. A release is not a
+    /// loss, so it doesn't complete the future.
     ///
     /// # Cost
     ///
@@ -103,7 +103,7 @@ impl MultiGuard {
     }
 
     /// Releases all locks. The releases start in reverse order, and none waits for another. Returns
-    /// [`Release::AlreadyLost`] if any lock was lost, even if the release of another one fails.
+    /// [`Release::AlreadyLost`] if any lock is known to have been lost, even if the release of another one fails.
     ///
     /// # Errors
     ///

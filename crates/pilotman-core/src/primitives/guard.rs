@@ -93,7 +93,7 @@ impl Guard {
     /// force, another holder may start first: a lease is then reported as lost by its next renewal, and a database
     /// session by its next heartbeat. Only a [fencing token](Self::token) protects the writes of that time.
     ///
-    /// The future never completes after a release, and doesn't borrow the guard.
+    /// A release is not a loss, so it doesn't complete the future. The future doesn't borrow the guard.
     ///
     /// # Cost
     ///
@@ -130,7 +130,8 @@ impl Guard {
         hold.engine().backend.descriptor(hold.holding())
     }
 
-    /// Releases the lock. Fails if it had already been lost, because another holder may then have run concurrently.
+    /// Releases the lock. Fails if it is known to have been lost, because another holder may then have run
+    /// concurrently. A loss can [go unnoticed](Release::Released).
     ///
     /// # Errors
     ///
@@ -141,7 +142,8 @@ impl Guard {
         self.release().await?.finished(held.name(), backend)
     }
 
-    /// Releases the lock, and returns whether it was held until now.
+    /// Releases the lock, and returns whether it is known to have been lost. A loss can
+    /// [go unnoticed](Release::Released).
     ///
     /// # Errors
     ///

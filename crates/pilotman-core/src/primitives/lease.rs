@@ -116,7 +116,7 @@ impl Mutex {
     ///
     /// # Cost
     ///
-    /// One write, and on stores a read.
+    /// One write. Kubernetes, MongoDB, S3, Azure and tables add a read.
     pub async fn renew_lease(&self, id: &LeaseId, duration: Duration) -> Result<()> {
         self.lock_queue()?.renew_detached(id.0, duration).await
     }
@@ -131,7 +131,7 @@ impl Mutex {
     ///
     /// # Cost
     ///
-    /// One write, and on stores a read.
+    /// One write. Kubernetes, MongoDB, S3, Azure and tables add a read.
     pub async fn release_lease(&self, id: &LeaseId) -> Result<Release> {
         self.lock_queue()?.release_detached(id.0).await
     }

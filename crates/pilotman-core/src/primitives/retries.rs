@@ -1,4 +1,4 @@
-//! The rules for when a candidate, or the loop of a scheduled job, goes on.
+//! The rules for when a candidate or a scheduler goes on.
 
 use std::time::Duration;
 
@@ -11,25 +11,25 @@ const MAX_REFUSAL_PAUSE: Duration = Duration::from_secs(8);
 /// How often consecutive short terms double the pause after a term.
 const MAX_DOUBLINGS: u32 = 5;
 
-/// Decides whether and when a loop tries again. The library and `elect --restart` share it.
+/// Decides whether and when a candidate or a scheduler tries again. The library and `elect --restart` share it.
 ///
 /// A server in the middle of a failover gives the same answers as a wrong configuration, such as "read-only" or "access
 /// denied". Only an earlier success tells the two apart.
 #[derive(Debug, Default)]
 pub struct LoopRetries {
-    /// The pause after the next refusal. `None` until the loop has reached its backend.
+    /// The pause after the next refusal. `None` until the caller has reached its backend.
     refusal_pause: Option<Duration>,
     /// The number of terms in a row that were shorter than the usual pause.
     short_terms: u32,
 }
 
 impl LoopRetries {
-    /// Records that the backend has accepted a request of the loop.
+    /// Records that the backend has accepted a request.
     pub fn note_success(&mut self) {
         self.refusal_pause = Some(RETRY_INTERVAL);
     }
 
-    /// Lets the loop go on after refusals, as if it had reached its backend.
+    /// Lets a scheduler go on after refusals, as if it had reached its backend.
     #[cfg(feature = "schedule")]
     pub(crate) fn outlast_refusals(&mut self) {
         self.refusal_pause.get_or_insert(RETRY_INTERVAL);
@@ -47,7 +47,7 @@ impl LoopRetries {
         pause.saturating_add(Duration::from_nanos(random % (pause.as_nanos() as u64 / 4).max(1)))
     }
 
-    /// Returns the pause before the next attempt, or `None` if `error` ends the loop.
+    /// Returns the pause before the next attempt, or `None` if `error` is final.
     pub fn pause_after(&mut self, error: &Error) -> Option<Duration> {
         match error.kind() {
             ErrorKind::Closed | ErrorKind::Cancelled => None,

@@ -50,7 +50,7 @@ impl Guard {
 
 impl Held {
     /// Completes when the work should stop: less than a sixth of the lease remains, or the lock is lost. Work that
-    /// awaits this future can stop cleanly before it is cancelled. The future never completes after a release.
+    /// awaits this future can stop cleanly before it is cancelled. A release doesn't complete the future.
     ///
     /// If a hold has both a lease and a `hold_at_most` limit, the future also completes shortly before that limit. The
     /// margin is a sixth of the lease or half the limit, whichever is shorter.

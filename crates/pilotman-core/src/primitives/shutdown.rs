@@ -1,4 +1,4 @@
-//! A program's shutdown signal, shared by a loop and its work.
+//! A program's shutdown signal, which a candidate or a scheduler shares with its work.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;

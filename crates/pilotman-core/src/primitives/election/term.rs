@@ -227,7 +227,7 @@ impl Leadership {
         self.term.clone()
     }
 
-    /// Ends the term, and returns whether the lock was still held or already lost.
+    /// Ends the term, and returns whether the lock is known to have been lost.
     ///
     /// # Cancel safety
     ///
