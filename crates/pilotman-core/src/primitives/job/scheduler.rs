@@ -398,7 +398,7 @@ impl Scheduler {
         }
         let Some(pause) = self.retries.pause_after(error) else {
             // A service may look at the scheduler's result only when it shuts down.
-            tracing::error!(lock.name = self.job.mutex.name(), error = %with_causes(error), "a job's loop ends");
+            tracing::error!(lock.name = self.job.mutex.name(), error = %with_causes(error), "a job's scheduler ends");
             return Err(error.clone());
         };
         let concerns_all_jobs = error.is_outage() || error.is_read_only();
