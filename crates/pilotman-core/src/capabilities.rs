@@ -161,6 +161,9 @@ pub struct Capabilities {
     /// Advice that names the URL option with which this service has the locks or the holds that it lacks now.
     #[doc(hidden)]
     pub way_out: Option<&'static str>,
+    /// Advice that names the option which allows a longer lease.
+    #[doc(hidden)]
+    pub long_lease_advice: Option<&'static str>,
     /// One sentence on anything that has not been verified against a real server.
     pub unverified: Option<&'static str>,
 }
@@ -218,6 +221,23 @@ impl Capabilities {
         }
     }
 
+    /// Fails if the backend has leases, and `lease` is outside their bounds.
+    #[doc(hidden)]
+    pub fn check_lease_bounds(&self, lease: Option<Duration>) -> crate::Result<()> {
+        let Some((lease, bounds)) = lease.zip(self.lease) else { return Ok(()) };
+        if (bounds.min..=bounds.max).contains(&lease) {
+            return Ok(());
+        }
+
+        let [wanted, min, max] = [lease, bounds.min, bounds.max].map(crate::error::spell_duration);
+        let message = format!("a lease of {wanted} is outside the allowed range of {min} to {max}");
+        let error = crate::Error::misconfigured(message);
+        Err(match self.long_lease_advice {
+            Some(advice) if lease > bounds.max => error.with_advice(advice),
+            _ => error,
+        })
+    }
+
     /// Checks a target and its options before anything is sent.
     pub(crate) fn check(&self, target: &Target, options: &crate::LockOptions) -> crate::Result<()> {
         use crate::Error;
@@ -232,13 +252,10 @@ impl Capabilities {
         if options.token && self.fencing == Fencing::None {
             return Err(Error::unsupported("this backend doesn't support fencing tokens"));
         }
+        self.check_lease_bounds(options.lease)?;
         match (self.lease, options.lease) {
             (None, Some(_)) => Err(Error::unsupported("this backend's locks don't expire, so a lease can't be set")
                 .with_advice("remove the lease, or limit the hold time with hold_at_most")),
-            (Some(bounds), Some(lease)) if lease < bounds.min || lease > bounds.max => {
-                let [lease, min, max] = [lease, bounds.min, bounds.max].map(crate::error::spell_duration);
-                Err(Error::misconfigured(format!("a lease of {lease} is outside the allowed range of {min} to {max}")))
-            }
             _ if options.hold_at_most.is_some_and(|limit| limit.is_zero()) => {
                 Err(Error::misconfigured("hold-at-most is zero, so the lock could never be held"))
             }

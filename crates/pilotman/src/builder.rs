@@ -267,20 +267,13 @@ impl Builder {
             return Err(Error::misconfigured("the operation timeout must be greater than zero"));
         }
         let kind = backend.kind();
-        let bounds = backend.capabilities().lease;
-        match (self.options.lease, bounds) {
-            (Some(_), None) => {
-                return Err(Error::unsupported("this backend's locks don't expire, so a lease can't be set")
-                    .with_advice("remove the lease, or limit the hold time with hold-at-most")
-                    .with_backend(kind));
-            }
-            (Some(lease), Some(bounds)) if lease < bounds.min || lease > bounds.max => {
-                let [lease, min, max] = [lease, bounds.min, bounds.max].map(pilotman_core::unstable::spell_duration);
-                let message = format!("a lease of {lease} is outside the allowed range of {min} to {max}");
-                return Err(Error::misconfigured(message).with_backend(kind));
-            }
-            _ => {}
+        let capabilities = backend.capabilities();
+        if self.options.lease.is_some() && capabilities.lease.is_none() {
+            return Err(Error::unsupported("this backend's locks don't expire, so a lease can't be set")
+                .with_advice("remove the lease, or limit the hold time with hold-at-most")
+                .with_backend(kind));
         }
+        capabilities.check_lease_bounds(self.options.lease).map_err(|error| error.with_backend(kind))?;
         let mut locks = pilotman_core::Locks::builder_shared(backend).options(self.options).labels(self.labels);
         if let Some(clock) = self.clock {
             locks = locks.clock(clock);

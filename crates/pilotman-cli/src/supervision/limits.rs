@@ -40,11 +40,8 @@ impl Limits {
     /// Returns why the library would refuse every attempt to take the lock. It says so only at an attempt.
     #[cfg(unix)]
     pub(crate) fn obstacle(&self, client: &Client<'_>) -> Option<String> {
-        if let Some((lease, bounds)) = self.lease.zip(client.capabilities.lease)
-            && !(bounds.min..=bounds.max).contains(&lease)
-        {
-            let [lease, min, max] = [lease, bounds.min, bounds.max].map(crate::text::format_duration);
-            return Some(format!("a lease of {lease} is outside the allowed range of {min} to {max}"));
+        if let Err(error) = client.capabilities.check_lease_bounds(self.lease) {
+            return Some(error.to_string());
         }
         let durations = [("hold-at-most", self.url_limit), ("retry", client.locks.default_options().retry)];
         let (option, _) = durations.into_iter().find(|(_, duration)| *duration == Some(Duration::ZERO))?;

@@ -34,6 +34,8 @@ mod etcd;
 mod exit_status;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis", feature = "zookeeper"))]
 mod failover;
+#[cfg(all(unix, feature = "redis"))]
+mod first_steps;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
 mod grace;
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]

@@ -136,6 +136,10 @@ impl Backend for RedlockBackend {
         capabilities.polls_queue = self.quorum.options.has_existing_connections();
         capabilities.needs_runtime = self.quorum.options.has_existing_connections();
         capabilities.lease = Some(LeaseBounds::new(SHORTEST_LEASE, longest, Some(DEFAULT_LEASE.min(longest))));
+        capabilities.long_lease_advice = Some(
+            "shorten the lease, which is renewed while the lock is held, or raise longest-lease in the URL of all \
+             programs, which also lengthens the quarantine of a restarted node",
+        );
         capabilities.loss = true;
         capabilities.bounds_attempts = true;
         capabilities.cross_process = true;
