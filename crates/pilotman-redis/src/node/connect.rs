@@ -109,7 +109,10 @@ impl Node {
                         "both {} and {server} claim to be the primary",
                         first.server
                     ))
-                    .with_advice("both would grant locks; make one of them a replica of the other")
+                    .with_advice(
+                        "both would grant locks; make one of them a replica of the other, or use redlock:// for a \
+                         quorum of independent servers",
+                    )
                     .no_effect(true));
                 }
             }
