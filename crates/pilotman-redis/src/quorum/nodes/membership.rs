@@ -91,6 +91,10 @@ impl Quorum {
             // The client with the smallest nonce lifts the quarantine. After a quarter of the timeout, the other
             // clients stop waiting for it and try too.
             if self.lift_all(&nonce, self.now().since(started) < LIFT_TIMEOUT / 4).await {
+                tracing::info!(
+                    lock.backend = "redlock",
+                    "no node has a record of earlier use, so the quorum counts as new"
+                );
                 return Ok(());
             }
             self.pause(
@@ -258,8 +262,14 @@ impl Quorum {
             self.recorded_lease.fetch_max(longest.as_millis() as u64, Ordering::Relaxed);
         }
         if self.options.quarantine {
-            if membership == Membership::Reset {
-                self.report_quarantine(index);
+            // Until some node is known to be in use, a missing record may only mean that the quorum is new.
+            // `join_if_needed` finds out, and warns if the quarantine stays.
+            let may_be_new =
+                matches!(action, Action::Enter { .. }) && nonce != "0" && self.voting.load(Ordering::Relaxed) == 0;
+            match membership {
+                Membership::Reset if may_be_new => self.report_status(),
+                Membership::Reset => self.report_quarantine(index),
+                _ => {}
             }
             match action {
                 Action::Lift { .. } if membership == Membership::Member => member.set_initial_quarantine(Time::ZERO),

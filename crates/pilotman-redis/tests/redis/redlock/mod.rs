@@ -12,6 +12,7 @@ mod dotnet;
 mod duplicates;
 mod existing;
 mod faults;
+mod first_steps;
 mod nodes;
 mod outages;
 mod shown_tokens;
