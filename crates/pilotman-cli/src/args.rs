@@ -119,8 +119,9 @@ pub(crate) enum Command {
     Release(Release),
     /// Remove the records and files of locks that are no longer used
     ///
-    /// Held and awaited locks, fences and token counters always stay, and so do the jobs that have a schedule. Any
-    /// other job can run again once its record is pruned, so DURATION must be longer than its period or --at-least.
+    /// Held and awaited locks, fences and token counters always stay. A job with a schedule keeps its record for two
+    /// periods and 100 days, unless it is retired. Any other job can run again once its record is pruned, so DURATION
+    /// must be longer than its period or --at-least.
     Prune(Prune),
     /// Check that the backend is configured safely, and suggest fixes
     ///
@@ -166,7 +167,8 @@ pub(crate) struct Verbosity {
     #[arg(short, long)]
     pub(crate) verbose: bool,
 
-    /// Write events to standard error as JSON, one per line: waiting, acquired, at-risk, lost, released, error, exit
+    /// Write events to standard error as JSON, one per line, such as waiting, acquired, at-risk, lost, released, error
+    /// and exit
     #[arg(long, conflicts_with = "verbose")]
     pub(crate) json: bool,
 }
@@ -218,8 +220,8 @@ pub(crate) struct Run {
     #[arg(long, conflicts_with_all = ["conflict_exit_code"])]
     pub(crate) skip_if_held: bool,
 
-    /// Run COMMAND at once, unless the latest due time of this cron expression has run on some machine. It doesn't wait
-    /// for a due time, as `pilotman cron` does. Give it the schedule that starts pilotman, such as
+    /// Run COMMAND at once, unless the latest due time of this cron expression has run on some machine. To wait for due
+    /// times, use `pilotman cron` instead. Give the schedule that starts pilotman, such as
     /// '0 3 * * * Europe/Berlin'. The default zone is the machine's. Waits for the lock until the next due time at most,
     /// unless -w is set
     #[arg(long, value_name = "TEXT", group = "record", conflicts_with_all = ["once_per", "tick"])]
@@ -393,7 +395,7 @@ pub(crate) struct Elect {
     #[arg(long, conflicts_with_all = ["value", "retry_unreachable", "restart", "command"])]
     pub(crate) observe: bool,
 
-    /// The leader's lease, on backends with leases. A dead leader is replaced within this time
+    /// The leader's lease, on backends with leases. A dead leader is replaced once its lease has run out
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) lease: Option<Duration>,
 

@@ -29,7 +29,8 @@ pub(crate) struct Cron {
     #[arg(short, long)]
     pub(crate) verbose: bool,
 
-    /// Write events to standard error as JSON, one per line: started, ended, skipped, missed, lost, warning, error
+    /// Write events to standard error as JSON, one per line, such as started, ended, skipped, missed, lost, warning and
+    /// error
     #[arg(long, conflicts_with = "verbose")]
     pub(crate) json: bool,
 }

@@ -32,7 +32,7 @@ PILOTMAN_NAME, PILOTMAN_OWNER, PILOTMAN_TOKEN, PILOTMAN_BACKEND_KIND
     Set for the job: the lock's name, the id of this hold, its fencing token if it has one, and the kind of
     backend.
 PILOTMAN_TICK
-    Set for a job with --schedule, --once-per or --tick: the name of this run.
+    Set for a job of cron, or with --schedule, --once-per or --tick: the name of this run.
 TZ
     The time zone of --once-per. --schedule uses the zone in its text, or the machine's.
 PILOTMAN_HELD, PILOTMAN_BACKEND_CHOSEN, PILOTMAN_BACKEND_WITHHELD
