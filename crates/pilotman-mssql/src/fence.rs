@@ -27,8 +27,7 @@
 //! and then in `dbo`. If the writers have different default schemas, create the table in `dbo` only. Otherwise each
 //! schema gets its own table, and a stale writer is admitted.
 //!
-//! **Unverified against a real server**: no SQL Server was available, and the test stand-in's tables have no
-//! transactions. To test fenced writes on your server, run
+//! **Unverified against a real server.** To test fenced writes on your server, run
 //! `PILOTMAN_TEST_MSSQL_URL=mssql://user:password@host/database cargo test -p pilotman --all-features --test fencing mssql`.
 //!
 //! # Rows that contain the token

@@ -1,7 +1,8 @@
 //! Distributed locks on MySQL and MariaDB, by `GET_LOCK` or as rows of a table.
 //!
 //! By default, a lock lasts as long as the database session that took it. The backend opens its own sessions, and one
-//! of them carries many locks. It has mutexes, elections and jobs, and serves waiters in order. Locks in a table add
+//! of them carries many locks. It has mutexes, elections and jobs. Waiters are served in order while their process
+//! waits for at most `max-waiting` names, and keeps few locks that it has waited for. Locks in a table add
 //! reader-writer locks and semaphores.
 //!
 //! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `mysql`, and pass a URL such as

@@ -174,8 +174,7 @@ impl Backend for OracleBackend {
         capabilities.force_release_ends_session = true;
         capabilities.physical_names = true;
         capabilities.unverified = Some(
-            "No Oracle Database was available, so this is unverified against a real server. Tested on a stand-in that \
-             behaves as DBMS_LOCK is documented.",
+            "This is unverified against a real server. Tested on a stand-in that behaves as DBMS_LOCK is documented.",
         );
         capabilities
     }

@@ -20,7 +20,7 @@
 //! **Call `admit` before reading any data that the write depends on.** It waits for open transactions of earlier
 //! holders, so anything read before the call may be stale.
 //!
-//! **Unverified against a real database**: none was available, and the test stand-in can't run these statements.
+//! **Unverified against a real database**: no test runs these statements.
 //!
 //! These functions block, as both drivers do. They expose driver types, so a driver upgrade may change their API.
 //!

@@ -2,7 +2,8 @@
 //!
 //! This backend has mutexes, reader-writer locks, semaphores, elections and jobs. By default, a lock is an advisory
 //! lock, which lasts as long as the database session that took it. The backend opens its own sessions, and one of them
-//! carries many locks. Waiters are served in order.
+//! carries many locks. Waiters are served in order while their process waits for at most `max-waiting` names, and keeps
+//! few locks that it has waited for.
 //!
 //! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `postgres`, and pass a URL such as
 //! `postgres://app@db.example/shop` to `Locks::connect`. This crate also works alone:
