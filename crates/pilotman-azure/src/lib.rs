@@ -42,8 +42,8 @@
 //! one, and a failover to another region may lose holds. The module [`fence`] makes a blob reject the writes of such
 //! holders.
 //!
-//! The [crate's README](https://crates.io/crates/pilotman-azure) lists every such case, and has the permissions, the
-//! limits and what was not tested.
+//! The [crate's README](https://crates.io/crates/pilotman-azure) lists every such case, and has the permissions and
+//! the limits.
 //!
 //! # URLs
 //!

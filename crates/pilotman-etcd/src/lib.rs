@@ -24,8 +24,8 @@
 //! A holder that is paused for longer than its lease overlaps with the next one. So does a holder whose key somebody
 //! deletes, until it finds out. Send the fencing token with each write, so that the resource can reject the old holder.
 //!
-//! The [crate's README](https://crates.io/crates/pilotman-etcd) lists every such case, and has the permissions, the
-//! limits and what was not tested.
+//! The [crate's README](https://crates.io/crates/pilotman-etcd) lists every such case, and has the permissions and
+//! the limits.
 //!
 //! # URLs
 //!

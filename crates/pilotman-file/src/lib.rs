@@ -33,8 +33,8 @@
 //! `ensure_held`, or within a second if it awaits `lost()`. On some NFS mounts, and in the shared folders of Docker
 //! Desktop, `flock` can succeed twice.
 //!
-//! The [crate's README](https://crates.io/crates/pilotman-file) lists every such case, and has the permissions, the
-//! limits and what was not tested.
+//! The [crate's README](https://crates.io/crates/pilotman-file) lists every such case, and has the permissions and
+//! the limits.
 //!
 //! # URLs
 //!

@@ -37,8 +37,8 @@
 //! renewal. A holder that is paused for longer than its lease also overlaps with the next one. Send the fencing token
 //! with each write, so that the resource can reject the old holder.
 //!
-//! The [crate's README](https://crates.io/crates/pilotman-kubernetes) lists every such case, and has the permissions,
-//! the limits and what was not tested.
+//! The [crate's README](https://crates.io/crates/pilotman-kubernetes) lists every such case, and has the permissions and
+//! the limits.
 //!
 //! # URLs
 //!

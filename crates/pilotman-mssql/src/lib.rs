@@ -37,8 +37,8 @@
 //!
 //! Each database has its own locks, so name the database in every client's URL.
 //!
-//! The [crate's README](https://crates.io/crates/pilotman-mssql) lists every such case, and has the permissions, the
-//! limits and what was not tested.
+//! The [crate's README](https://crates.io/crates/pilotman-mssql) lists every such case, and has the permissions and
+//! the limits.
 //!
 //! # URLs
 //!

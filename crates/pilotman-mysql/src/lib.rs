@@ -40,8 +40,8 @@
 //! Each writable server has its own `GET_LOCK` locks, even in Galera or Group Replication. Those locks and locks in the
 //! table don't exclude each other, so choose one way for each name.
 //!
-//! The [crate's README](https://crates.io/crates/pilotman-mysql) lists every such case, and has the permissions, the
-//! limits and what was not tested.
+//! The [crate's README](https://crates.io/crates/pilotman-mysql) lists every such case, and has the permissions and
+//! the limits.
 //!
 //! # URLs
 //!

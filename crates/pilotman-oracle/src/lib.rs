@@ -39,8 +39,8 @@
 //! Each pluggable database has its own locks. Don't use pooled servers (DRCP) or transparent failover, which separate a
 //! client from its session.
 //!
-//! The [crate's README](https://crates.io/crates/pilotman-oracle) lists every such case, and has the permissions, the
-//! limits and what was not tested.
+//! The [crate's README](https://crates.io/crates/pilotman-oracle) lists every such case, and has the permissions and
+//! the limits.
 //!
 //! # URLs
 //!

@@ -34,8 +34,8 @@
 //! so use the file backend between them. If somebody removes the table, the next process creates a new one. A holder
 //! finds out at `ensure_held`, or within a second if it awaits `lost()`.
 //!
-//! The [crate's README](https://crates.io/crates/pilotman-os) lists every such case, and has the permissions, the
-//! limits and what was not tested.
+//! The [crate's README](https://crates.io/crates/pilotman-os) lists every such case, and has the permissions and
+//! the limits.
 //!
 //! # URLs
 //!

@@ -43,8 +43,8 @@
 //! Each database has its own locks, so name the database in every client's URL. Advisory locks and locks in the table
 //! don't exclude each other, so choose one way for each name.
 //!
-//! The [crate's README](https://crates.io/crates/pilotman-postgres) lists every such case, and has the permissions, the
-//! limits and what was not tested.
+//! The [crate's README](https://crates.io/crates/pilotman-postgres) lists every such case, and has the permissions and
+//! the limits.
 //!
 //! # URLs
 //!

@@ -37,8 +37,8 @@
 //! lease. So set `maxmemory-policy noeviction` on the server. A holder that is paused for longer than its lease also
 //! overlaps with the next one. The module [`fence`] makes Redis reject the writes of such holders.
 //!
-//! The [crate's README](https://crates.io/crates/pilotman-redis) lists every such case, and has the permissions, the
-//! limits and what was not tested.
+//! The [crate's README](https://crates.io/crates/pilotman-redis) lists every such case, and has the permissions and
+//! the limits.
 //!
 //! # URLs
 //!

@@ -35,8 +35,8 @@
 //! without replication or a cache in between. A holder that is paused for longer than its lease overlaps with the next
 //! one. Send the fencing token with each write, so that the resource can reject the old holder.
 //!
-//! The [crate's README](https://crates.io/crates/pilotman-s3) lists every such case, and has the permissions, the
-//! limits and what was not tested.
+//! The [crate's README](https://crates.io/crates/pilotman-s3) lists every such case, and has the permissions and
+//! the limits.
 //!
 //! # URLs
 //!

@@ -35,8 +35,8 @@
 //! somebody deletes, until it finds out. Send the fencing token with each write, so that the resource can reject the
 //! old holder. Clients with different layouts don't exclude each other at all.
 //!
-//! The [crate's README](https://crates.io/crates/pilotman-zookeeper) lists every such case, and has the permissions,
-//! the limits and what was not tested.
+//! The [crate's README](https://crates.io/crates/pilotman-zookeeper) lists every such case, and has the permissions and
+//! the limits.
 //!
 //! # URLs
 //!

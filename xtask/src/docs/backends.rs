@@ -55,7 +55,7 @@ pub(super) enum Table {
 impl Table {
     fn column_titles(self) -> &'static [&'static str] {
         match self {
-            Self::Features => &["backend", "URL with every feature", "its last option adds", "holds across steps"],
+            Self::Features => &["backend", "URL", "its last option adds", "holds across steps"],
             Self::Locks => &["backend", "locks without an option", "waiting", "order between processes"],
             Self::Holds => &["backend", "lease", "when a dead holder's lock is freed"],
             Self::Tokens => &["backend", "fencing token", "how long tokens keep increasing"],

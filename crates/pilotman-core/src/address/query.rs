@@ -19,7 +19,7 @@ crate::url_options! {
     HOLD_AT_MOST = "hold-at-most", default "no limit";
     /// `true` gives every hold a fencing token. `false` gives one only to fenced locks.
     TOKENS = "tokens", default "on if they need no extra request";
-    /// How long a server may take to answer one request.
+    /// How long a server may take to answer one request. etcd, Kubernetes and MongoDB have longer defaults.
     OPERATION_TIMEOUT = "operation-timeout", default "a sixth of the lease, 2 s at most";
 }
 
