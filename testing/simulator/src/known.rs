@@ -34,11 +34,15 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         checker: Checker::Turns,
         seeds: &[1_798_717_202_469],
     },
+    // A real rival causes the same refusal. To doubt it would fail each wait that is too short for the previous one to
+    // leave and for another request. Only a server that names the holder can tell the two apart.
     KnownFailure {
         cause: "a wait is refused because of its process's previous wait, which is still leaving the server",
         checker: Checker::Contention,
         seeds: &[163_450, 171_678, 191_538, 2_002_910, 1_798_708_704_449],
     },
+    // That caller gives up only after the attempt has its answer. To wait for it would fail each attempt beside a
+    // caller that takes its grant late.
     KnownFailure {
         cause: "an attempt is refused because of a grant that another caller in its process never takes",
         checker: Checker::Contention,

@@ -16,6 +16,7 @@ mod names;
 mod outage;
 mod refusal;
 mod release_first;
+mod rivals;
 mod shutdown;
 mod test_locks;
 mod trace;

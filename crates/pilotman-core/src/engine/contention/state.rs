@@ -77,6 +77,9 @@ pub(crate) struct Stray {
     /// Until when the lock is reported as possibly held. `None` if the engine doesn't keep trying to undo the stray.
     pub(crate) reported_until: Option<Time>,
     /// Set for a refused waiter that is leaving the server's queue. The next wait just takes its place.
+    ///
+    /// In rare cases, the leaving waiter is all that keeps that wait out. But if it cast doubt on each refusal, short
+    /// waits in a row would report an outage while a rival holds the lock.
     pub(crate) spares_waits: bool,
 }
 
