@@ -108,6 +108,7 @@ impl Wake for Admission {
         if !self.slots.has_moved() {
             self.pass_over(&stalled);
         }
+
         // A runtime prefers the tasks that its own threads wake. So callers that pass their slots on to each other can
         // starve the holders, whose releases then pile up. While earlier callers go unpolled, only this alarm makes
         // offers. It runs on another thread, so those whom it wakes get in line behind the starved tasks.
@@ -119,7 +120,9 @@ impl Wake for Admission {
         }
         let is_paced = starved >= MANY_STARVED;
         self.slots.pace(is_paced);
-        // Clear the flag before looking at the line, so that a new caller either sets the alarm or is seen here.
+
+        // Clear the flag before looking at the line. In the other order, a caller that joins in between would find the
+        // flag still set and leave the alarm to us, who saw no line. Nobody would set it.
         self.is_alarm_set.store(false, Ordering::SeqCst);
         if is_paced || self.slots.has_line() {
             self.set_alarm();

@@ -109,6 +109,8 @@ impl Wake for Deadlines {
                 // This alarm was superseded. Re-arming here would make alarms pile up.
                 return;
             }
+
+            // An entry whose deadline has moved on goes back into the timetable.
             entries.alarm_time = Time::NEVER;
             for (id, _, weak) in entries.timetable.take_until(now) {
                 let Some(timed) = weak.upgrade() else { continue };
@@ -119,9 +121,11 @@ impl Wake for Deadlines {
                     due.push(timed);
                 }
             }
+
             let earliest = entries.timetable.earliest();
             entries.claim_alarm(earliest)
         };
+
         self.arm(next_alarm);
         for timed in due {
             timed.expire();

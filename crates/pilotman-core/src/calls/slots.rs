@@ -263,6 +263,8 @@ impl Future for Place<'_> {
         let waker = cx.waker().clone();
         let rank = self.rank;
         let mut state = lock(&self.slots.0);
+
+        // A newcomer may find a free slot. A caller that was taken out of the line has an offer, or was turned away.
         if !self.is_in_line {
             if state.try_take() {
                 return Poll::Ready(true);
@@ -280,6 +282,8 @@ impl Future for Place<'_> {
                 return Poll::Ready(!is_turned_away);
             }
         }
+
+        // No slot: the caller stands in line, at its original rank.
         self.is_in_line = true;
         let replaced = state.waiting.insert(rank, waker);
         drop((state, replaced));

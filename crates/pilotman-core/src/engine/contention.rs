@@ -153,7 +153,8 @@ impl<'a> Contention<'a> {
 
     /// Makes a stray of the hold that is on its way to a waiter who has left. It is released when its token arrives.
     pub(super) fn disown_hand_off(self, ticket: u64) {
-        // Keep the mutex, so that the release comes after this.
+        // Keep the mutex until the stray is recorded. Otherwise the release could finish first, and nothing would
+        // settle the stray: refusals would prove no rival until it lapses.
         let mut state = self.state();
         let Some(hold) = state.lock(self.lock_queue.place).hand_off_to(ticket) else { return };
         hold.disable_hand_off();

@@ -199,13 +199,19 @@ impl Hold {
         cx: &mut Context<'_>,
     ) -> Poll<LossReason> {
         let is_current_owner = |hold: &Self| hold.epoch.load(Ordering::Acquire) == epoch;
+
+        // The first poll asks the backend to report a loss.
         if is_current_owner(self) && self.lease.is_live() && !self.observed.swap(true, Ordering::AcqRel) {
             self.lock_queue.engine.subscribe(self);
             self.lock_queue.engine.backend.observe(&self.holding);
+            // A hold that ended since the check above may have unsubscribed before we subscribed, which would leave the
+            // subscription behind.
             if !self.lease.is_live() {
                 self.lock_queue.engine.unsubscribe(self);
             }
         }
+
+        // Check and store the waker under one mutex, or a loss in between would wake nobody.
         self.expire_if_due();
         let mut status = self.lease.status();
         if !is_current_owner(self) {

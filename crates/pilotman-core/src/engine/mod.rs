@@ -149,6 +149,7 @@ impl Engine {
     ) -> Arc<Self> {
         crate::fork::start_counting();
         crate::metrics::describe();
+
         let capabilities = backend.capabilities();
         let request_deadlines = deadlines::Deadlines::new(clock.clone());
         let engine = Arc::new_cyclic(|this: &Weak<Self>| Self {
@@ -181,6 +182,8 @@ impl Engine {
             id_prefix: OnceLock::new(),
             next_id: AtomicU64::new(0),
         });
+
+        // The backend starts last, because it reports its events to the engine.
         let sink: Weak<dyn crate::backend::Sink> = Arc::downgrade(&engine) as _;
         engine.backend.start(Environment {
             clock: engine.clock.clone(),

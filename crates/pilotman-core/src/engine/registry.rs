@@ -109,10 +109,13 @@ impl Registry {
         let key = &*queue.spec as &dyn LockKey;
         let mut state = lock(&self.state);
         let has_room = state.idle_count < MAX_IDLE;
+
+        // A caller may have registered a new queue since this one lost its last handle. That entry must stay.
         let Some(entry) = state.entries.get_mut(key) else { return };
         if !matches!(entry, Registration::InUse(current) if std::ptr::eq(current.as_ptr(), queue)) {
             return;
         }
+
         if !(keep_spec && has_room) {
             state.entries.remove(key);
             // A burst would otherwise keep all its names until the next prune.
@@ -121,6 +124,8 @@ impl Registry {
             }
             return;
         }
+
+        // Keep the spec for the next caller, until a sweep drops it.
         *entry = Registration::Idle(queue.spec.clone(), queue.name_state.clone());
         state.idle_count += 1;
         if !std::mem::replace(&mut state.is_sweep_scheduled, true) {

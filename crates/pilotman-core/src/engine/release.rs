@@ -57,6 +57,8 @@ impl LockQueue {
     ) -> Result<Release> {
         let engine = &self.engine;
         let attempt = &hold.holding().attempt;
+
+        // The hold stays a stray unless the backend has confirmed the release.
         match reply {
             Ok(_) if engine.adapter.releases_inline => {}
             Ok(_) => self.name_state.record(|state| state.settled(attempt.id)),
@@ -70,6 +72,7 @@ impl LockQueue {
         if !engine.adapter.releases_inline {
             engine.releaser.running.fetch_sub(1, Ordering::AcqRel);
         }
+
         let result = match reply {
             Ok(Released::Free { others_wait }) => {
                 // If other processes poll, letting them go first means pausing for up to half a second. So on such a
@@ -91,6 +94,8 @@ impl LockQueue {
                 Err(error)
             }
         };
+
+        // Let the next waiter proceed.
         if !is_queue_updated {
             self.update(Queue::returned);
         }
@@ -161,6 +166,8 @@ impl DeferredRelease {
         let engine = hold.engine();
         let (reply, answer) = oneshot::channel();
         self.reply = Some(reply);
+
+        // Send the request from this future if the route allows it. Dropping `self` leaves it to the background.
         let mut is_repeated = false;
         match engine.route() {
             Route::Local(_) | Route::IoThread => drop(self),
@@ -187,6 +194,8 @@ impl DeferredRelease {
                 }
             }
         }
+
+        // Await the background release.
         match answer.await {
             // The repeated request found the hold gone. That is no sign of a loss, because the first request may have
             // released it.

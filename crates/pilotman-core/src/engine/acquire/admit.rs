@@ -67,6 +67,7 @@ impl<'a> LockAdmission<'a> {
     pub(crate) async fn admit(self, since: Time, wait: Wait, is_brief: bool) -> Result<Option<AttemptSlot>> {
         let Some(admission) = self.shared() else { return Ok(None) };
         let engine = self.engine;
+
         // Connecting has a time limit of its own, so a brief call's limit counts from its end.
         let connecting = Latest::default();
         let deadline = || match wait {
@@ -80,6 +81,8 @@ impl<'a> LockAdmission<'a> {
             }
             Wait::No | Wait::Forever => Time::NEVER,
         };
+
+        // Stand in line.
         let slot = loop {
             let mut place = admission.slots.place(false, since, engine.clock.now());
             let is_admitted = poll_fn(|cx| {
@@ -87,7 +90,8 @@ impl<'a> LockAdmission<'a> {
                     return Poll::Ready(is_admitted);
                 }
                 admission.set_alarm();
-                // Check only now, so that `close` either sees the place or is seen.
+                // Check only after joining the line. Otherwise `close` could empty the line between the check and the
+                // joining, and would never wake this caller.
                 if engine.is_closed() { Poll::Ready(false) } else { Poll::Pending }
             });
             match until(&engine.clock, deadline, is_admitted).await {
@@ -100,6 +104,8 @@ impl<'a> LockAdmission<'a> {
                 Some(false) | None => return Err(self.line_error(admission, since)),
             }
         };
+
+        // The engine may have closed in the meantime, or the server may have fallen silent.
         engine.check_open()?;
         if is_brief && slot.follows_silence(self.timeout) {
             return Err(self.line_error(admission, since));

@@ -125,6 +125,8 @@ impl AttemptGuard {
         let lock_queue = self.lock_queue.clone();
         let engine = &lock_queue.engine;
         let is_brief = caller.as_ref().is_some_and(|caller| caller.is_brief);
+
+        // Get a slot and a connection.
         let now = engine.clock.now();
         let mut slot = if slot.is_some() { slot } else { lock_queue.admission().try_admit(now, now) };
         if slot.is_none() && engine.admission.is_some() {
@@ -141,11 +143,15 @@ impl AttemptGuard {
             lock_queue.admission().report_silence(&error);
             return Err(lock_queue.add_context(error).no_effect(true));
         }
+
+        // That may have taken so long that nobody wants the lock any more.
         if caller.as_ref().map_or_else(|| lock_queue.queue().len() == 0, |caller| caller.answer.is_closed()) {
             // Only an attempt that waits can have sent an earlier request.
             self.is_armed = self.attempt.waits;
             return Ok(None);
         }
+
+        // Ask.
         self.sent = engine.clock.now();
         self.begin_request(caller.is_none());
         let patience = if is_brief { Duration::ZERO } else { lock_queue.patience() };

@@ -36,6 +36,7 @@ impl Caller<'_> {
         if lock_queue.spec.lease.is_some() || lock_queue.spec.options.hold_at_most.is_some() {
             self.check_timer_and_io()?;
         }
+
         // A system call overlaps no other request, so only an older stray can explain its refusal.
         let has_stray = wait == Wait::No
             && !lock_queue.name_state.lock().is_empty()
@@ -47,6 +48,8 @@ impl Caller<'_> {
             lock_queue.contention().note_rival();
             Ok(FirstAttempt::Missed(reserved_ticket, Evidence::Contended))
         };
+
+        // Reserve room for the hold in the lock queue.
         let is_yielding = wait != Wait::No && lock_queue.yields_until(&*engine.clock).is_some();
         let mut reserved_ticket = if is_yielding { None } else { lock_queue.queue().reserve() };
         if reserved_ticket.is_none() && wait == Wait::No && engine.backend.is_left_free(&lock_queue.spec) {
@@ -57,6 +60,8 @@ impl Caller<'_> {
             // lock might be free, and those tasks might just be waiting for the backend to recover.
             return if lock_queue.contention().is_failing() { Ok(UNDECIDED) } else { refusal(None) };
         }
+
+        // Ask.
         let sent_at = if lock_queue.spec.lease.is_some() { engine.clock.now() } else { Time::ZERO };
         let attempt = engine.new_attempt(lock_queue, false);
         let outcome = catch_panic(|| match wait {
@@ -82,11 +87,14 @@ impl Caller<'_> {
         let engine = &*lock_queue.engine;
         self.check_timer_and_io()?;
         self.had_slot = self.slot.is_some();
+
         loop {
             if wait != Wait::No && lock_queue.yields_until(&*engine.clock).is_some() {
                 return Ok(UNDECIDED);
             }
             let Some(attempt_guard) = AttemptGuard::reserve(lock_queue) else { return Ok(UNDECIDED) };
+
+            // Ask. The request owns the guard, so that its timeout abandons the attempt even if nobody polls it.
             attempt_guard.begin_request(wait != Wait::No);
             let attempt = attempt_guard.get().clone();
             let reserved_ticket = attempt_guard.reserved_ticket();
@@ -99,6 +107,7 @@ impl Caller<'_> {
             let _slot = call.occupy(self.slot.take());
             let answer = engine.request(attempt.id, &call, attempt_guard, reply).await;
             call.free_slot(matches!(answer, Answer::Received(_, Ok(Some(_)))));
+
             return match answer {
                 Answer::Received(attempt_guard, Ok(Some(Outcome::Granted(grant)))) => {
                     call.measure();

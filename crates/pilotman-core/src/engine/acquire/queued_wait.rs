@@ -37,6 +37,8 @@ impl QueuedWait {
     ) -> Result<Self> {
         let engine = &lock_queue.engine;
         engine.check_timer_and_io().map_err(|error| lock_queue.add_context(error))?;
+
+        // Join the queue.
         let since = Stopwatch::start(&*engine.clock);
         let (answer, receiver) = oneshot::channel();
         let waiter = Waiter { ends: limit.ends, ..Waiter::new(answer, started) };
@@ -53,10 +55,12 @@ impl QueuedWait {
             };
             (ticket, queue.len(), task, has_reason)
         };
+
         lock_queue.metrics.queue_length(length);
         if has_reason {
             lock_queue.log_waiting();
         }
+
         // Check again: if `close` ran after the acquire began but before the waiter was queued, nothing else would wake
         // this waiter.
         if let Err(closed) = engine.check_open() {
@@ -69,7 +73,8 @@ impl QueuedWait {
     /// Leaves the queue, if the wait isn't over yet.
     fn leave(&mut self) {
         if let Some(ticket) = self.ticket.take() {
-            // Close first, so that a failed hand-off can't requeue this waiter.
+            // Close before leaving the queue. In the other order, a hand-off that fails in between would find the
+            // channel open and requeue this waiter, so the lock would be acquired for nobody.
             self.receiver.close();
             self.lock_queue.metrics.waited(self.since, &*self.lock_queue.engine.clock);
             cancel(&self.lock_queue, ticket);

@@ -45,12 +45,15 @@ impl LockQueue {
                     continue;
                 }
             };
+
+            // Refused. Wait until that proves a rival, or until no stray is left to spoil the next attempt.
             if let Some(attempt) = &mut refused {
                 attempt.unreserve();
             }
             let deadline = *deadline.get_or_insert(engine.clock.now().after(self.spec.operation_timeout()));
             let has_rival = async {
                 loop {
+                    // Register before judging, or a stray that ends in between wouldn't wake this task.
                     let changed = self.name_state.changed.notified();
                     match self.contention().judge_refusal(refused.as_ref().map(AttemptGuard::id), since) {
                         Refusal::Rival => return true,
@@ -63,6 +66,8 @@ impl LockQueue {
                 self.log_first_waiter();
                 return Ok(None);
             }
+
+            // Still in doubt: ask again, unless the caller's time is up.
             engine.check_open()?;
             let error = self.add_context(Error::unsettled());
             match caller {
@@ -91,6 +96,8 @@ impl LockQueue {
                 return Err(error);
             }
         };
+
+        // Granted. Decide who gets the hold.
         let is_reserved = attempt.reserved_ticket().is_some();
         let attempt = attempt.granted();
         let mut waiter = None;
@@ -105,6 +112,8 @@ impl LockQueue {
             // The acquire task may no longer be needed.
             self.changed.notify_one();
         }
+
+        // Deliver it.
         let ownership = self.grant(attempt, grant, sent);
         let Some(waiter) = waiter else { return ownership.map(Some).map(SingleAttempt::Done) };
         let failure = ownership.as_ref().err().filter(|_| caller.is_some()).cloned();
@@ -112,6 +121,7 @@ impl LockQueue {
         if let Some(error) = failure {
             return Err(error);
         }
+
         // An earlier waiter got the grant, but a shared lock may have room for the caller too.
         Ok(if caller.is_none() || self.contention().is_held_here() {
             SingleAttempt::Done(None)

@@ -51,7 +51,8 @@ impl LockQueue {
 
     /// Returns a waiter to its position in the queue, after the hold that was meant for it has failed.
     pub(crate) fn requeue(self: &Arc<Self>, waiter: Ticketed<Waiter>) {
-        // Check under the mutex: a waiter that leaves, and `close`, set their flags before they change the queue.
+        // Check under the mutex. A waiter that leaves, and `close`, set their flags before they change the queue. After
+        // an earlier check, either could do both, and the waiter would be put back with nobody left to remove it.
         let mut queue = self.queue();
         if waiter.1.answer.is_closed() || self.engine.is_closed() {
             drop(queue);
@@ -106,6 +107,8 @@ impl AcquireTask {
                 either(pin!(Sleep::until(clock.clone(), until)), pin!(self.lock_queue.changed.notified())).await;
                 continue;
             }
+
+            // Get a slot. After a wait for one, the checks above are out of date.
             let round_began = clock.now();
             let since = self.lock_queue.queue().first_waiter().map_or(round_began, |waiter| waiter.since);
             if slot.is_none() {
@@ -115,6 +118,7 @@ impl AcquireTask {
                 slot = Box::pin(self.wait_for_slot(since, &mut outage)).await;
                 continue;
             }
+
             // Unless the round ends in a grant, the `AttemptGuard` abandons the attempt. That removes whatever the
             // attempt has left at the backend: a hold, a queue entry, or a helper lock taken in order to wait.
             let mut attempt = AttemptGuard::new(&self.lock_queue, true);
@@ -131,6 +135,8 @@ impl AcquireTask {
                 }
                 Waiting::Watch | Waiting::Poll => Box::pin(self.watch_or_poll(&mut attempt, slot.take())).await,
             };
+
+            // Deliver the grant, or decide whether the wait goes on.
             match round {
                 Ok(Round::Granted(grant, sent)) => self.deliver(attempt.granted(), grant, sent),
                 Ok(Round::Unwanted) => {}
@@ -197,6 +203,7 @@ impl AcquireTask {
             if !self.needs_grant() {
                 return;
             }
+
             match lock_queue.ask(AttemptGuard::new(lock_queue, false), None, None).await {
                 Ok(SingleAttempt::Refused(attempt)) => {
                     if lock_queue.contention().judge_refusal(attempt.as_ref().map(AttemptGuard::id), began)
@@ -257,6 +264,8 @@ impl AcquireTask {
         // A backend can go on waiting without a report, as for a free session or the end of a quarantine.
         let mut slot_lapses = if slot.is_some() { call.deadline() } else { Time::NEVER };
         let _slot = call.occupy(slot);
+
+        // Wait for the grant. Wake up in between to send probes, and to give the slot back.
         let _wait = lock_queue.begin_wait(attempt.id, &call);
         let sent = engine.clock.now();
         let mut granted = pin!(self.while_needed(call.scope(engine.backend.enqueue(attempt))));
@@ -277,6 +286,8 @@ impl AcquireTask {
                 slot_lapses = Time::NEVER;
             }
         };
+
+        // The wait has ended. Only one that met no rival shows how fast the server is.
         call.free_slot(matches!(granted, Some(Ok(_))));
         let Some(grant) = granted.transpose()? else {
             return Ok(if lock_queue.contention().must_abandon_wait() { Round::MustAbandon } else { Round::Unwanted });
@@ -308,6 +319,7 @@ impl AcquireTask {
         let mut watch = if engine.adapter.waiters_have_tried { self.watch(attempt.get()).await? } else { None };
         let can_watch = engine.capabilities.waiting == Waiting::Watch;
         let mut pause = self.min_poll_interval();
+
         loop {
             let retry_after = match attempt.try_once(None, slot.take()).await? {
                 None => return Ok(Round::Unwanted),
@@ -316,11 +328,15 @@ impl AcquireTask {
             };
             lock_queue.contention().judge_refusal(Some(attempt.id()), Time::ZERO);
             lock_queue.log_first_waiter();
-            // A new watch misses earlier changes, so try again right after creating it.
+
+            // Try again right after creating a watch. If the holder left between the refusal and the start of the
+            // watch, it wouldn't fire, and the waiters would sleep beside a free lock.
             if can_watch && watch.is_none() {
                 watch = self.watch(attempt.get()).await?;
                 continue;
             }
+
+            // Sleep until the lock may be free.
             let until = match &watch {
                 Some(_) => retry_after.map_or(Time::NEVER, |after| engine.clock.now().after(after)),
                 None => {

@@ -79,6 +79,7 @@ impl TimeLimit {
         loop {
             std::task::ready!(Pin::new(&mut self.timer).poll(cx));
             let now = clock.now();
+
             // The last refusal says nothing if the waiters' attempt has been unable to ask for long.
             let is_stuck = || lock_queue.contention().wait().is_some_and(|wait| wait.call.is_stuck_in_line());
             if lock_queue.contention().is_contended_since(self.since) && !is_stuck() {
@@ -87,6 +88,8 @@ impl TimeLimit {
                 // The wait at the backend has failed since, and the holder may be long gone.
                 self.evidence = Evidence::Asked;
             }
+
+            // End the wait, or choose when to look again.
             let next = match self.evidence {
                 Evidence::Contended if now >= self.ends => return Poll::Ready(Ok(())),
                 Evidence::Contended => self.ends,

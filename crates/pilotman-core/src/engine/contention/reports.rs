@@ -32,6 +32,7 @@ impl LockQueue {
             // What follows is a wait for a rival, or a pause.
             call.free_slot(!matches!(report, Report::Failed));
         }
+
         match report {
             Report::Asking => self.name_state.record(|state| state.sent(id, true, now)),
             Report::RivalShown => self.contention().note_rival(),
@@ -47,6 +48,8 @@ impl LockQueue {
                 call.measure();
                 self.name_state.record(|state| state.refused(id));
                 self.contention().with_state(|lock| lock.set_wait(WaitState::Refused));
+
+                // If only a stray explains the refusal, the wait can be granted as soon as that is undone.
                 let since = self.queue().first_waiter().map_or(Time::ZERO, |waiter| waiter.since);
                 if self.contention().judge_refusal(Some(id), since) == Refusal::AskAgain
                     && !self.contention().was_contended_since(since)

@@ -40,11 +40,14 @@ impl Ownership {
         let engine = hold.engine().clone();
         engine.check_not_forked()?;
         lock_queue.check_detach(Some(duration))?;
+
+        // The lease moves to a new id. Until the caller has that id, the guard is responsible for it.
         hold.disable_hand_off();
         engine.renewer.forget(&hold);
         let id = AttemptId(u128::from(engine.random.next()) << 64 | u128::from(engine.random.next()));
         let _delay = engine.delay(engine.delay_exit());
         let guard = LeaseGuard { lock_queue: lock_queue.clone(), lease: Some(lock_queue.holding_of(id)), _delay };
+
         let detach = async move {
             let request = || hold.engine().backend.detach(hold.holding(), id, duration);
             let error = match lock_queue.repeat_in_outage(request).await {
@@ -58,10 +61,12 @@ impl Ownership {
                     .may_have_taken_effect()
                     .with_advice("the lock may stay held for the whole time; check its status, and force its release"),
             };
-            // The old id goes first, so that a late request finds nothing to detach. A failure has been logged.
+            // Release the old id before the guard releases the new one. In the other order, a late request could move
+            // the lease in between, and both releases would miss it. A failure has been logged.
             let _ = self.end().answer().await;
             Err(lock_queue.add_context(error))
         };
+
         engine.call_backend(detach).await?.lease = None;
         Ok(id)
     }

@@ -23,6 +23,8 @@ impl LockQueue {
         let options = &self.spec.options;
         let is_token_omitted = grant.token.is_none() && options.declines_token();
         let needs_token = options.token || (engine.capabilities.fencing == Fencing::Always && !is_token_omitted);
+
+        // A grant is useless if its lease ran out on the way.
         let lease_start = grant.valid_from.unwrap_or(sent);
         let lease = self.spec.lease.map(|lease| grant.lease.unwrap_or(lease).min(lease));
         let deadline = lease.map_or(Time::NEVER, |lease| lease_start.after(lease).before(drift(lease)));
@@ -35,11 +37,13 @@ impl LockQueue {
             let error = Error::unavailable("the lease ran out before the backend's grant arrived");
             return Err(self.add_context(error.with_advice("use a longer lease")));
         }
+
         let hold = Arc::new(Hold::new(self.clone(), holding, deadline, needs_token));
         self.contention().hold_began();
         if engine.adapter.always_sends_events {
             engine.subscribe(&hold);
         }
+
         // From here on, an early return releases the hold.
         let ownership = Ownership::first(hold, grant.token, Stopwatch::start(&*engine.clock));
         if grant.token.is_none() && needs_token {
@@ -47,6 +51,8 @@ impl LockQueue {
                 self.add_context(Error::new(ErrorKind::Internal, "the backend granted a hold without its token"))
             );
         }
+
+        // Start the timers: expiry, first renewal and hold limit.
         if let Some(lease) = lease {
             let hold = ownership.hold();
             let weak_hold: Weak<Hold> = Arc::downgrade(hold);

@@ -123,10 +123,13 @@ impl Ownership {
             std::mem::forget(hold);
             return ReleaseProgress::Done(Err(Error::new(ErrorKind::Closed, "the hold belongs to the parent process")));
         }
+
         if self.is_received {
             lock_queue.metrics.held(self.since, &*engine.clock);
             hold.remove_from_gauge();
         }
+
+        // Take the mutexes of the hold and the queue. A hold that turns out to be lost ends here.
         hold.expire_if_due();
         let mut can_hand_off = !hold.lease.is_at_risk() && !hold.is_hand_off_disabled.load(Ordering::Acquire);
         // When the hand-off started. `Some` also means that the hold has already been verified.
@@ -156,6 +159,7 @@ impl Ownership {
                 }
                 return ReleaseProgress::Done(Ok(Release::AlreadyLost(reason)));
             }
+
             let queue = lock_queue.queue();
             if hand_off_start.is_some() || queue.len() == 0 {
                 break (status, queue);
@@ -169,6 +173,8 @@ impl Ownership {
             }
             can_hand_off = can_hand_off && !engine.backend.is_left_free(&lock_queue.spec);
         };
+
+        // Choose between a hand-off and a release.
         let epoch = self.epoch.wrapping_add(1);
         if queue.reached_hand_off_limit() {
             hold.reached_hand_off_limit.store(true, Ordering::Relaxed);
@@ -182,6 +188,8 @@ impl Ownership {
             lock_queue.changed.notify_one();
         }
         drop(queue);
+
+        // End this ownership.
         let limit_alarm = status.limit_alarm.take();
         let wakers = status.wakers.take();
         hold.epoch.store(epoch, Ordering::Release);
@@ -189,6 +197,7 @@ impl Ownership {
         drop(status);
         let had_holder = !matches!(step, ReleaseStep::Next(_))
             && lock_queue.contention().hold_ended(&hold, self.is_received || self.is_handed_off);
+
         // Wakers and tracing subscribers run arbitrary code, so no mutex may be held here.
         drop(wakers);
         if let Some(alarm) = limit_alarm {
@@ -202,6 +211,8 @@ impl Ownership {
                 "released"
             );
         }
+
+        // Carry out the choice.
         let waiter = match step {
             ReleaseStep::Next(waiter) => waiter,
             ReleaseStep::Backend | ReleaseStep::BackendOnly => {
@@ -300,7 +311,7 @@ fn finish_hand_off(mut ownership: Ownership, next: Ticketed<Waiter>, token: Resu
         Some(reason) => hold.lose(reason.clone(), None),
         None => hold.disable_hand_off(),
     }
-    // Requeue before releasing, so that the waiter keeps its position.
+    // Requeue before releasing. In the other order, a later caller could get the lock while this waiter is in no queue.
     lock_queue.requeue(next);
     drop(ownership);
 }

@@ -115,6 +115,8 @@ impl Renewer {
     fn take_due(&self, now: Time) -> (BTreeMap<Duration, Vec<Arc<Hold>>>, Time) {
         let mut batches: BTreeMap<Duration, Vec<Arc<Hold>>> = BTreeMap::new();
         let mut due = lock(&self.due);
+
+        // Once one renewal is due, those that are nearly due go with it.
         let mut taken = Vec::new();
         if due.holds.earliest() <= now {
             for (&(at, id), weak) in due.holds.in_order() {
@@ -132,10 +134,12 @@ impl Renewer {
                 }
             }
         }
+
         let is_full = taken.len() >= MAX_BATCH_SIZE;
         for id in taken {
             due.holds.remove(id);
         }
+
         let next = due.holds.earliest();
         let next = if is_full { next.max(now.after(BATCH_INTERVAL)) } else { next };
         due.asleep_until = next;
@@ -165,6 +169,7 @@ async fn renew(engine: Arc<Engine>, lease: Duration, holds: Vec<Arc<Hold>>) {
     let is_renewed = |renewal: &Renewal| matches!(renewal, Renewal::Renewed { .. });
     let time_left = holds.iter().filter_map(|hold| hold.remaining()).max().unwrap_or_default();
     let mut batches = Batches::new(&engine, CallKind::Limited, timeout, time_left, holds);
+
     while let Some(batch) = batches.next_batch() {
         let holdings: Vec<_> = batch.iter().map(|hold| hold.holding().clone()).collect();
         let sent = engine.clock.now();
@@ -181,6 +186,7 @@ async fn renew(engine: Arc<Engine>, lease: Duration, holds: Vec<Arc<Hold>>) {
                 None => {}
             }
         };
+
         for (hold, answer) in batch.iter().zip(answers) {
             apply_renewal(&engine, lease, hold, sent, answer);
         }
@@ -191,6 +197,7 @@ fn apply_renewal(engine: &Arc<Engine>, lease: Duration, hold: &Arc<Hold>, sent: 
     if !hold.lease.is_live() {
         return;
     }
+
     let metrics = hold.lock_queue().metrics;
     match answer {
         Ok(Renewal::Renewed { valid_from }) => {
@@ -213,13 +220,16 @@ fn apply_renewal(engine: &Arc<Engine>, lease: Duration, hold: &Arc<Hold>, sent: 
                 tracing::warn!(%error, "a renewal failed and will be retried");
             }
             hold.set_at_risk(true);
+
             // Add up to 50% jitter to spread out the retries.
             let pause = (lease / 12).min(MAX_RETRY_PAUSE);
             let jitter = Duration::from_nanos(engine.random.next() % (pause.as_nanos() as u64 / 2).max(1));
             engine.renewer.schedule(hold, engine.clock.now().after(pause + jitter));
         }
     }
-    // Cancel the renewal that was just scheduled if the hold was released or lost in the meantime.
+
+    // Check again. A release or a loss since the first check may have cancelled the hold's renewals before the next one
+    // was scheduled above, which would then stay in the timetable.
     if !hold.lease.is_live() {
         engine.renewer.forget(hold);
     }

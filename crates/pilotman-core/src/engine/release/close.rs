@@ -27,7 +27,8 @@ impl Engine {
 
     /// Completes once `close` has been called.
     pub(crate) async fn closed(&self) {
-        // Register before the check, so that no call is missed.
+        // Register before the check. In the other order, a `close` in between would notify nobody, and this would wait
+        // forever.
         let closing = self.closing.notified();
         if !self.is_closed() {
             closing.await;
@@ -38,6 +39,8 @@ impl Engine {
         if self.is_forked() {
             return;
         }
+
+        // The first call ends all waits.
         if !self.closed.swap(true, Ordering::AcqRel) {
             for lock_queue in self.registry.in_use_sorted() {
                 lock_queue.fail_all_waiters(&closed_during_wait());
@@ -48,6 +51,8 @@ impl Engine {
             self.request_deadlines.expire_all();
             self.closing.notify_waiters();
         }
+
+        // Each call waits for the pending releases.
         let engine = self.clone();
         match self.call_backend(async move { Ok(engine.drain(patience).await) }).await {
             Ok(0) => {}

@@ -321,6 +321,8 @@ impl Group {
                 false
             });
         }
+
+        // Send the cleanups in batches, and keep those that may succeed later.
         let mut until = clock.now().after(self.retry_period);
         let mut pause = INITIAL_PAUSE;
         loop {
@@ -342,6 +344,7 @@ impl Group {
                     }
                 }
             }
+
             if cleanups.is_empty() || is_for_lost && engine.is_closed() {
                 return;
             }

@@ -72,13 +72,18 @@ impl Engine {
             is_polled_late: AtomicBool::new(false),
             stalls: AtomicU32::new(0),
         });
+
+        // The deadline is watched from outside, because the caller may stop polling.
         let timed: Weak<DirectRequest<C>> = Arc::downgrade(&request);
         self.request_deadlines.watch(id, timed, call.expiry());
+
         let waker = Waker::from(request.clone());
         let mut running = CancelOnDrop { engine: self, id, request, work };
         poll_fn(move |cx| {
             let CancelOnDrop { request, work, .. } = &mut running;
             request.begin_poll(cx.waker());
+            // Take the guard out during the poll. Otherwise the deadline could start the cleanup just as this poll
+            // accepts the reply.
             let Some(cleanup) = lock(&request.cleanup).guard.take() else {
                 return Poll::Ready(request.expiry_answer());
             };
