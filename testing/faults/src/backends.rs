@@ -1,7 +1,7 @@
 //! The backends and their faults. A new backend needs an entry in [`BACKENDS`], and a function that starts its servers.
 
 use std::io;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::TcpListener;
 use std::thread::sleep;
 use std::time::Duration;
 
@@ -250,7 +250,7 @@ fn directory(scheme: &str) -> io::Result<Servers> {
 
 /// Makes the node a replica of a primary that never answers, so that it keeps its data.
 fn demote_briefly(node: &Node) -> io::Result<()> {
-    let primary = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let primary = TcpListener::bind(pilotman_testkit::net::free_address())?;
     node.cli(&["REPLICAOF", "127.0.0.1", &primary.local_addr()?.port().to_string()])?;
     sleep(READ_ONLY_TIME);
     node.cli(&["REPLICAOF", "NO", "ONE"]).map(drop)

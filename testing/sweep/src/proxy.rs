@@ -39,7 +39,7 @@ pub(crate) struct Proxy {
 
 impl Proxy {
     pub(crate) fn start(server_port: u16, tls: Option<Arc<ClientConfig>>, trace: SharedTrace) -> io::Result<Self> {
-        let listener = RUNTIME.block_on(TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))?;
+        let listener = RUNTIME.block_on(TcpListener::bind(pilotman_testkit::net::free_address()))?;
         let port = listener.local_addr()?.port();
         let task = RUNTIME.spawn(async move {
             let mut connections = JoinSet::new();

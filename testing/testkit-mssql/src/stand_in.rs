@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -57,7 +57,7 @@ impl StandIn {
         let certificates = Certificates::make(directory.path())?;
         let interval = settings.deadlock_interval;
         let server = Arc::new(Server::new(settings, tls::config(directory.path())?));
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let listener = TcpListener::bind(pilotman_testkit::net::free_address())?;
         let address = listener.local_addr()?;
         let streams = Streams::default();
         let mut stand_in = Self { server, address, certificates, streams, threads: Vec::new(), _directory: directory };

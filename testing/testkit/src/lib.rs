@@ -10,7 +10,7 @@
 //! - [`harness`]: skipping a test, and running one in a child process.
 //! - [`wait`]: waiting for conditions.
 //! - [`findings`]: checks that tests cover every `doctor` finding.
-//! - [`net`]: free loopback ports.
+//! - [`net`]: loopback ports that no other test gets.
 //! - `plain_lock`: a minimal client that polls for a lock, as other lock libraries do (Unix only).
 //! - [`timing`]: timing assertions that tolerate a busy machine.
 //!

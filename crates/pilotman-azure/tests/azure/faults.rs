@@ -368,7 +368,7 @@ async fn listing_is_retried_after_a_lost_response() {
 
 #[tokio::test]
 async fn listing_reports_a_silent_service_after_the_limit_for_one_page() {
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent = std::net::TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     let endpoint = format!("http://{}/devstoreaccount1", silent.local_addr().unwrap());
     let (clock, skip_ahead) = clock();
     let locks = locks_with_clock(&clock, key_options(&endpoint, "locks"));

@@ -80,7 +80,7 @@ fn lease_id_sets_the_time_of_its_own_hold_and_no_other() {
 
 #[test]
 fn silent_backend_is_not_reported_as_an_ended_hold() {
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent = std::net::TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     let lock = Lock::at(&format!("redis://{}", silent.local_addr().unwrap()));
     assert_eq!(lock.expect(&format!("acquire -w 100ms --for 1h --lease-id pm1-{:032x}", 1), 69), "");
 }

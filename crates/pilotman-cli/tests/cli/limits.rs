@@ -15,7 +15,7 @@ pub(crate) struct SilentServer(TcpListener);
 
 impl SilentServer {
     pub(crate) fn new() -> Self {
-        Self(TcpListener::bind("127.0.0.1:0").unwrap())
+        Self(TcpListener::bind(pilotman_testkit::net::free_address()).unwrap())
     }
 
     pub(crate) fn pilotman(&self, arguments: &[&str]) -> Command {

@@ -169,7 +169,7 @@ mod redis {
 
     #[test]
     fn semaphore_on_a_quorum_is_refused_without_rust_names() {
-        let nodes = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let nodes = [(); 3].map(|()| TcpListener::bind(pilotman_testkit::net::free_address()).unwrap());
         let hosts = nodes.each_ref().map(|node| node.local_addr().unwrap().to_string()).join(",");
         let (status, message) = run_on(&format!("redlock://{hosts}"), &["--permits", "2", "x"]);
         assert!(status == 78 && message.contains("allow it with semaphores=true in the URL"), "{message}");
@@ -193,7 +193,7 @@ mod redis {
 
     /// Starts a proxy that answers `HELLO` with `refusal`, or hangs up if that is empty. Returns its URL.
     fn proxy_without_hello(refusal: &'static str) -> String {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
         let url = format!("redis://:hunter2@{}", listener.local_addr().unwrap());
         let serve = move |mut stream: std::net::TcpStream| {
             let mut buffer = [0; 4096];

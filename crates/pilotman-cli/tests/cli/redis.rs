@@ -507,7 +507,7 @@ fn at_sign_in_an_option_is_not_taken_for_a_password() {
 fn guardian_begins_a_tls_handshake() {
     use std::io::Read;
 
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = std::net::TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     let url = format!("rediss://{}?operation-timeout=20s", listener.local_addr().unwrap());
     let (sender, first_bytes) = std::sync::mpsc::channel();
     std::thread::spawn(move || {

@@ -459,7 +459,7 @@ fn stopped_waiter_that_is_killed_leaves_nothing_locked() {
 fn password_from_terminal_is_refused_with_advice() {
     let scratch = Scratch::new();
     let mut session = Session::start(&scratch);
-    let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let server = std::net::TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     for file in ["/dev/stdin", "/dev/tty"] {
         let url = format!("redis://job@{}?password-file={file}", server.local_addr().unwrap());
         session.send(&format!("{} --backend '{url}' run x true; echo status-$?\n", binary()));

@@ -292,7 +292,7 @@ fn backend_that_cannot_list_locks_requires_names() {
     let name = format!("cli-{}-top", std::process::id());
     let _holder = hold(server.url(), &name);
     // A cluster never can. This MariaDB could with a setting and a grant.
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent = std::net::TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     let cluster = format!("redis-cluster://{}", silent.local_addr().unwrap());
     for (url, status, advice) in [(&*cluster, 64, "pilotman top NAME..."), (server.url(), 78, "or name the locks")] {
         let refused = command_for(url, &["top", "--once"]).output().unwrap();

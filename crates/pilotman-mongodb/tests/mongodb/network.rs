@@ -17,7 +17,7 @@ pub(crate) struct Network {
 impl Network {
     /// Starts a proxy, and returns its port.
     pub(crate) async fn proxy(&self, member: u16) -> u16 {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let listener = TcpListener::bind(pilotman_testkit::net::free_address()).await.unwrap();
         let (network, port) = (self.clone(), listener.local_addr().unwrap().port());
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
@@ -66,7 +66,7 @@ pub(crate) async fn proxy_that_denies(member: u16) -> u16 {
         };
         tokio::try_join!(forward(requests, to_server, |_| false), reword).map(drop)
     }
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let listener = TcpListener::bind(pilotman_testkit::net::free_address()).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {

@@ -137,7 +137,7 @@ async fn server_that_is_not_sql_server_causes_an_error() {
         &[0x04, 0x01, 0x00, 0x0C, 0, 0, 0, 0, 0x00, 0x00, 0x7F, 0xFF],
     ];
     for answer in answers {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = std::net::TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
         let address = listener.local_addr().unwrap();
         let answer = answer.to_vec();
         let peer = std::thread::spawn(move || {

@@ -129,7 +129,7 @@ async fn encryption_mismatch_is_a_misconfiguration() {
     for (mode, setting, reason) in
         [(TlsMode::Disable, 3, "requires encryption"), (TlsMode::LoginOnly, 2, "does not encrypt")]
     {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = tokio::net::TcpListener::bind(pilotman_testkit::net::free_address()).await.unwrap();
         let mssql = MsSql::host(listener.local_addr().unwrap().to_string()).unwrap().login("u", "p").tls(mode);
         tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.unwrap();

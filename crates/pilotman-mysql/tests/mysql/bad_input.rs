@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::backend::Severity;
 use pilotman_core::{Error, ErrorKind};
 use pilotman_mysql::{MySql, MySqlBackend, SessionOptions, TlsMode};
+use pilotman_testkit::net::free_address;
 use pilotman_testkit::proxy::{Proxy, Traffic, unframed};
 use pilotman_testkit::servers::mysql::{Encryption, Flavour, LOCKER, MySql as Server, PASSWORD};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -113,7 +114,7 @@ async fn doctor_finds_no_problem() {
 
 #[tokio::test]
 async fn silent_host_does_not_block_the_next() {
-    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let silent = TcpListener::bind(free_address()).await.unwrap();
     let hosts = [silent.local_addr().unwrap().to_string(), format!("127.0.0.1:{}", mariadb())];
     let both = MySql::hosts(hosts).unwrap().user(LOCKER).password(PASSWORD).connect_timeout(TIMEOUT);
     let start = Instant::now();
@@ -179,7 +180,7 @@ async fn answer_ed25519_signature(listener: &TcpListener, answer: &[u8]) -> [u8;
 /// retried.
 #[tokio::test]
 async fn refused_ed25519_signature_is_repeated() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind(free_address()).await.unwrap();
     let (port, server_port) = (listener.local_addr().unwrap().port(), mariadb());
     tokio::spawn(async move {
         answer_ed25519_signature(&listener, ACCESS_DENIED).await;
@@ -194,7 +195,7 @@ async fn refused_ed25519_signature_is_repeated() {
 /// offers the second.
 #[tokio::test]
 async fn second_login_method_is_a_misconfiguration() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind(free_address()).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let next_method = b"\xfemysql_native_password\0saltsaltsaltsaltsalt\0";
     tokio::spawn(async move { answer_ed25519_signature(&listener, next_method).await });
@@ -211,7 +212,7 @@ fn zero_connect_timeout_is_refused() {
 /// A MariaDB server requests an `ed25519` signature, and then refuses the user.
 #[tokio::test]
 async fn ed25519_signature_is_sent() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind(free_address()).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let server = tokio::spawn(async move {
         answer_ed25519_signature(&listener, ACCESS_DENIED).await;
@@ -225,7 +226,7 @@ async fn ed25519_signature_is_sent() {
 /// The driver panics on this login method of MariaDB 11.6.
 #[tokio::test]
 async fn parsec_login_is_a_misconfiguration() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind(free_address()).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let _server = tokio::spawn(async move {
         let mut stream = request_plugin(&listener, b"parsec").await;
@@ -270,7 +271,7 @@ fn urls_of_other_clients_are_accepted() {
 /// Starts a server that answers each connection with these bytes, and returns its port. With `should_close`, the server
 /// closes the connection after its answer.
 async fn start_fake_server(bytes: &'static [u8], should_close: bool) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let listener = TcpListener::bind(free_address()).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     tokio::spawn(async move {
         loop {

@@ -178,7 +178,7 @@ async fn internal_error_alert_is_unavailable() {
     const GREETING: &[u8] = b"\x0a8.0.0\0\x01\0\0\0saltsalt\0\xff\xff\x21\x02\0\x08\0\x15\0\0\0\0\0\0\0\0\0\0\
         saltsaltsalt\0mysql_native_password\0";
     const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 80];
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     let port = listener.local_addr().unwrap().port();
     let refuse = |mut client: TcpStream| {
         client.write_all(&[&GREETING.len().to_le_bytes()[..4], GREETING].concat())?;

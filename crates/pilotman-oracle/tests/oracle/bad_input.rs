@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, Locks, NameRule};
 use pilotman_oracle::{Oracle, OracleBackend, SessionOptions};
+use pilotman_testkit::net::free_address;
 use pilotman_testkit_oracle::database::OraError;
 use pilotman_testkit_oracle::{Moment, Privilege};
 
@@ -133,7 +134,7 @@ async fn failed_release_ends_the_session() {
 
 #[tokio::test]
 async fn unreachable_database_is_a_retryable_error() {
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = free_address().port();
     let backend = OracleBackend::new(options_for(format!("127.0.0.1:{port}/S"))).unwrap();
     let error = Locks::new(backend).mutex("m").acquire().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
@@ -143,7 +144,7 @@ async fn unreachable_database_is_a_retryable_error() {
 /// A listener accepts connections but never responds: attempts end in time, and only a few threads hang.
 #[tokio::test]
 async fn connecting_to_a_silent_listener_times_out() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind(free_address()).unwrap();
     let port = listener.local_addr().unwrap().port();
     let oracle = options_for(format!("127.0.0.1:{port}/S")).connect_timeout(Duration::from_millis(300));
     let locks = Locks::new(OracleBackend::new(oracle).unwrap());
@@ -176,7 +177,7 @@ async fn garbage_response_is_an_error_with_thin_driver() {
         &[0, 4, 0, 0, 2],
     ];
     for answer in answers {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = TcpListener::bind(free_address()).unwrap();
         let port = listener.local_addr().unwrap().port();
         let server = std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();
@@ -264,7 +265,7 @@ async fn listener_of_a_full_database_is_recognized_with_thin_driver() {
         let text = format!("(DESCRIPTION=(ERR={number}))");
         let length = text.len() as u8;
         let refusal = [&[0, 12 + length, 0, 0, REFUSE, 0, 0, 0, 0, 0, 0, length], text.as_bytes()].concat();
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = TcpListener::bind(free_address()).unwrap();
         let oracle = Oracle::new(format!("{}/S", listener.local_addr().unwrap())).unwrap().user("APP").password("x");
         let server = std::thread::spawn(move || {
             let (mut stream, _) = listener.accept().unwrap();

@@ -36,7 +36,7 @@ async fn service_name_is_not_cut_at_a_hyphen() {
 #[tokio::test]
 async fn tcps_in_upper_case_uses_tls() {
     const TLS_HANDSHAKE_RECORD: u8 = 22;
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     let connect_string = format!("TCPS://{}/S", listener.local_addr().unwrap());
     let server = std::thread::spawn(move || {
         let mut first_byte = [0];

@@ -204,7 +204,7 @@ async fn wallet_password_file_is_read_for_each_session() {
 async fn refused_tls_handshake_is_a_misconfiguration() {
     // The TLS alerts `handshake_failure` and `internal_error`.
     for (alert, kind) in [(40, ErrorKind::Misconfigured), (80, ErrorKind::Unavailable)] {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
         let address =
             format!("(ADDRESS=(PROTOCOL=TCPS)(HOST=127.0.0.1)(PORT={}))", listener.local_addr().unwrap().port());
         std::thread::spawn(move || {

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, Primitive};
 use pilotman_postgres::{Postgres, PostgresBackend, Scope, TlsMode};
+use pilotman_testkit::net::free_address;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::postgres::{Encryption, PgBouncer, Pooling, Postgres as Cluster};
 
@@ -34,7 +35,7 @@ async fn missing_database_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn closed_port_is_unavailable() {
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let port = free_address().port();
     let error = locks(options_for_port(port)).mutex("m").acquire().await.unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, &["can't connect", &port.to_string()]);
     assert!(error.is_retryable() && error.has_no_effect());
@@ -158,7 +159,7 @@ async fn invalid_replies_cause_an_error() {
         b"E\0\0\0\x04",
     ];
     for bytes in replies {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = TcpListener::bind(free_address()).unwrap();
         let port = listener.local_addr().unwrap().port();
         std::thread::spawn(move || {
             for stream in listener.incoming().take(4) {

@@ -28,7 +28,7 @@ fn localhost_options(port: u16) -> Postgres {
 async fn silent_host_or_address_does_not_block_the_next_in_real_time() {
     keep_defaults();
     let server = Server::get();
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent = TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     let hosts = [silent.local_addr().unwrap().port(), server.port()].map(|port| format!("127.0.0.1:{port}"));
     let both = Postgres::hosts(hosts).unwrap().user(LOCKER).password(PASSWORD).database(DATABASE);
     let start = Instant::now();
@@ -177,7 +177,7 @@ async fn error_in_another_encoding_is_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn error_reply_to_tls_request_is_reported_without_its_text() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
@@ -352,7 +352,7 @@ async fn read_write_target_skips_a_read_only_primary() {
 
 /// Starts a server that answers the first request of each connection with `reply`, and returns its port.
 fn start_server_with_reply(reply: Vec<u8>) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
         for mut stream in listener.incoming().map_while(Result::ok) {

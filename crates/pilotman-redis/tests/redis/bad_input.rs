@@ -92,7 +92,7 @@ async fn error_names_the_missing_permission() {
 
 /// Starts a server that replies to every command with `bytes`, and returns its port.
 fn start_fake_server(bytes: &'static [u8]) -> u16 {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     let port = listener.local_addr().unwrap().port();
     thread::spawn(move || {
         for stream in listener.incoming() {

@@ -31,7 +31,7 @@ async fn error_includes_the_reply_of_a_server_at_maxclients() {
 /// Protected mode never refuses loopback clients, so a stand-in sends the start of the real error message.
 #[tokio::test]
 async fn error_includes_the_reply_of_a_server_in_protected_mode() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
         for client in listener.incoming() {

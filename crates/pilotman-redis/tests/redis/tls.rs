@@ -7,6 +7,7 @@ use std::process::Command;
 use pilotman_core::{ErrorKind, Result};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::client::keep_defaults;
+use pilotman_testkit::net::free_address;
 use pilotman_testkit::servers::redis::{ADMIN_PASSWORD, Node, ServerVersion, Tls};
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 
@@ -14,7 +15,7 @@ use crate::common::{LONG, assert_error, at, cluster_at, eventually, locks, run_i
 
 /// Starts a cluster of one node, which announces itself as 127.0.0.1.
 pub(crate) async fn tls_cluster() -> Tls {
-    let bus_port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let bus_port = free_address().port();
     let arguments =
         format!("--cluster-enabled yes --tls-cluster yes --cluster-announce-ip 127.0.0.1 --cluster-port {bus_port}");
     let tls = Tls::start(&arguments.split(' ').collect::<Vec<_>>()).unwrap();
@@ -112,7 +113,7 @@ async fn doctor_names_the_user_of_a_client_certificate() {
         // One certificate serves as the authority, the server's and the client's.
         openssl(&node, "ecparam -genkey -name prime256v1 -noout -out own.key");
         let certificate = install_certificate(&node, "own.crt", "req -x509 -key own.key -subj /CN=job");
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let port = free_address().port();
         let ca = node.directory().join("own.crt");
         node.cli(&["CONFIG", "SET", "tls-ca-cert-file", ca.to_str().unwrap(), "tls-port", &port.to_string()]).unwrap();
         node.cli(&["ACL", "SETUSER", "job", "on", "~*", "&*", "+@all", "-time"]).unwrap();
@@ -141,7 +142,7 @@ async fn program_can_install_its_provider_after_its_first_lock() {
 /// A load balancer behaves like this while its server restarts.
 #[tokio::test]
 async fn close_during_the_handshake_is_unavailable() {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind(free_address()).unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || listener.incoming().for_each(|client| drop(client.unwrap().read(&mut [0; 16_384]))));
     let error = lock_once(at(port).tls(true)).await.unwrap_err();
@@ -152,7 +153,7 @@ async fn close_during_the_handshake_is_unavailable() {
 #[tokio::test]
 async fn internal_error_alert_is_unavailable() {
     const ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 80];
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind(free_address()).unwrap();
     let port = listener.local_addr().unwrap().port();
     std::thread::spawn(move || {
         for mut client in listener.incoming().flatten() {

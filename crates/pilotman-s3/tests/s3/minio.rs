@@ -26,7 +26,8 @@ fn open(url: &str) -> Locks {
 /// Starts a proxy that logs the method of each request. Like nginx, it replaces `Date`, by a clock that is `ahead`.
 /// Returns its port and the log.
 fn start_proxy(port: u16, ahead: Duration) -> (u16, Arc<Mutex<Vec<String>>>) {
-    let (listener, log) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::new(Mutex::new(Vec::new())));
+    let (listener, log) =
+        (TcpListener::bind(pilotman_testkit::net::free_address()).unwrap(), Arc::new(Mutex::new(Vec::new())));
     let result = (listener.local_addr().unwrap().port(), log.clone());
     thread::spawn(move || {
         for mut client in listener.incoming().flatten() {

@@ -24,7 +24,7 @@ pub(crate) fn read_request(stream: &TcpStream) -> (String, Vec<u8>) {
 
 /// Returns the error of an attempt on a server that answers each request's head with a status and a body.
 async fn attempt(answer: impl Fn(&str) -> (u16, &'static str) + Send + 'static) -> Error {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     let url = minio::url(listener.local_addr().unwrap().port(), "");
     thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::{ErrorKind, Locks, Name, Release};
 use pilotman_testkit::certificates::Certificates;
 use pilotman_testkit::client::keep_defaults;
+use pilotman_testkit::net::free_address;
 use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
 use pilotman_testkit::servers::zookeeper::{SASL_PASSWORD, SASL_USER, Security};
 use pilotman_zookeeper::{AccessControl, ZooKeeper};
@@ -34,7 +35,7 @@ async fn unreachable_members_are_named_in_error() {
 #[tokio::test(flavor = "multi_thread")]
 async fn acquire_times_out_on_silent_member_in_real_time() {
     keep_defaults();
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent = TcpListener::bind(free_address()).unwrap();
     let locks = locks_with(options(silent.local_addr().unwrap().port()).connect_timeout(ms(1500)));
     let start = Instant::now();
     let outcome = locks.mutex("m").try_acquire_for(ms(200)).await;
@@ -242,7 +243,7 @@ async fn reply_in_another_protocol_is_an_error() {
     // The third reply has a negative length, and the fourth is too short for a session response.
     let replies: [&[u8]; 4] = [b"HTTP/1.1 200 OK\r\n\r\n", &[0; 64], &[0x80; 64], &[0, 0, 0, 2, 1, 1]];
     for reply in replies {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = TcpListener::bind(free_address()).unwrap();
         let port = listener.local_addr().unwrap().port();
         let (replied, has_replied) = std::sync::mpsc::channel();
         std::thread::spawn(move || {
@@ -263,7 +264,7 @@ async fn reply_in_another_protocol_is_an_error() {
 /// minute (100 × 600 ms).
 #[tokio::test(flavor = "multi_thread")]
 async fn connect_timeout_includes_the_wait_for_other_callers() {
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent = TcpListener::bind(free_address()).unwrap();
     let locks = locks_with(options(silent.local_addr().unwrap().port()).connect_timeout(ms(600)));
     let waiters: Vec<_> = (0..100).map(|_| crate::common::waiter(&locks.mutex(unique("m")))).collect();
     for result in tokio::time::timeout(ms(20_000), futures_util::future::join_all(waiters)).await.unwrap() {

@@ -151,7 +151,7 @@ async fn tls_alert_gets_advice_that_fits_its_cause() {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     // The alerts are handshake_failure, protocol_version, insufficient_security and bad_certificate.
     for (alert, advice) in [(40, "ECDHE"), (70, "TLS 1.3"), (71, "ECDHE"), (42, "cert-file")] {
-        let member = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let member = tokio::net::TcpListener::bind(pilotman_testkit::net::free_address()).await.unwrap();
         let zookeeper = options(member.local_addr().unwrap().port()).ca(authority("ca.test").pem());
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = member.accept().await {

@@ -2,6 +2,7 @@
 
 use pilotman_core::backend::{Finding, Severity};
 use pilotman_testkit::findings::assert_all_findings_listed;
+use pilotman_testkit::net::free_address;
 use pilotman_testkit::servers::zookeeper::ZooKeeper as Server;
 use pilotman_zookeeper::AccessControl;
 use pilotman_zookeeper::zookeeper_client::{Acl, Acls, AuthId, CreateMode, Permission};
@@ -40,7 +41,7 @@ async fn timeout_below_server_minimum_is_a_warning() {
 #[tokio::test(flavor = "multi_thread")]
 async fn long_tick_of_an_ensemble_is_a_problem() {
     for (tick, severity) in [(6000, Severity::Problem), (200, Severity::Fine)] {
-        let member = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let member = tokio::net::TcpListener::bind(free_address()).await.unwrap();
         let hosts = [member.local_addr().unwrap().to_string(), format!("127.0.0.1:{}", zookeeper())];
         let answer = format!("Mode: follower\ntickTime={tick}\nminSessionTimeout=400\nmaxSessionTimeout=60000\n");
         tokio::spawn(async move {
@@ -204,7 +205,7 @@ async fn a_member_that_does_not_answer_is_a_warning() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn read_only_member_is_a_warning() {
-    let member = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let member = tokio::net::TcpListener::bind(free_address()).await.unwrap();
     let hosts = [member.local_addr().unwrap().to_string(), format!("127.0.0.1:{}", zookeeper())];
     // A read-only member answers four-letter commands, and closes the connections of clients that want to write.
     tokio::spawn(async move {

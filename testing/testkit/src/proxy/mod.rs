@@ -280,7 +280,7 @@ impl Proxy {
         while listener.is_none() {
             match listen(self.port) {
                 Ok(again) => *listener = Some(again),
-                // Retry, because the kernel may have assigned this port to a short-lived client socket.
+                // A child that another thread is starting may still have the old listener open.
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse && start.elapsed() < TIMEOUT => {
                     thread::sleep(POLL_INTERVAL);
                 }

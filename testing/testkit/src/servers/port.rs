@@ -1,4 +1,4 @@
-//! Retries the start of a server if another process has taken its port.
+//! Retries the start of a server if a program outside the tests has taken its port.
 
 use std::io;
 use std::thread;
@@ -24,8 +24,8 @@ pub(super) fn start_on_free<T>(mut start: impl FnMut(u16) -> io::Result<T>) -> i
     }
 }
 
-/// Starts a server on its previous port. Retries while the port is in use, because the kernel may have assigned it to a
-/// short-lived client socket.
+/// Starts a server on its previous port. Retries while the port is in use, because a child of the old server may still
+/// have it open.
 pub(super) fn start_on_same<T>(mut start: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     let begin = Instant::now();
     loop {

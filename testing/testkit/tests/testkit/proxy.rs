@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use pilotman_testkit::net::free_address;
 use pilotman_testkit::proxy::{Cut, Flow, Proxy, RoundTrips, Traffic};
 use pilotman_testkit::wait::eventually;
 
@@ -23,7 +24,7 @@ struct Server {
 
 impl Server {
     fn start() -> Self {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let listener = TcpListener::bind(free_address()).unwrap();
         let port = listener.local_addr().unwrap().port();
         let server = Self { port, lines: Arc::default(), closed_connections: Arc::default() };
         let (lines, closed_connections) = (server.lines.clone(), server.closed_connections.clone());
@@ -294,7 +295,7 @@ fn lose_reply_drops_one_reply_and_its_connection() {
 
 #[test]
 fn clients_are_disconnected_if_the_server_is_down() {
-    let closed_address = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap();
+    let closed_address = free_address();
     let proxy = Proxy::start(closed_address).unwrap();
     let end = Client::connect(&proxy).wait_for_close();
     assert!(matches!(end, ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset), "{end:?}");

@@ -63,7 +63,7 @@ fn without_a_backend_only_what_fails_on_all_is_refused() {
 
 #[test]
 fn missing_credentials_are_warnings_and_hide_no_mistake() {
-    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let server = TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     server.set_nonblocking(true).unwrap();
     let urls = [
         (cfg!(feature = "redis"), "rediss://:hunter2@HOST?ca-file=no&cert-file=no&key-file=no"),

@@ -53,7 +53,7 @@ impl Server {
 
     /// Starts a gateway. `select` gets the index and the head of each request.
     pub(super) fn gateway(&self, select: impl Fn(usize, &str) -> Option<Fault> + Copy + Send + 'static) -> Gateway {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
         let gateway = Gateway { url: self.url_at(listener.local_addr().unwrap().port()), requests: Arc::default() };
         let (server, requests) = (self.clone(), gateway.requests.clone());
         thread::spawn(move || {

@@ -9,6 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use pilotman_testkit::Process;
+use pilotman_testkit::net::free_address;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::kubernetes::{ADMIN_TOKEN, Cluster};
 use serde_json::{Value, json};
@@ -131,7 +132,7 @@ fn pods_of_the_guide_lead_in_turn_and_outlast_an_outage() {
 fn leader_stays_like_kube_scheduler_when_writes_take_four_seconds_in_real_time() {
     let Some(namespace) = Namespace::new() else { return };
     let (Namespace { cluster, name }, scratch) = (&namespace, Scratch::new());
-    let dead_webhook = TcpListener::bind("127.0.0.1:0").unwrap();
+    let dead_webhook = TcpListener::bind(free_address()).unwrap();
     let webhook = json!({ "metadata": { "name": name }, "webhooks": [{
         "name": "dead.pilotman.example",
         "clientConfig": { "url": format!("https://{}", dead_webhook.local_addr().unwrap()) },
@@ -291,7 +292,7 @@ fn forward(mut client: TcpStream, port: u16) -> io::Result<u64> {
 fn proxy_url_may_be_a_socks_tunnel_to_localhost() {
     let (Some(namespace), scratch) = (Namespace::new(), Scratch::new()) else { return };
     let ([proxy, silent], port) =
-        ([(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap()), namespace.cluster.port());
+        ([(); 2].map(|()| TcpListener::bind(free_address()).unwrap()), namespace.cluster.port());
     let server = format!(
         "localhost:{}\", proxy-url: \"socks5://{}",
         silent.local_addr().unwrap().port(),
@@ -317,7 +318,7 @@ fn proxy_variable_spares_loopback_and_no_proxy_with_any_tls_setting() {
             thread::spawn(move || forward(client, port));
         }
     });
-    let silent_proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent_proxy = TcpListener::bind(free_address()).unwrap();
     for setting in ["tls-server-name: localhost", "insecure-skip-tls-verify: true"] {
         for (server, no_proxy, status) in [(&distant, "a.example,127.0.0.0/8", 0), (&local, "", 0), (&distant, "a", 78)]
         {

@@ -88,7 +88,8 @@ fn ignored_profile_gets_one_warning() {
 fn status_on_mock(variables: &[(&str, &str)]) -> (String, Vec<String>) {
     const ROLE: &str =
         r#"{"AccessKeyId":"CONTAINER","SecretAccessKey":"s","Token":"t","Expiration":"2999-01-01T00:00:00Z"}"#;
-    let (listener, (sender, heads)) = (TcpListener::bind("127.0.0.1:0").unwrap(), mpsc::channel());
+    let (listener, (sender, heads)) =
+        (TcpListener::bind(pilotman_testkit::net::free_address()).unwrap(), mpsc::channel());
     let mock = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {

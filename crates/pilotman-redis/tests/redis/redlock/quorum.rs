@@ -226,7 +226,7 @@ pub(crate) fn scripts_run(node: &Node) -> u64 {
 /// Makes a node the replica of a primary that never answers, so that the node keeps its data. Keep the returned
 /// listener for as long as the node must stay detached.
 pub(crate) fn detach(node: &Node) -> TcpListener {
-    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let silent = TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
     node.cli(&["REPLICAOF", "127.0.0.1", &silent.local_addr().unwrap().port().to_string()]).unwrap();
     silent
 }
