@@ -1,8 +1,9 @@
 //! `cargo xtask test`: checks the prerequisites, then runs the workspace's tests.
 //!
-//! The tests have two *tiers*. The default run and `--rest` make up the quick tier, which `--all-backends` runs in
-//! one go. `--full` runs every test.
+//! The tests have two *tiers*. `--all-backends` runs the quick tier, and the default run is a part of it. `--full` runs
+//! every test.
 
+mod batch;
 mod build;
 pub(crate) mod install;
 mod interrupt;
@@ -36,11 +37,8 @@ pub(crate) struct Options {
     /// Fail if a server is missing, instead of skipping its tests. skips.toml lists the exceptions.
     #[arg(long)]
     pub(crate) require_servers: bool,
-    /// Test the backends that the default run leaves out.
-    #[arg(long, conflicts_with_all = ["backend", "full"])]
-    pub(crate) rest: bool,
-    /// Run the default tests and those of `--rest` together, from one build.
-    #[arg(long, conflicts_with_all = ["backend", "full", "rest"])]
+    /// Also test the backends, seeds and variants that the default run leaves out.
+    #[arg(long, visible_alias = "rest", conflicts_with_all = ["backend", "full"])]
     pub(crate) all_backends: bool,
     /// Run the full tier: every variant of every test case on all servers, plus the slow tests.
     #[arg(long)]
@@ -57,7 +55,7 @@ impl Options {
     }
 
     fn is_default(&self) -> bool {
-        !self.rest && !self.all_backends && !self.full && self.backend.is_empty()
+        !self.all_backends && !self.full && self.backend.is_empty()
     }
 
     /// Returns whether a test may be skipped for lack of this server or program.
@@ -113,12 +111,13 @@ fn run_tests(
     let settings = Settings {
         // Quick-tier tests mostly wait. Full-tier tests keep two CPUs busy.
         concurrency: if options.full { 2 } else { 3 },
-        real_time_concurrency: if options.full { 1 } else { 3 },
+        real_time_concurrency: if options.full { 1 } else { 4 },
         tests_per_call: if options.full { 1000 } else { usize::MAX },
         arguments: if options.full { &["--include-ignored"] } else { &[] },
-        includes: &|test| !options.rest || selection::rest_includes(test),
+        omitted: if options.is_default() { selection::VARIANTS } else { &[] },
         may_lack: &|name| options.may_lack(&backends, name),
         environment: &environment,
+        shared_servers: &servers.variables(),
         interrupt,
     };
     Ok((run::run(built_programs, &settings)?, missing))
@@ -156,7 +155,8 @@ fn print_omissions(options: &Options, summary: &Summary, missing: &Missing) {
         println!("Left out: the tests that inject faults into servers. They need Linux.");
     }
     if options.is_default() {
-        println!("Left out: {}. On Linux, run `cargo xtask test --rest --install`.", selection::REST.join(", "));
+        println!("Left out: some seeds and variants, and {}.", selection::REST.join(", "));
+        println!("  On Linux, run `cargo xtask test --all-backends --install`.");
     }
     if !options.full {
         println!("Left out: slow tests and other server versions. On Linux, run `cargo xtask test --full --install`.");
@@ -191,16 +191,23 @@ pub(crate) fn prepare(backends: &[&BackendNeeds], options: &Options) -> Result<M
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+    use clap::Parser;
+
+    #[test]
+    fn rest_is_an_alias_of_all_backends() {
+        let task = crate::Cli::parse_from(["xtask", "test", "--rest"]).task;
+        assert!(matches!(task, crate::Task::Test(Options { all_backends: true, .. })));
+    }
 
     #[test]
     fn required_servers_excuse_only_those_that_another_run_starts() {
         let may_lack = |options: &Options, name| options.may_lack(&selection::backends(options).unwrap(), name);
         let default = Options::requiring_servers(false);
-        let rest = Options { rest: true, ..Options::requiring_servers(false) };
+        let all = Options { all_backends: true, ..Options::requiring_servers(false) };
         assert!(may_lack(&Options::default(), "redis") && may_lack(&default, "mariadb"));
         for name in ["redis", "redis-cluster", "faketime"] {
             assert!(!may_lack(&default, name), "{name}");
         }
-        assert!(SERVERS.iter().all(|kind| !may_lack(&rest, kind.name)));
+        assert!(SERVERS.iter().all(|kind| !may_lack(&all, kind.name)));
     }
 }

@@ -1,6 +1,6 @@
 //! The programs and servers that the tests of each backend need. For a new backend, add an entry to [`BACKENDS`].
 //!
-//! The *quick tier* is what `cargo xtask test` runs by default and with `--rest`. The *full tier* (`--full`) adds other
+//! The *quick tier* is what `cargo xtask test --all-backends` runs. The *full tier* (`--full`) adds other
 //! server versions and clients.
 
 use std::env;

@@ -7,6 +7,10 @@ use std::time::{Duration, Instant};
 /// Ends the name of a test that asserts a latency. `cargo xtask test` runs these tests after all others.
 pub const REAL_TIME_SUFFIX: &str = "_in_real_time";
 
+/// Is part of the name of a test that makes load. `cargo xtask test` gives such a test its own servers, and never runs
+/// it beside another test that asserts a latency.
+pub const LOAD_MARK: &str = "_under_load";
+
 /// Asserts that most of these times are within `limit`, and prints them. On a busy machine, any single time may exceed
 /// the limit for reasons unrelated to the test.
 ///

@@ -1,4 +1,4 @@
-//! Runs test programs, several at a time, and then the tests that assert a latency, one at a time in each program.
+//! Runs the test programs, one [`Phase`] after another, and adds up their results.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -11,13 +11,10 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use pilotman_testkit::harness::{parse_missing, parse_skip};
-use pilotman_testkit::timing::REAL_TIME_SUFFIX;
 
+use super::batch::{self, Batch, Phase};
 use super::build::Program;
 use super::interrupt::Interrupt;
-
-/// How many tests run at once in each program.
-const THREADS_PER_PROGRAM: usize = 4;
 
 /// A program that runs longer than this is considered hung.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -47,11 +44,13 @@ pub(super) struct Settings<'a> {
     /// A program with more tests runs in several calls, so that none takes as long as a hung one.
     pub(super) tests_per_call: usize,
     pub(super) arguments: &'a [&'a str],
-    /// Returns whether to run the test `PROGRAM TEST`. A conformance suite must be included whole or not at all.
-    pub(super) includes: &'a (dyn Fn(&str) -> bool + Sync),
+    /// The tests that don't run: a program, and a part of their names.
+    pub(super) omitted: &'a [(&'a str, &'a str)],
     /// Returns whether a test that fails for lack of this server or program counts as skipped.
     pub(super) may_lack: &'a (dyn Fn(&str) -> bool + Sync),
     pub(super) environment: &'a [(String, OsString)],
+    /// The variables that point to the shared servers. Tests that make load don't get them.
+    pub(super) shared_servers: &'a [(String, OsString)],
     pub(super) interrupt: &'a Interrupt,
 }
 
@@ -65,18 +64,18 @@ pub(super) fn run(programs: Receiver<Program>, settings: &Settings<'_>) -> Resul
     let mut summary = in_parallel(programs.into_iter(), settings.concurrency, |program| {
         settings.interrupt.check()?;
         let all = list_tests(&program, settings).with_context(|| format!("cannot run {}", program.name))?;
-        let included = all.iter().filter(|test| (settings.includes)(&format!("{} {test}", program.name)));
-        let (timed, tests): (BTreeSet<_>, BTreeSet<_>) =
-            included.cloned().partition(|test| test.contains(REAL_TIME_SUFFIX));
-        let is_whole = timed.len() + tests.len() == all.len();
-        let batch = Batch { program: program.clone(), tests: timed, others: Vec::new(), is_whole, is_real_time: true };
-        postponed.lock().expect("a worker thread panicked").push(batch);
-        let batch = Batch { program, tests, others: Vec::new(), is_whole, is_real_time: false };
-        in_parallel(batch.split(&all, settings.tests_per_call).iter(), 1, |part| run_batch(part, settings))
+        let batches = batch::divide(&program, &all, settings);
+        let (now, later): (Vec<_>, Vec<_>) = batches.into_iter().partition(|batch| batch.phase == Phase::Main);
+        postponed.lock().expect("a worker thread panicked").extend(later);
+        in_parallel(now.iter(), 1, |batch| run_batch(batch, settings))
     })?;
+
     let mut postponed = postponed.into_inner().expect("a worker thread panicked");
     postponed.sort_by_key(|batch| std::cmp::Reverse(batch.tests.len()));
-    summary.add(in_parallel(postponed.iter(), settings.real_time_concurrency, |batch| run_batch(batch, settings))?);
+    for (phase, concurrency) in [(Phase::RealTime, settings.real_time_concurrency), (Phase::Alone, 1)] {
+        let batches = postponed.iter().filter(|batch| batch.phase == phase);
+        summary.add(in_parallel(batches, concurrency, |batch| run_batch(batch, settings))?);
+    }
     Ok(summary)
 }
 
@@ -100,68 +99,34 @@ fn in_parallel<T>(
     Ok(summary.into_inner().expect("a worker thread panicked"))
 }
 
-/// The tests of one call of a program.
-struct Batch {
-    program: Program,
-    tests: BTreeSet<String>,
-    /// The program's other tests, if this is a part of a batch.
-    others: Vec<String>,
-    /// Whether the run includes all tests of the program.
-    is_whole: bool,
-    is_real_time: bool,
-}
-
-impl Batch {
-    fn split(self, all: &BTreeSet<String>, size: usize) -> Vec<Self> {
-        if self.tests.len() <= size {
-            return vec![self];
-        }
-        let part = |tests: &[String]| {
-            let tests = tests.iter().cloned().collect();
-            Self { program: self.program.clone(), others: all.difference(&tests).cloned().collect(), tests, ..self }
-        };
-        Vec::from_iter(self.tests.clone()).chunks(size).map(part).collect()
-    }
-
-    fn arguments(&self) -> Vec<&str> {
-        // The conformance suite takes only one filter.
-        let mut arguments = match (self.is_whole, self.is_real_time) {
-            _ if !self.others.is_empty() => {
-                ["--exact"].into_iter().chain(self.others.iter().flat_map(|test| ["--skip", test.as_str()])).collect()
-            }
-            (true, false) => vec!["--skip", REAL_TIME_SUFFIX],
-            (true, true) => vec![REAL_TIME_SUFFIX],
-            (false, _) => ["--exact"].into_iter().chain(self.tests.iter().map(String::as_str)).collect(),
-        };
-        arguments.extend(self.is_real_time.then_some("--test-threads=1"));
-        arguments
-    }
+/// Returns how many of a program's tests run at once.
+fn threads(program: &Program, settings: &Settings<'_>) -> usize {
+    // Redis's quick tests wait for leases on servers of their own, and would end long after all others.
+    let is_quick = !settings.arguments.contains(&"--include-ignored");
+    if is_quick && program.name == "pilotman-redis::redis" { 6 } else { 4 }
 }
 
 fn run_batch(batch: &Batch, settings: &Settings<'_>) -> Result<Summary> {
     settings.interrupt.check()?;
-    let Batch { program, tests, .. } = batch;
-    // A program that lists no test still runs once, because it may have crashed.
-    if tests.is_empty() && (batch.is_real_time || !batch.is_whole) {
-        return Ok(Summary::default());
-    }
+    let Batch { program, name, tests, log, .. } = batch;
+    let shared_servers = if batch.makes_load { &[] } else { settings.shared_servers };
     let context = || format!("cannot run {}", program.name);
-    let log = program.path.with_extension("log");
-    let output = File::create(&log).with_context(context)?;
+    let output = File::create(log).with_context(context)?;
     let start = Instant::now();
     let mut child = Command::new(&program.path)
         .args(settings.arguments)
-        .args(batch.arguments())
+        .args(&batch.arguments)
         .current_dir(&program.directory)
-        .env("RUST_TEST_THREADS", THREADS_PER_PROGRAM.to_string())
-        .envs(settings.environment.iter().cloned())
+        .env("RUST_TEST_THREADS", threads(program, settings).to_string())
+        .envs(settings.environment.iter().chain(shared_servers).cloned())
         .stdin(Stdio::null())
         .stdout(output.try_clone().with_context(context)?)
         .stderr(output)
         .spawn()
         .with_context(context)?;
     let status = settings.interrupt.wait(&mut child, Some(PROGRAM_TIMEOUT)).with_context(context)?;
-    let text = String::from_utf8_lossy(&fs::read(&log).with_context(context)?).into_owned();
+    let text = String::from_utf8_lossy(&fs::read(log).with_context(context)?).into_owned();
+
     // Use only the last summary line. Some tests re-run their own binary, which prints another such line.
     let summary_line = text.lines().rfind(|line| line.starts_with(SUMMARY_PREFIX)).unwrap_or_default();
     let mut summary = Summary::from_output(summary_line);
@@ -179,12 +144,12 @@ fn run_batch(batch: &Batch, settings: &Settings<'_>) -> Result<Summary> {
     for reason in skips.values() {
         *summary.skips.entry(reason.clone()).or_default() += 1;
     }
-    let name = format!("{}{}", program.name, if batch.is_real_time { " in real time" } else { "" });
+
     let seconds = start.elapsed().as_secs();
     // Print in one write so that the output of concurrent programs doesn't interleave.
     if !has_passed {
         print!("\n--- {name}: FAILED in {seconds} s\n{text}\n--- end of {name}\n\n");
-        summary.failed_programs.push(name);
+        summary.failed_programs.push(name.clone());
         // A program that was killed, or failed before its first test, reports no counts.
         summary.failed = summary.failed.max(1);
     } else if summary.passed + skips.len() > 0 {
@@ -204,8 +169,8 @@ fn lacking_tests(output: &str) -> BTreeMap<&str, &str> {
 /// Returns the names of a program's tests, including those that only `--full` runs.
 fn list_tests(program: &Program, settings: &Settings<'_>) -> Result<BTreeSet<String>> {
     let mut command = Command::new(&program.path);
-    let list =
-        command.arg("--list").current_dir(&program.directory).envs(settings.environment.iter().cloned()).output()?;
+    command.envs(settings.environment.iter().chain(settings.shared_servers).cloned());
+    let list = command.arg("--list").current_dir(&program.directory).output()?;
     Ok(String::from_utf8_lossy(&list.stdout)
         .lines()
         .filter_map(|line| line.strip_suffix(": test"))
@@ -274,7 +239,8 @@ mod tests {
             real_time_concurrency: 2,
             tests_per_call: 2,
             arguments,
-            includes: &|test| !test.contains("omitted"),
+            omitted: &[("partly", "omitted"), ("large", "omitted")],
+            shared_servers: &[("SERVER".to_owned(), "shared".into())],
             may_lack: &|name| name == "optional",
             environment: &[],
             interrupt: &interrupt,
@@ -311,10 +277,10 @@ mod tests {
 
     #[test]
     fn omitted_tests_do_not_run() {
-        let script = "[ $1 = --list ] && printf 'a: test\\nomitted: test\\nb_in_real_time: test\\n' && exit\n\
+        let script = "[ $1 = --list ] && printf 'a: test\\nomitted_in_real_time: test\\nb_in_real_time: test\\n' && exit\n\
                       echo \"$*\" >> calls";
-        let (_, calls) = run_scripts(&[("partly", script), ("omitted", script)], &[]);
-        assert_eq!(calls, "--exact a\n--exact b_in_real_time --test-threads=1\n");
+        let (_, calls) = run_scripts(&[("partly", script)], &[]);
+        assert_eq!(calls, "--skip _in_real_time --skip _under_load --skip omitted\n--exact b_in_real_time\n");
     }
 
     #[test]
@@ -329,9 +295,29 @@ mod tests {
         let script = "[ $1 = --list ] && printf 'a: test\\nb_in_real_time: test\\n' && exit\n\
                       echo \"$*\" >> calls; echo 'test result: ok. 1 passed; 0 failed; 0 ignored'";
         let (summary, calls) = run_scripts(&[("one", script), ("two", script), ("three", script)], &["--quiet"]);
-        let (first, last) = ("--quiet --skip _in_real_time\n", "--quiet _in_real_time --test-threads=1\n");
+        let (first, last) = ("--quiet --skip _in_real_time --skip _under_load\n", "--quiet --exact b_in_real_time\n");
         assert_eq!(calls, first.repeat(3) + &last.repeat(3));
         assert_eq!(summary.passed, 6);
+    }
+
+    #[test]
+    fn load_has_its_own_servers_and_never_runs_beside_a_latency_test() {
+        let script = "[ $1 = --list ] && printf '%s: test\\n' a_under_load_in_real_time b_in_real_time c_under_load\n\
+                      [ $1 = --exact ] || exit 0\n\
+                      for step in start end; do echo $step ${2%%_*} ${SERVER:-own} >> calls; sleep 0.1; done";
+        let (_, calls) = run_scripts(&[("one", script), ("two", script)], &[]);
+        let steps: Vec<_> = calls.lines().collect();
+        assert!(steps[..4].iter().all(|step| step.ends_with("c own")), "{calls}");
+        assert!(steps[4..8].iter().all(|step| step.ends_with("b shared")), "{calls}");
+        assert_eq!(steps[8..], ["start a own", "end a own"].repeat(2));
+    }
+
+    #[test]
+    fn conformance_suite_makes_its_load_on_its_own_servers() {
+        let script = "[ $1 = --list ] && printf '%s: test\\n' a b_in_real_time c_in_real_time && exit\n\
+                      echo $1 ${SERVER:-own} >> calls";
+        let (_, calls) = run_scripts(&[("db::conformance", script)], &[]);
+        assert_eq!(calls, "--skip own\n_in_real_time shared\n");
     }
 
     #[test]

@@ -52,7 +52,7 @@ impl Servers {
         Ok(Self { running: started.into_iter().collect::<Result<_>>()?, search_path })
     }
 
-    /// Returns the environment variables that point tests to the servers.
+    /// Returns the environment variables that point tests to the servers' programs.
     ///
     /// # Errors
     ///
@@ -60,9 +60,12 @@ impl Servers {
     pub(super) fn environment(&self) -> Result<Vec<(String, OsString)>> {
         let search_path =
             std::env::join_paths(&self.search_path).context("cannot add the build directory to the search path")?;
-        let mut variables = vec![(SEARCH_VARIABLE.to_owned(), search_path)];
-        variables.extend(self.running.iter().flat_map(|(name, running)| servers::variables(name, running)));
-        Ok(variables)
+        Ok(vec![(SEARCH_VARIABLE.to_owned(), search_path)])
+    }
+
+    /// Returns the environment variables that point tests to these servers. Without them, a test starts its own.
+    pub(super) fn variables(&self) -> Vec<(String, OsString)> {
+        self.running.iter().flat_map(|(name, running)| servers::variables(name, running)).collect()
     }
 }
 

@@ -18,7 +18,8 @@ pub const SKIP_VARIABLE: &str = "PILOTMAN_TEST_SKIP";
 /// precedence over `PATH`.
 pub const SEARCH_VARIABLE: &str = "PILOTMAN_TEST_PATH";
 
-/// A server that many tests use at the same time. A test must not inject faults into it.
+/// A server that many tests use at the same time. A test must not inject faults into it. A test that makes load
+/// has the [`LOAD_MARK`](crate::timing::LOAD_MARK) in its name, and then gets a server to itself.
 #[derive(Debug, Clone)]
 pub struct Shared {
     urls: Vec<String>,
