@@ -24,7 +24,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
-use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::{io, mem};
@@ -134,7 +134,7 @@ impl StandIn {
     /// # Errors
     /// Fails if the port can't be bound or the listener thread can't be spawned.
     pub fn start_with(settings: Settings) -> io::Result<Self> {
-        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        let listener = TcpListener::bind(pilotman_testkit::net::free_address())?;
         let address = listener.local_addr()?;
         let shared = Arc::new(Shared {
             verifier: Verifier::new(&settings.password),
