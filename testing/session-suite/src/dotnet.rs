@@ -55,7 +55,7 @@ pub async fn lock_abandonment_with_time_based_cleanup_run(server: &impl Fixture)
 }
 
 /// Two sessions serve a thousand waits.
-pub async fn high_concurrency_with_small_pool(server: &impl Fixture) {
+pub async fn high_concurrency_with_small_pool_under_load(server: &impl Fixture) {
     let pool = client(server).counted().sessions(|options| (options.max_sessions, options.max_waiting) = (2, 1));
     let (locks, mut tasks) = (pool.locks(), JoinSet::new());
     for task in 0..200 {
@@ -73,7 +73,7 @@ pub async fn high_concurrency_with_small_pool(server: &impl Fixture) {
 }
 
 /// One session serves a thousand attempts.
-pub async fn high_concurrency_with_one_session(server: &impl Fixture) {
+pub async fn high_concurrency_with_one_session_under_load(server: &impl Fixture) {
     let locks = client(server).counted().sessions(|options| options.max_sessions = 1).locks();
     let mut tasks = JoinSet::new();
     for task in 0..20 {

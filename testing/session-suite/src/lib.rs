@@ -90,8 +90,8 @@ macro_rules! group {
             keepalive_does_not_create_race_condition,
             idle_session_killer,
             lock_abandonment_with_time_based_cleanup_run,
-            high_concurrency_with_small_pool,
-            high_concurrency_with_one_session,
+            high_concurrency_with_small_pool_under_load,
+            high_concurrency_with_one_session_under_load,
             broken_connection_does_not_corrupt_pool,
         }
     };
@@ -149,7 +149,7 @@ macro_rules! group {
     };
     (sessions, $start:expr) => {
         $crate::tests! { sessions, $start,
-            thousand_holds_need_at_most_two_sessions,
+            thousand_holds_need_at_most_two_sessions_under_load,
             waits_beyond_the_limit_queue_locally,
             session_limits_may_be_huge,
             waiter_is_woken_when_a_session_can_take_its_attempt,

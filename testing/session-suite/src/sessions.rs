@@ -10,7 +10,7 @@ use crate::helpers::{TIMEOUT, acquire, client, granted, ms, release, spawn_acqui
 use crate::{Fixture, assert_nothing_is_left};
 
 /// A slow acquire may open the second session, to probe the server.
-pub async fn thousand_holds_need_at_most_two_sessions(server: &impl Fixture) {
+pub async fn thousand_holds_need_at_most_two_sessions_under_load(server: &impl Fixture) {
     let (locks, mut guards) = (client(server).counted().locks(), Vec::new());
     for nth in 0..1000 {
         guards.push(acquire(&locks.mutex(format!("m{nth}"))).await);

@@ -90,14 +90,14 @@ fn redis_with_reader() -> Node {
 }
 
 #[test]
-fn reader_lists_many_jobs_in_few_round_trips_on_redis_in_real_time() {
+fn reader_lists_many_jobs_in_few_round_trips_on_redis_under_load_in_real_time() {
     let node = redis_with_reader();
     let jobs = run_jobs(&node.url());
     check(jobs, &[node.port()], |ports| format!("redis://reader:pw@127.0.0.1:{}", ports[0]));
 }
 
 #[test]
-fn reader_lists_many_jobs_in_few_round_trips_on_quorum_in_real_time() {
+fn reader_lists_many_jobs_in_few_round_trips_on_quorum_under_load_in_real_time() {
     let nodes = [(); 3].map(|()| redis_with_reader());
     let url = |user: &str, ports: &[u16]| {
         let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
@@ -109,7 +109,7 @@ fn reader_lists_many_jobs_in_few_round_trips_on_quorum_in_real_time() {
 }
 
 #[test]
-fn reader_lists_many_jobs_in_few_round_trips_on_postgres_and_its_table_in_real_time() {
+fn reader_lists_many_jobs_in_few_round_trips_on_postgres_and_its_table_under_load_in_real_time() {
     let server = Postgres::start(&[]).unwrap();
     server.sql("create role reader login password 'pw' in role pg_read_all_data").unwrap();
     for scope in ["", "?scope=lease"] {
@@ -120,7 +120,7 @@ fn reader_lists_many_jobs_in_few_round_trips_on_postgres_and_its_table_in_real_t
 
 #[cfg(feature = "mysql")]
 #[test]
-fn reader_lists_many_jobs_in_few_round_trips_on_mariadb_and_its_table_in_real_time() {
+fn reader_lists_many_jobs_in_few_round_trips_on_mariadb_and_its_table_under_load_in_real_time() {
     use pilotman_testkit::servers::mysql::{Flavour, MySql};
 
     let server = MySql::start(Flavour::MariaDb, &[]).unwrap();
@@ -133,7 +133,7 @@ fn reader_lists_many_jobs_in_few_round_trips_on_mariadb_and_its_table_in_real_ti
 
 #[cfg(feature = "kubernetes")]
 #[test]
-fn reader_lists_many_jobs_in_few_round_trips_on_kubernetes_in_real_time() {
+fn reader_lists_many_jobs_in_few_round_trips_on_kubernetes_under_load_in_real_time() {
     use pilotman_testkit::servers::kubernetes::Cluster;
 
     let Some(server) = pilotman_testkit::servers::shared_or_skip("kubernetes") else { return };
@@ -160,7 +160,7 @@ fn reader_lists_many_jobs_in_few_round_trips_on_kubernetes_in_real_time() {
 /// `looking_writes_nothing` tests the rights.
 #[cfg(feature = "s3")]
 #[test]
-fn reader_lists_many_jobs_in_few_round_trips_on_s3_in_real_time() {
+fn reader_lists_many_jobs_in_few_round_trips_on_s3_under_load_in_real_time() {
     use pilotman_testkit::servers::minio;
 
     let Some(server) = pilotman_testkit::servers::shared_or_skip("minio") else { return };
@@ -181,18 +181,18 @@ fn check_shared(server: &str, place: fn(&str, String) -> String) {
 
 #[cfg(feature = "azure")]
 #[test]
-fn reader_lists_many_jobs_in_few_round_trips_on_azure_in_real_time() {
+fn reader_lists_many_jobs_in_few_round_trips_on_azure_under_load_in_real_time() {
     check_shared("azurite", |url, name| with_option(url, &format!("prefix={name}")));
 }
 
 #[cfg(feature = "etcd")]
 #[test]
-fn reader_lists_many_jobs_in_few_round_trips_on_etcd_in_real_time() {
+fn reader_lists_many_jobs_in_few_round_trips_on_etcd_under_load_in_real_time() {
     check_shared("etcd", |url, name| format!("{url}/{name}"));
 }
 
 #[cfg(feature = "zookeeper")]
 #[test]
-fn reader_lists_many_jobs_in_few_round_trips_on_zookeeper_in_real_time() {
+fn reader_lists_many_jobs_in_few_round_trips_on_zookeeper_under_load_in_real_time() {
     check_shared("zookeeper", |url, name| with_option(url, &format!("directory=/{name}")));
 }

@@ -344,7 +344,7 @@ async fn connection_limit_is_reported() {
 }
 
 #[tokio::test]
-async fn one_session_has_many_holds() {
+async fn one_session_has_many_holds_under_load() {
     let port = mariadb();
     let mut sessions = SessionOptions::default();
     (sessions.max_sessions, sessions.max_waiting) = (1, 1);

@@ -112,7 +112,7 @@ async fn twenty_jobs_need_at_most_four_connections_for_each_replica_in_real_time
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_hundred_jobs_run_once_and_no_login_is_refused_in_real_time() {
+async fn two_hundred_jobs_run_once_and_no_login_is_refused_under_load_in_real_time() {
     let database = Database::start().await;
     run_jobs_together(&database.replicas(3), 200).await;
     database.assert_logins(3, 12);
@@ -120,7 +120,7 @@ async fn two_hundred_jobs_run_once_and_no_login_is_refused_in_real_time() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: runs 2 000 jobs on three replicas"]
-async fn two_thousand_jobs_run_once_and_no_login_is_refused_in_real_time() {
+async fn two_thousand_jobs_run_once_and_no_login_is_refused_under_load_in_real_time() {
     let database = Database::start().await;
     run_jobs_together(&database.replicas(3), 2000).await;
     assert_eq!(database.refused_logins(), 0);

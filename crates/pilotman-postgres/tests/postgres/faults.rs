@@ -20,7 +20,7 @@ fn with_short_heartbeat(postgres: pilotman_postgres::Postgres) -> pilotman_postg
 
 /// A batch of attempts has the time limit of one statement, so it must not need a round trip per attempt.
 #[tokio::test(flavor = "multi_thread")]
-async fn many_attempts_over_a_slow_link_lose_no_hold() {
+async fn many_attempts_over_a_slow_link_lose_no_hold_under_load() {
     let (server, name) = (Server::get(), unique("far"));
     let proxy = Proxy::in_front_of(server.port()).unwrap();
     let locks = locks(with_short_heartbeat(options_for_port(proxy.port())));

@@ -48,7 +48,7 @@ async fn leader_takes_two_round_trips() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leader_keeps_up_with_sixty_calls_a_second_in_real_time() {
+async fn leader_keeps_up_with_sixty_calls_a_second_under_load_in_real_time() {
     let (server, name) = (Server::get(), unique("sixty"));
     let _leadership = locks(server.options("leader")).election(&name).campaign("here").await.unwrap();
     let proxy = distant(&server);

@@ -175,7 +175,7 @@ async fn wait_fails_and_frees_the_lock_if_the_sequence_stays_locked() {
 
 /// The server runs pipelined attempts one by one, so their waits for the sequence must not add up to a heartbeat.
 #[tokio::test(flavor = "multi_thread")]
-async fn holds_survive_many_token_requests_on_a_locked_sequence() {
+async fn holds_survive_many_token_requests_on_a_locked_sequence_under_load() {
     let (server, sequence) = (Server::get(), unique("locked").replace('-', "_"));
     let sessions = session_options(|options| (options.max_sessions, options.heartbeat) = (1, ms(3000)));
     let locks = locks(server.options("locked").sessions(sessions).token_sequence(&sequence).unwrap());

@@ -37,5 +37,5 @@ macro_rules! pool {
     };
 }
 
-pool!(Postgres, postgres, "postgres", locks_share_a_busy_postgres_pool_in_real_time);
-pool!(MySql, mysql, "mariadb", locks_share_a_busy_mariadb_pool_in_real_time);
+pool!(Postgres, postgres, "postgres", locks_share_a_postgres_pool_under_load_in_real_time);
+pool!(MySql, mysql, "mariadb", locks_share_a_mariadb_pool_under_load_in_real_time);

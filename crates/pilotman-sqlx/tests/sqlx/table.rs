@@ -117,7 +117,7 @@ async fn hold_many(locks: Locks, mut query: impl AsyncFnMut()) {
 /// Each server must commit 125 renewals a second on one connection.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: takes, renews and releases 2 000 locks"]
-async fn pool_of_two_holds_a_thousand_locks_beside_queries_in_real_time() {
+async fn pool_of_two_holds_a_thousand_locks_beside_queries_under_load_in_real_time() {
     let pg_pool: PgPool = pool_of_two(&url_of("postgres"));
     let my_pool: MySqlPool = pool_of_two(&url_of("mariadb"));
     // The program keeps one connection for itself, and shares the other with the locks.

@@ -305,7 +305,7 @@ async fn holds_survive_a_member_that_falls_silent() {
 /// Callers queue up during an outage. When a caller's turn comes, too little of its timeout is left to connect. A
 /// session must open nevertheless.
 #[tokio::test(flavor = "multi_thread")]
-async fn session_opens_after_an_outage_under_steady_load() {
+async fn session_opens_after_an_outage_under_load() {
     keep_defaults();
     let proxy = Proxy::in_front_of(zookeeper()).unwrap();
     proxy.delay(ms(0), ms(100));

@@ -328,7 +328,7 @@ async fn refused_release_names_the_node_of_the_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_locks_are_listed_in_order() {
+async fn many_locks_are_listed_in_order_under_load() {
     let locks = locks_with(options(zookeeper()).directory(format!("/{}", unique("many"))).unwrap());
     let (names, mut guards): (Vec<_>, Vec<_>) = ((0..40).map(|number| format!("{number:02}")).collect(), Vec::new());
     for name in &names {

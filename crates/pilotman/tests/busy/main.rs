@@ -23,21 +23,21 @@ macro_rules! backends {
             use super::*;
 
             #[test]
-            fn crowd_is_served_beside_a_leader_in_real_time() {
+            fn crowd_is_served_beside_a_leader_under_load_in_real_time() {
                 if let Some(server) = $server {
                     crowd::on_slow_server(&server, Duration::from_secs($timeout), $options, Start::Warm);
                 }
             }
 
             $(#[test]
-            fn crowd_before_the_first_connection_is_served_in_real_time() {
+            fn crowd_before_the_first_connection_is_served_under_load_in_real_time() {
                 if let Some(server) = $server {
                     crowd::on_slow_server(&server, Duration::from_secs($timeout), $options, Start::$cold);
                 }
             })?
 
             #[test]
-            fn contended_names_do_not_block_a_free_lock_in_real_time() {
+            fn contended_names_do_not_block_a_free_lock_under_load_in_real_time() {
                 if let Some(server) = $server {
                     contended::free_locks_are_granted(&server);
                 }
@@ -97,7 +97,7 @@ ordered_backends! {
 #[cfg(feature = "zookeeper")]
 #[test]
 #[ignore = "long: 20 000 tasks"]
-fn huge_crowd_is_served_on_zookeeper_in_real_time() {
+fn huge_crowd_is_served_on_zookeeper_under_load_in_real_time() {
     if let Some(server) = Server::shared("zookeeper", "directory=/{unique}") {
         crowd::with_defaults(&server, 20_000, Start::Warm);
     }
@@ -105,7 +105,7 @@ fn huge_crowd_is_served_on_zookeeper_in_real_time() {
 
 #[test]
 #[ignore = "long: 100 000 tasks"]
-fn huge_crowd_is_served_on_a_quorum_in_real_time() {
+fn huge_crowd_is_served_on_a_quorum_under_load_in_real_time() {
     if let Some(server) = Server::quorum() {
         crowd::with_defaults(&server, 100_000, Start::Warm);
     }
@@ -113,7 +113,7 @@ fn huge_crowd_is_served_on_a_quorum_in_real_time() {
 
 #[test]
 #[ignore = "long: 300 000 tasks"]
-fn huge_crowd_before_the_first_connection_is_served_on_redis_in_real_time() {
+fn huge_crowd_before_the_first_connection_is_served_on_redis_under_load_in_real_time() {
     if let Some(server) = Server::redis() {
         crowd::with_defaults(&server, 300_000, Start::Cold);
     }

@@ -145,7 +145,7 @@ fn outage_at_the_start_is_logged_once_and_outlasted_but_a_wrong_password_is_not(
 
 #[test]
 #[ignore = "long: measures for 30 s"]
-fn idle_instance_with_a_thousand_jobs_is_one_small_process_in_real_time() {
+fn idle_instance_with_a_thousand_jobs_is_one_small_process_under_load_in_real_time() {
     const TICKS_PER_SECOND: u64 = 100;
     const SECONDS: u64 = 30;
     let server = Node::start(&[]).unwrap();

@@ -117,21 +117,21 @@ fn assert_distant_holders_survive(near: &Route, far: &Route) {
 
 #[test]
 #[ignore = "long: keeps the machine busy for a lease"]
-fn distant_holders_keep_their_permits_on_s3_in_real_time() {
+fn distant_holders_keep_their_permits_on_s3_under_load_in_real_time() {
     let Some(store) = Store::minio() else { return };
     assert_distant_holders_survive(&store.at(30), &store.at(100));
 }
 
 #[test]
 #[ignore = "long: keeps the machine busy for a lease"]
-fn distant_holders_keep_their_permits_on_a_table_in_real_time() {
+fn distant_holders_keep_their_permits_on_a_table_under_load_in_real_time() {
     let Some(store) = Store::table() else { return };
     assert_distant_holders_survive(&store.at(2), &store.at(70));
 }
 
 #[test]
 #[ignore = "long: runs 60 commands at once"]
-fn sixty_jobs_leave_no_permit_held_in_real_time() {
+fn sixty_jobs_leave_no_permit_held_under_load_in_real_time() {
     let Some(store) = Store::minio() else { return };
     let route = store.at(50);
     let (_, took) = time_of(|| together(60, || route.run(&["--permits", "20"], 2.0)));
@@ -141,7 +141,7 @@ fn sixty_jobs_leave_no_permit_held_in_real_time() {
 
 #[test]
 #[ignore = "long: runs 50 commands at once"]
-fn writer_follows_fifty_readers_in_real_time() {
+fn writer_follows_fifty_readers_under_load_in_real_time() {
     let Some(store) = Store::minio() else { return };
     let (route, scratch) = (store.at(0), Scratch::new());
     // All readers end at the same moment, when this file is unlocked.
@@ -162,7 +162,7 @@ fn writer_follows_fifty_readers_in_real_time() {
 
 #[test]
 #[ignore = "long: waits beside a busy loop"]
-fn distant_waiter_gets_a_turn_beside_a_loop_in_real_time() {
+fn distant_waiter_gets_a_turn_beside_a_loop_under_load_in_real_time() {
     let Some(store) = Store::table() else { return };
     assert_turn_beside_a_loop(&store.at(0), &store.at(70), 0.0);
     // The gaps between these writes are just too short for the waiter.
@@ -184,7 +184,7 @@ fn assert_turn_beside_a_loop(near: &Route, far: &Route, seconds: f64) {
 
 #[test]
 #[ignore = "long: measures about 80 turns"]
-fn sixteen_workers_take_turns_in_real_time() {
+fn sixteen_workers_take_turns_under_load_in_real_time() {
     let Some(store) = Store::table() else { return };
     let (route, began) = (store.at(2), Instant::now());
     let turns = together(16, || route.repeat(&[], 0.2, || began.elapsed() < Duration::from_secs(15)));

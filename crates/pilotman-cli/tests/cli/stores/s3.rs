@@ -48,7 +48,7 @@ fn server_that_refuses_quoted_etags_is_refused_before_the_job() {
 }
 
 #[test]
-fn sixty_simultaneous_starts_pass_the_probe_in_real_time() {
+fn sixty_simultaneous_starts_pass_the_probe_under_load_in_real_time() {
     let Some(server) = Server::minio() else { return };
     // The delay lets many processes read the same version.
     let delay = Fault::Delay(std::time::Duration::from_millis(500));

@@ -404,8 +404,8 @@ async fn clock_that_was_always_behind_causes_no_quarantine() {
 /// Under load with a node down, retried releases crowded out the renewals.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: load for three leases"]
-async fn load_with_a_node_down_loses_no_hold_in_real_time() {
-    if !run_isolated(module_path!(), "load_with_a_node_down_loses_no_hold_in_real_time") {
+async fn no_hold_is_lost_with_a_node_down_under_load_in_real_time() {
+    if !run_isolated(module_path!(), "no_hold_is_lost_with_a_node_down_under_load_in_real_time") {
         return;
     }
     const LEASE: Duration = Duration::from_millis(3000);

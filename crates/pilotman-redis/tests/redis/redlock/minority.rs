@@ -103,9 +103,12 @@ async fn hold_survives_when_a_minority_fails_at_any_moment_in_real_time() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: 200 trials with five nodes each"]
-async fn hold_survives_when_a_minority_fails_at_any_moment_in_200_trials_in_real_time() {
+async fn hold_survives_when_a_minority_fails_at_any_moment_in_200_trials_under_load_in_real_time() {
     keep_defaults();
-    if !run_isolated(module_path!(), "hold_survives_when_a_minority_fails_at_any_moment_in_200_trials_in_real_time") {
+    if !run_isolated(
+        module_path!(),
+        "hold_survives_when_a_minority_fails_at_any_moment_in_200_trials_under_load_in_real_time",
+    ) {
         return;
     }
     for batch in 0..40 {

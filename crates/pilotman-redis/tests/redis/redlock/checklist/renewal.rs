@@ -245,8 +245,8 @@ async fn holds_are_renewed_in_batches() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long: ten thousand holds, and a lease of 30 s"]
-async fn ten_thousand_holds_are_renewed_in_batches_in_real_time() {
-    if run_isolated(module_path!(), "ten_thousand_holds_are_renewed_in_batches_in_real_time") {
+async fn ten_thousand_holds_are_renewed_in_batches_under_load_in_real_time() {
+    if run_isolated(module_path!(), "ten_thousand_holds_are_renewed_in_batches_under_load_in_real_time") {
         renewed_in_batches(10_000, LONG).await;
     }
 }
