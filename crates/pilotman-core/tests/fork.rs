@@ -20,7 +20,7 @@ use pollster::block_on;
 
 /// This must be the only test in the binary: forking during another test could copy a locked mutex.
 #[test]
-fn forked_child_is_independent_of_its_parent() {
+fn forked_child_is_independent_of_its_parent_under_load_in_real_time() {
     a_child_can_make_locks_of_its_own();
     a_child_does_not_set_the_timer_of_its_parent();
     a_child_gets_a_timer_while_its_parent_is_busy();

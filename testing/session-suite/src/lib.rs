@@ -143,7 +143,7 @@ macro_rules! group {
         $crate::tests! { semaphores, $start,
             multiple_connections_cannot_trigger_self_deadlock,
             waiters_of_one_client_cannot_trigger_self_deadlock,
-            self_deadlock_waits_on_specified_time_and_respects_cancellation,
+            self_deadlock_waits_on_specified_time_and_respects_cancellation_in_real_time,
             same_name_different_counts,
         }
     };

@@ -34,7 +34,7 @@ pub async fn waiters_of_one_client_cannot_trigger_self_deadlock(server: &impl Fi
 }
 
 /// A holder of all permits can wait for one more. The wait lasts until it times out or is cancelled.
-pub async fn self_deadlock_waits_on_specified_time_and_respects_cancellation(server: &impl Fixture) {
+pub async fn self_deadlock_waits_on_specified_time_and_respects_cancellation_in_real_time(server: &impl Fixture) {
     let semaphore = client(server).locks().semaphore("s", 2);
     let permits = [acquire(&semaphore).await, acquire(&semaphore).await];
     assert!(semaphore.try_acquire().await.unwrap().is_none());

@@ -38,6 +38,8 @@ pub(super) const VARIANTS: &[(&str, &str)] = &[
     // Nothing else can run beside most of these.
     ("pilotman::busy", "postgres_table::"),
     ("pilotman::busy", "quorum::"),
+    ("pilotman-cli::cli", "few_round_trips_on_postgres"),
+    ("pilotman-cli::cli", "few_round_trips_on_quorum"),
     ("pilotman-cli::cli", "sweep::"),
     ("pilotman-postgres::postgres", "two_hundred_jobs"),
 ];

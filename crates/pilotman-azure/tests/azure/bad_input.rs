@@ -69,7 +69,7 @@ async fn foreign_lease_blocks_the_lock_and_is_kept() {
 }
 
 #[tokio::test]
-async fn unreachable_service_is_a_retryable_error() {
+async fn unreachable_service_is_a_retryable_error_in_real_time() {
     // Nothing listens on port 1.
     let locks = locks_with(key_options("http://127.0.0.1:1/locker", "locks"));
     let start = Instant::now();

@@ -35,7 +35,7 @@ pub(crate) fn with_port(endpoint: &str, port: u16) -> String {
 
 #[tokio::test]
 #[ignore = "long: a lease ends at the service"]
-async fn frozen_service_blocks_no_caller_and_leaves_no_lease() {
+async fn frozen_service_blocks_no_caller_and_leaves_no_lease_in_real_time() {
     keep_defaults();
     let mut server = Azurite::start(Mode::Plain).unwrap();
     let endpoint = server.endpoint();

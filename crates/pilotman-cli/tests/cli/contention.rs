@@ -89,7 +89,7 @@ fn all_locks_are_acquired_or_none() {
 }
 
 #[test]
-fn wait_ends_at_its_timeout() {
+fn wait_ends_at_its_timeout_in_real_time() {
     let scratch = Scratch::new();
     let _holder = scratch.hold("x", &[]);
     let start = Instant::now();

@@ -144,7 +144,7 @@ async fn dead_member_does_not_end_the_search_for_a_primary() {
 }
 
 #[tokio::test]
-async fn server_that_is_down_is_named_without_a_long_search() {
+async fn server_that_is_down_is_named_without_a_long_search_in_real_time() {
     let ((_socket, dead), started) = (dead_server(), Instant::now());
     let (error, text) = refusal(&open(&format!("mongodb://{dead}"))).await;
     assert!(error.kind() == Unavailable && text.contains(&format!("({dead}: Connection refused")), "{text}");

@@ -27,7 +27,7 @@ async fn lock_ends_with_its_transaction() {
 }
 
 #[tokio::test]
-async fn wait_timeout_has_millisecond_precision() {
+async fn wait_timeout_has_millisecond_precision_in_real_time() {
     let server = server();
     let (mut client, locks) = (connection(&server).await, locks(&server));
     let guard = locks.mutex("m").acquire().await.unwrap();

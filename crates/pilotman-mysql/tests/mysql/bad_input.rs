@@ -113,7 +113,7 @@ async fn doctor_finds_no_problem() {
 }
 
 #[tokio::test]
-async fn silent_host_does_not_block_the_next() {
+async fn silent_host_does_not_block_the_next_in_real_time() {
     let silent = TcpListener::bind(free_address()).await.unwrap();
     let hosts = [silent.local_addr().unwrap().to_string(), format!("127.0.0.1:{}", mariadb())];
     let both = MySql::hosts(hosts).unwrap().user(LOCKER).password(PASSWORD).connect_timeout(TIMEOUT);

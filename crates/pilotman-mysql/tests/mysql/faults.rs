@@ -91,7 +91,7 @@ async fn status_check_skips_sessions_that_ended_while_idle() {
 }
 
 #[tokio::test]
-async fn wait_is_cancelled_even_at_the_connection_limit() {
+async fn wait_is_cancelled_even_at_the_connection_limit_in_real_time() {
     let server = Server::start(Flavour::MariaDb, &["--max-user-connections=2"]).unwrap();
     let mut sessions = SessionOptions::default();
     sessions.heartbeat = TIMEOUT;

@@ -143,7 +143,7 @@ async fn unreachable_database_is_a_retryable_error() {
 
 /// A listener accepts connections but never responds: attempts end in time, and only a few threads hang.
 #[tokio::test]
-async fn connecting_to_a_silent_listener_times_out() {
+async fn connecting_to_a_silent_listener_times_out_in_real_time() {
     let listener = TcpListener::bind(free_address()).unwrap();
     let port = listener.local_addr().unwrap().port();
     let oracle = options_for(format!("127.0.0.1:{port}/S")).connect_timeout(Duration::from_millis(300));

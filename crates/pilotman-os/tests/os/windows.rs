@@ -178,7 +178,7 @@ fn abandoned_wait_loses_no_signal() {
 }
 
 #[test]
-fn free_permit_among_many_is_found_soon() {
+fn free_permit_among_many_is_found_soon_in_real_time() {
     const PERMITS: u32 = 1500;
     let locks = locks_with(OsOptions::new());
     let name = unique("many");

@@ -149,7 +149,7 @@ async fn refused_session_leaves_no_settings_for_other_clients() {
 
 /// A malformed reply causes an error, not a hang or a panic.
 #[tokio::test(flavor = "multi_thread")]
-async fn invalid_replies_cause_an_error() {
+async fn invalid_replies_cause_an_error_in_real_time() {
     let replies: [&[u8]; 6] = [
         b"",
         b"HTTP/1.1 400 Bad Request\r\n\r\n",

@@ -114,7 +114,7 @@ fn start_fake_server(bytes: &'static [u8]) -> u16 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn non_redis_server_causes_an_error_not_a_panic() {
+async fn non_redis_server_causes_an_error_not_a_panic_in_real_time() {
     let answers: [&'static [u8]; 12] = [
         b"",
         b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n",
@@ -153,7 +153,7 @@ async fn non_redis_server_causes_an_error_not_a_panic() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unreachable_server_is_unavailable_at_once() {
+async fn unreachable_server_is_unavailable_at_once_in_real_time() {
     // The socket refuses connections, and keeps the servers of other tests off its port.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
@@ -193,7 +193,7 @@ async fn a_key_of_another_kind_is_left_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replica_as_only_endpoint_is_refused_at_once() {
+async fn replica_as_only_endpoint_is_refused_at_once_in_real_time() {
     let set = Replicated::start(1, &[]).unwrap();
     let start = Instant::now();
     let error = locks_at(set.replicas[0].port()).mutex("m").try_acquire().await.unwrap_err();

@@ -42,7 +42,7 @@ async fn a_stale_lock_and_queue_on_a_promoted_server_are_gone_within_one_lease()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn replica_set_without_a_primary_fails_at_once_and_works_after_a_promotion() {
+async fn replica_set_without_a_primary_fails_at_once_and_works_after_a_promotion_in_real_time() {
     let mut set = Replicated::start(2, &[]).unwrap();
     let ports = [set.primary.port(), set.replicas[0].port(), set.replicas[1].port()];
     let (used, unused) = (locks(replica_set(&ports)), locks(replica_set(&ports)));
@@ -113,7 +113,7 @@ async fn start_with_proxied_replica() -> (Replicated, Proxy) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unreplicated_grant_fails_with_wait_replicas() {
+async fn unreplicated_grant_fails_with_wait_replicas_in_real_time() {
     keep_defaults();
     let (set, proxy) = start_with_proxied_replica().await;
     let locks = locks(at(set.primary.port()).wait_replicas(1, ms(300)));

@@ -88,7 +88,7 @@ async fn a_writer_that_waits_goes_before_readers_that_come_later() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn permits_stay_exact_when_holders_die() {
+async fn permits_stay_exact_when_holders_die_in_real_time() {
     const LEASE: Duration = Duration::from_secs(2);
     let node = Node::start(&[]).unwrap();
     let proxy = Proxy::in_front_of(node.port()).unwrap();

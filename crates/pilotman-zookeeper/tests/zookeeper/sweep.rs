@@ -81,7 +81,7 @@ impl Backend for NoRenewals {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn expired_hold_is_deleted_in_live_session() {
+async fn expired_hold_is_deleted_in_live_session_in_real_time() {
     let port = zookeeper();
     let (admin, name) = (client(port).await, unique("sweep"));
     let path = format!("/{name}");

@@ -33,7 +33,7 @@ async fn locks_are_reentrant_and_each_grant_needs_a_release() {
 }
 
 #[tokio::test]
-async fn contended_lock_is_refused_at_once_or_after_the_timeout() {
+async fn contended_lock_is_refused_at_once_or_after_the_timeout_in_real_time() {
     let server = server();
     let (mut one, mut two) = (connect(&server).await, connect(&server).await);
     assert_eq!(lock(&mut one, "x", "Exclusive", 0).await, 0);

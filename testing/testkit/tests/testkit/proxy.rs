@@ -202,7 +202,7 @@ fn held_data_arrives_later() {
 }
 
 #[test]
-fn a_delay_does_not_limit_throughput() {
+fn a_delay_does_not_limit_throughput_in_real_time() {
     let (_server, proxy) = server_and_proxy();
     let mut client = Client::connect(&proxy);
     let (request_delay, reply_delay) = (Duration::from_millis(60), Duration::from_millis(90));

@@ -382,7 +382,7 @@ async fn a_dropped_acquire_leaves_nothing_in_any_node() {
 }
 
 #[test]
-fn a_cancelled_blocking_wait_leaves_nothing_in_any_node() {
+fn a_cancelled_blocking_wait_leaves_nothing_in_any_node_in_real_time() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let quorum = runtime.block_on(TestNodes::start_initialized(3));
     let (holder, other) = (blocking::Locks::from(quorum.locks()), blocking::Locks::from(quorum.locks()));

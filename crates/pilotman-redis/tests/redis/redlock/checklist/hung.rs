@@ -224,7 +224,7 @@ async fn slow_node_delays_nothing_and_its_late_grant_is_released_in_real_time() 
 
 /// The connections to a majority stay open but fall silent. New connections work.
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_that_fall_silent_are_replaced() {
+async fn connections_that_fall_silent_are_replaced_in_real_time() {
     keep_defaults();
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();

@@ -38,7 +38,7 @@ async fn double_release_is_harmless() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn release_of_an_expired_lock_reports_it_without_retries() {
+async fn release_of_an_expired_lock_reports_it_without_retries_in_real_time() {
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (ours, others) = (proxies.ready().await, quorum.ready().await);
@@ -72,7 +72,7 @@ async fn release_of_an_expired_lock_reports_it_without_retries() {
 
 /// The keys are gone, and only the release notices.
 #[tokio::test(flavor = "multi_thread")]
-async fn release_of_a_deleted_lock_reports_the_loss() {
+async fn release_of_a_deleted_lock_reports_the_loss_in_real_time() {
     let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let guard = locks.mutex("m").acquire().await.unwrap();

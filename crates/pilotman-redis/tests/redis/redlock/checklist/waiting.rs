@@ -120,7 +120,7 @@ async fn tied_votes_are_resolved() {
 
 /// Another program holds the lock on one of two nodes. Nobody has a majority, and the attempt reports contention.
 #[tokio::test(flavor = "multi_thread")]
-async fn tie_with_another_program_is_contention() {
+async fn tie_with_another_program_is_contention_in_real_time() {
     keep_defaults();
     let quorum = TestNodes::start_initialized(2).await;
     let locks = quorum.ready().await;
@@ -167,7 +167,7 @@ async fn waiter_wakes_after_holder_crash_with_100_000_volatile_keys() {
 
 /// A dead waiter at the head of the queue keeps nobody out.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dead_waiter_is_passed_over_at_once() {
+async fn a_dead_waiter_is_passed_over_at_once_in_real_time() {
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let (holder, dying, next) = (quorum.ready().await, proxies.ready().await, quorum.ready().await);
