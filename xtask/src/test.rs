@@ -108,6 +108,9 @@ fn run_tests(
     let skipped = SERVERS.iter().map(|kind| kind.name).filter(|name| needed.iter().all(|kind| kind.name != *name));
     let mut environment = servers.environment()?;
     environment.push((SKIP_VARIABLE.to_owned(), Vec::from_iter(skipped).join(",").into()));
+    #[cfg(unix)]
+    environment.push(servers::templates_variable()?);
+
     let settings = Settings {
         // Quick-tier tests mostly wait. Full-tier tests keep two CPUs busy.
         concurrency: if options.full { 2 } else { 3 },

@@ -277,7 +277,7 @@ mod tests {
 
     #[test]
     fn omitted_tests_do_not_run() {
-        let script = "[ $1 = --list ] && printf 'a: test\\nomitted_in_real_time: test\\nb_in_real_time: test\\n' && exit\n\
+        let script = "[ $1 = --list ] && printf '%s: test\\n' a omitted_in_real_time b_in_real_time && exit\n\
                       echo \"$*\" >> calls";
         let (_, calls) = run_scripts(&[("partly", script)], &[]);
         assert_eq!(calls, "--skip _in_real_time --skip _under_load --skip omitted\n--exact b_in_real_time\n");

@@ -41,6 +41,8 @@ pub use shared::{
     SEARCH_VARIABLE, SKIP_VARIABLE, Shared, installed_in, is_available, is_skipped, search, shared, shared_or_skip,
     variables,
 };
+#[cfg(unix)]
+pub use template::templates_variable;
 
 /// All known servers.
 pub const SERVERS: &[ServerKind] = &[
