@@ -28,11 +28,12 @@ pub(crate) const SHARED_FEATURES: &str = "--package=pilotman-features";
 /// The seeds and variants that are left to `--all-backends`: a program, and a part of the names of its tests.
 pub(super) const VARIANTS: &[(&str, &str)] = &[
     // These keep a processor busy while the build needs it.
+    ("simulator", "bursts::"),
     ("simulator", "crowds::"),
     ("simulator", "defects::"),
     ("simulator", "determinism::"),
     ("simulator", "known_failures_fail_as_listed"),
-    ("simulator", "odd_default_seeds_pass"),
+    ("simulator", "even_default_seeds_pass"),
     ("simulator", "seeds_that_found_faults_pass"),
     ("pilotman-conformance::memory", "memory-"),
     // Nothing else can run beside most of these.
