@@ -189,7 +189,7 @@ fn candidate_leads_after_a_lost_reply() {
 }
 
 #[test]
-fn signal_ends_the_wait_for_the_record_of_the_end_in_real_time() {
+fn signal_ends_the_wait_for_the_record_of_the_end_under_load_in_real_time() {
     let mut relay = Relay::new("redis", "succeeded", Fault::RequestLost);
     relay.urls[1] = with_option(&relay.urls[1], "operation-timeout=60s");
     let job = relay.command(true, JOB).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
@@ -218,7 +218,7 @@ fn old_refusal_does_not_hide_the_errors_of_a_wait() {
 }
 
 #[test]
-fn job_fails_at_once_if_its_server_is_down_in_real_time() {
+fn job_fails_at_once_if_its_server_is_down_under_load_in_real_time() {
     let ports = pilotman_testkit::net::free_ports(3).unwrap();
     let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let urls = ["redis://HOST", "postgres://me@HOST/db", "postgres://me@HOST/db?scope=lease", "mysql://me@HOST/db"];

@@ -163,7 +163,7 @@ fn closed_status_pipe_warns_once() {
 
 #[cfg(feature = "redis")]
 #[test]
-pub(crate) fn full_stderr_does_not_delay_loss_in_real_time() {
+pub(crate) fn full_stderr_does_not_delay_loss_under_load_in_real_time() {
     let mut server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
     let (url, (_reader, writer)) = (format!("{}?lease=2s", server.url()), full_pipe());
     for should_freeze in [false, true] {

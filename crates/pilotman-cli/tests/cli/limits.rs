@@ -29,7 +29,7 @@ impl SilentServer {
 
 #[cfg(feature = "redis")]
 #[test]
-fn wait_exits_with_69_at_its_limit_if_server_is_silent_in_real_time() {
+fn wait_exits_with_69_at_its_limit_if_server_is_silent_under_load_in_real_time() {
     let server = SilentServer::new();
     for command in [&["run", "-w", "300ms", "x", "--", "true"][..], &["wait", "-w", "300ms", "x"]] {
         let (output, took) = time_of(|| server.pilotman(command).output().unwrap());
@@ -40,7 +40,7 @@ fn wait_exits_with_69_at_its_limit_if_server_is_silent_in_real_time() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn waiter_exits_soon_after_sigterm_if_server_is_silent_in_real_time() {
+fn waiter_exits_soon_after_sigterm_if_server_is_silent_under_load_in_real_time() {
     use std::os::unix::process::ExitStatusExt;
 
     let server = SilentServer::new();
@@ -54,7 +54,7 @@ fn waiter_exits_soon_after_sigterm_if_server_is_silent_in_real_time() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn frozen_server_does_not_delay_exit_after_job_in_real_time() {
+fn frozen_server_does_not_delay_exit_after_job_under_load_in_real_time() {
     check_exit_after_job("run -q", SLACK);
 }
 
@@ -65,7 +65,11 @@ fn frozen_server_delays_exit_after_job_with_a_record_by_its_lease_in_real_time()
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
-    let (status, messages, took) = end_job_on_frozen_server("run --at-least 1m --lease 6s");
+    let (_server, holder) = end_job_on_frozen_server("run --at-least 1m --lease 6s");
+    // `time_of` would subtract so much on a busy machine that the lease seems cut short.
+    let start = std::time::Instant::now();
+    let (status, messages) = status_and_messages(holder);
+    let took = start.elapsed();
     assert_eq!(status, Some(0), "{messages}");
     assert!(messages.contains("waiting for the backend to record the end"), "{messages}");
     // The request that is under way at the lease's end and the one after it may each spend 5 s on a login.
@@ -78,15 +82,16 @@ pub(crate) fn check_exit_after_job(subcommand: &str, limit: Duration) {
     if pilotman_testkit::servers::is_skipped("redis") {
         return;
     }
-    let (status, messages, took) = end_job_on_frozen_server(subcommand);
+    let (_server, holder) = end_job_on_frozen_server(subcommand);
+    let ((status, messages), took) = time_of(|| status_and_messages(holder));
     assert_eq!(status, Some(0));
     assert!(messages.contains("not released yet") && messages.contains("free within"), "{messages}");
     assert!(took < limit, "{took:?}");
 }
 
-/// Returns the command's exit status, its messages, and how long after its job it has exited.
+/// Returns the frozen server, and the command whose job is just ending.
 #[cfg(feature = "redis")]
-fn end_job_on_frozen_server(subcommand: &str) -> (Option<i32>, String, Duration) {
+fn end_job_on_frozen_server(subcommand: &str) -> (pilotman_testkit::servers::redis::Node, Running) {
     let mut server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
     let mut command = pilotman_command(&[]);
     command.args(subcommand.split(' ')).args(["x", "--", "sh", "-c", "echo held; read line; exit 0"]);
@@ -94,11 +99,17 @@ fn end_job_on_frozen_server(subcommand: &str) -> (Option<i32>, String, Duration)
     let mut holder = Running::start(command, "held");
     server.freeze().unwrap();
     drop(holder.wrapper.stdin.take());
+    (server, holder)
+}
+
+/// Waits for the command to exit.
+#[cfg(feature = "redis")]
+fn status_and_messages(mut holder: Running) -> (Option<i32>, String) {
     let mut messages = holder.wrapper.stderr.take().unwrap();
-    let ((status, _), took) = time_of(|| holder.finish());
+    let (status, _) = holder.finish();
     let mut stderr_text = String::new();
     std::io::Read::read_to_string(&mut messages, &mut stderr_text).unwrap();
-    (status.code(), stderr_text, took)
+    (status.code(), stderr_text)
 }
 
 #[cfg(feature = "redis")]
@@ -140,7 +151,7 @@ fn unreachable_backend_is_retried_only_with_retry_unreachable() {
 
 #[cfg(feature = "redis")]
 #[test]
-fn waiter_exits_with_75_if_server_hangs_after_reporting_a_holder_in_real_time() {
+fn waiter_exits_with_75_if_server_hangs_after_reporting_a_holder_under_load_in_real_time() {
     check_wait_behind_holder(SLACK);
 }
 
@@ -173,7 +184,7 @@ pub(crate) fn check_wait_behind_holder(slack: Duration) {
 /// A hand-off grants a third of the lease, which is less than this grace period. So the job has to wait for a renewal.
 #[cfg(feature = "redis")]
 #[test]
-fn wait_ends_at_its_limit_if_server_hangs_after_hand_off_in_real_time() {
+fn wait_ends_at_its_limit_if_server_hangs_after_hand_off_under_load_in_real_time() {
     use pilotman_testkit::proxy::{Flow, Proxy};
 
     if pilotman_testkit::servers::is_skipped("redis") {
@@ -262,7 +273,7 @@ fn too_few_descriptors_are_an_error() {
 
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "os"))]
 #[test]
-fn wait_exits_with_69_at_its_limit_while_another_process_resets_the_lock_table_in_real_time() {
+fn wait_exits_with_69_at_its_limit_while_another_process_resets_the_lock_table_under_load_in_real_time() {
     let scratch = Scratch::new();
     let url = format!("os://?directory={}", scratch.path("").display());
     assert_eq!(code(&scratch.run(&["--backend", &url, "run", "x", "true"])), 0);
@@ -291,7 +302,7 @@ fn end_of_hold_is_reported_without_free_descriptors() {
 }
 
 #[test]
-fn outage_is_not_contention_in_real_time() {
+fn outage_is_not_contention_under_load_in_real_time() {
     check_outages(SLACK);
 }
 

@@ -89,7 +89,7 @@ fn killed_wrapper_ends_whole_tree() {
 }
 
 fn full_stderr_does_not_delay_loss() {
-    (0..ROUNDS).for_each(|_| crate::diagnostics::full_stderr_does_not_delay_loss_in_real_time());
+    (0..ROUNDS).for_each(|_| crate::diagnostics::full_stderr_does_not_delay_loss_under_load_in_real_time());
 }
 
 fn outage_is_not_contention() {
@@ -106,6 +106,6 @@ fn frozen_server_does_not_delay_exit() {
 /// An exiting leader makes two requests: it withdraws its value, then releases the lock.
 #[test]
 #[ignore = "long: freezes its own server"]
-fn frozen_server_does_not_delay_exit_of_leader_in_real_time() {
+fn frozen_server_does_not_delay_exit_of_leader_under_load_in_real_time() {
     crate::limits::check_exit_after_job("elect", MAX_EXIT_DELAY);
 }

@@ -184,7 +184,7 @@ fn job_runs_while_majority_is_up() {
 }
 
 #[test]
-fn hung_node_does_not_delay_a_job_in_real_time() {
+fn hung_node_does_not_delay_a_job_under_load_in_real_time() {
     if is_skipped("redis") {
         return;
     }

@@ -215,7 +215,7 @@ fn force_release_spares_holder_that_was_not_shown() {
 
 #[test]
 #[ignore = "long: starts its own MariaDB"]
-fn wait_ends_in_time_on_account_with_one_connection_in_real_time() {
+fn wait_ends_in_time_on_account_with_one_connection_under_load_in_real_time() {
     use pilotman_testkit::servers::mysql::{Flavour, MySql};
 
     let server = MySql::start(Flavour::MariaDb, &["--max-user-connections=1"]).unwrap();

@@ -185,7 +185,7 @@ fn force_repeats_a_successful_tick_under_the_lock() {
 /// A loser's attempt is refused before the winner has recorded its start.
 #[cfg(feature = "redis")]
 #[test]
-fn losers_of_a_simultaneous_start_miss_no_tick_in_real_time() {
+fn losers_of_a_simultaneous_start_miss_no_tick_under_load_in_real_time() {
     let (scratch, prefix) = (Scratch::new(), pilotman_testkit::unique());
     let server = pilotman_testkit::servers::shared("redis").unwrap();
     let url = |port: u16| format!("redis://127.0.0.1:{port}?prefix={prefix}:");

@@ -223,6 +223,8 @@ impl SchedulingDelay {
 }
 
 /// Runs `work`. Returns its result, and the elapsed time minus the scheduling delay.
+///
+/// This keeps a processor busy, so end the test's name with `_under_load_in_real_time`.
 pub fn time_of<T>(work: impl FnOnce() -> T) -> (T, Duration) {
     let (delay, start) = (SchedulingDelay::start(), Instant::now());
     let result = work();
