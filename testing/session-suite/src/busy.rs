@@ -28,7 +28,7 @@ pub async fn equal_replicas_share_the_turns_in_real_time(server: &impl Fixture) 
 }
 
 /// The busy names alone are more than `max_waiting`.
-pub async fn standby_gets_turns_on_twelve_names_in_real_time(server: &impl Fixture) {
+pub async fn standby_gets_turns_on_twelve_names_under_load_in_real_time(server: &impl Fixture) {
     let replica = client(server).locks();
     let standbys = Standbys::start(server, &[&replica], 20).await;
     let rivals = rivals(server);

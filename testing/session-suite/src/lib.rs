@@ -64,7 +64,7 @@ macro_rules! group {
         $crate::tests! { busy, $start,
             standby_gets_its_share_in_real_time,
             equal_replicas_share_the_turns_in_real_time,
-            standby_gets_turns_on_twelve_names_in_real_time,
+            standby_gets_turns_on_twelve_names_under_load_in_real_time,
             #[ignore = "long: takes turns of 10 s"]
             standby_gets_its_share_of_long_holds,
             standby_gets_turns_within_small_limits,

@@ -42,7 +42,12 @@ pub(super) const VARIANTS: &[(&str, &str)] = &[
     ("pilotman-cli::cli", "few_round_trips_on_postgres"),
     ("pilotman-cli::cli", "few_round_trips_on_quorum"),
     ("pilotman-cli::cli", "sweep::"),
+    ("pilotman-postgres::postgres", "six_replicas"),
     ("pilotman-postgres::postgres", "two_hundred_jobs"),
+    // These wait for minutes in all. `pilotman::busy` still tests a whole service on PostgreSQL.
+    ("pilotman-postgres::postgres", "full_pool::"),
+    ("pilotman-postgres::postgres", "records_that_outlast_a_heartbeat"),
+    ("pilotman-postgres::postgres", "suite::busy"),
 ];
 
 fn is_rest(name: &str) -> bool {

@@ -127,7 +127,7 @@ async fn two_thousand_jobs_run_once_and_no_login_is_refused_under_load_in_real_t
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn six_replicas_that_wait_for_forty_names_leave_room_in_real_time() {
+async fn six_replicas_that_wait_for_forty_names_leave_room_under_load_in_real_time() {
     let database = Database::start().await;
     let held = database.hold(40).await;
     let replicas = database.replicas(6);
