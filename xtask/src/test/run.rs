@@ -171,6 +171,8 @@ fn list_tests(program: &Program, settings: &Settings<'_>) -> Result<BTreeSet<Str
     let mut command = Command::new(&program.path);
     command.envs(settings.environment.iter().chain(settings.shared_servers).cloned());
     let list = command.arg("--list").current_dir(&program.directory).output()?;
+    // An empty list would leave out the tests that need a process of their own.
+    anyhow::ensure!(list.status.success(), "--list has failed: {}", String::from_utf8_lossy(&list.stderr));
     Ok(String::from_utf8_lossy(&list.stdout)
         .lines()
         .filter_map(|line| line.strip_suffix(": test"))
@@ -325,7 +327,7 @@ mod tests {
         let good = "[ $1 = --list ] && echo a: test && exit\n\
                     echo \"test result: ok. 1 passed; 0 failed; 0 ignored\"\n\
                     echo \"test result: ok. $1 passed; 0 failed; 0 ignored\"";
-        let (summary, _) = run_scripts(&[("good", good), ("killed", "kill -9 $$")], &["7"]);
+        let (summary, _) = run_scripts(&[("good", good), ("killed", "[ $1 = --list ] || kill -9 $$")], &["7"]);
         assert_eq!((summary.passed, summary.failed), (7, 1));
         assert_eq!(summary.failed_programs, ["killed"]);
     }
