@@ -375,8 +375,8 @@ impl RecordStore for Defective {
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
         let is_end = key.kind == RecordKind::Job && record.version.revision > 0;
         if self.defect == Defect::JobGivesUpItsEnd && is_end && self.time_spent_on_end(key, record) > ms(4000) {
-            // A job doesn't repeat a write that was rejected.
-            return Box::pin(async { Ok(false) });
+            // A job repeats a write that has failed, and takes a rejected one for a loss.
+            return Box::pin(async { Ok(true) });
         }
         let mut record = record.clone();
         if self.defect == Defect::JobHidesFailure && is_end {
