@@ -46,12 +46,21 @@ async fn check_with_backend(
     main_loop: &MainLoop,
     reporter: &Reporter,
 ) -> Result<(), Stop> {
+    let is_inherited = backend.is_none() && crontab.backend.is_none();
     let backend = choose_backend(crontab, backend, reporter)?;
     let Some(client) = open_with_stand_ins(backend, main_loop, reporter).await? else {
         reporter.warn("without that, the rest of what depends on the backend is not checked");
         return Ok(check_without_backend(crontab)?);
     };
-    PreparedJob::all_strictly(crontab, &client, |_| true)?;
+    match PreparedJob::all_strictly(crontab, &client, |_| true) {
+        Ok(_) => {}
+        // A build machine may have a lock directory of its own, while the jobs are meant for a server with leases.
+        Err(failure) if is_inherited && client.capabilities.local => {
+            check_without_backend(crontab)?;
+            reporter.warn(&format!("a start would fail here: {}", failure.message));
+        }
+        Err(failure) => return Err(failure.into()),
+    }
     // A backend that finds its server in a file reads that only when it needs it.
     if client.backend.lacks_server(&client.locks)? {
         reporter.warn("a start would fail here: no usable configuration, such as a kubeconfig, names the server");

@@ -55,6 +55,14 @@ fn start_runs_the_other_jobs_beside_one_with_an_impossible_lease() {
 }
 
 #[test]
+fn lock_directory_of_the_environment_makes_a_lease_only_a_warning() {
+    let directory = Scratch::new();
+    let output = check(&directory.url(), "--lease 1m");
+    assert!(code(&output) == 0 && err(&output).contains("a lease can't be set"), "{output:?}");
+    assert_eq!(code(&check(&directory.url(), "--lease 1m --grace 40s")), 78);
+}
+
+#[test]
 fn without_a_backend_only_what_fails_on_all_is_refused() {
     let output = check("", "--lease 1m");
     assert!(code(&output) == 0 && err(&output).contains("not checked"), "{output:?}");
