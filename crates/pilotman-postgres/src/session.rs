@@ -25,6 +25,10 @@ use crate::wire;
 /// The session setting with the server's time at the start of the latest batch.
 const BATCH_START_SETTING: &str = "pilotman.batch";
 
+/// How long a cancelled statement gets to end before it is cancelled again. Meanwhile, no other wait of the pool can be
+/// displaced. The pause doubles, because each request costs the server a connection.
+const FIRST_CANCEL_PAUSE: Duration = Duration::from_millis(100);
+
 /// A session that acquires and releases locks.
 pub(crate) struct PostgresSession {
     pub(crate) connector: Arc<Connector>,
@@ -193,21 +197,38 @@ impl PostgresSession {
         let done = tokio::select! {
             biased;
             done = &mut work => done,
-            () = stop.requested() => {
-                if let Err(error) = self.cancel().await {
-                    tracing::debug!(%error, "can't cancel a wait");
-                    // The cancel request may still arrive, and hit a later statement.
-                    self.mark_lost();
-                }
-                // The session's task gives a cancelled wait only a limited time to end.
-                work.await
-            }
+            () = stop.requested() => self.cancel_until_ended(work).await,
             () = self.notices_stopped(), if has_notices => {
                 self.mark_lost();
                 return Err(WaitFailure::Silent);
             }
         };
         done.map(drop).map_err(WaitFailure::Refused)
+    }
+
+    /// Cancels a statement, and returns its result. The session's task gives it only a limited time to end.
+    ///
+    /// One request may not be enough. The server ignores it if the statement hasn't begun. If it arrives just as a
+    /// slice times out, the server reports only the timeout, and the wait goes on with its next slice.
+    async fn cancel_until_ended<T>(&self, statement: impl Future<Output = T>) -> T {
+        let mut statement = pin!(statement);
+        let mut pause = FIRST_CANCEL_PAUSE;
+        loop {
+            // Finish the request even if the statement ends meanwhile, or it could hit a later one.
+            if let Err(error) = self.cancel().await {
+                tracing::debug!(%error, "can't cancel a wait");
+                // The cancel request may still arrive, and hit a later statement.
+                self.mark_lost();
+                return statement.await;
+            }
+
+            let Ok(next_cancel) = self.connector.environment.sleep(pause) else { return statement.await };
+            tokio::select! {
+                biased;
+                result = &mut statement => return result,
+                () = next_cancel => pause = pause.saturating_mul(2),
+            }
+        }
     }
 
     /// Completes when the notices of a wait stop. The connection may be open but silent, and a grant would then go

@@ -1,5 +1,7 @@
 //! Tests killed sessions, hanging servers, and waits that are dropped at the worst moment.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use pilotman_core::{HoldState, Locks, Release};
@@ -290,4 +292,50 @@ async fn loss_right_after_the_grant_is_reported() {
         within("the loss is reported", TIMEOUT, guard.lost()).await;
     }
     assert!(grants > 0, "the connection always closed before the grant was read");
+}
+
+/// Starts a proxy that accepts the first cancel request, but doesn't forward it.
+fn start_proxy_that_loses_a_cancel(server_port: u16) -> (Proxy, Arc<AtomicUsize>) {
+    const CANCEL_REQUEST: &[u8] = &[0, 0, 0, 16, 4, 210, 22, 46];
+    let cancels = Arc::new(AtomicUsize::new(0));
+    let counter = cancels.clone();
+    let proxy = Proxy::rewriting(server_port, unframed, move || {
+        let cancels = counter.clone();
+        move |traffic, client| {
+            let Traffic::Request(bytes) = traffic else { return };
+            if bytes.starts_with(CANCEL_REQUEST) && cancels.fetch_add(1, Ordering::SeqCst) == 0 {
+                bytes.clear();
+                client.close();
+            }
+        }
+    });
+    (proxy.unwrap(), cancels)
+}
+
+/// The server loses a cancel request that arrives just as a slice of the wait times out.
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_ends_although_a_cancel_request_is_lost() {
+    let (server, name) = (Server::get(), unique("lost-cancel"));
+    let (proxy, cancels) = start_proxy_that_loses_a_cancel(server.port());
+    let admin = server.admin().await;
+    let holder = locks(server.options("holder"));
+    let guard = holder.mutex(&name).acquire().await.unwrap();
+    // After a heartbeat, the client would give up the whole session.
+    let patient = session_options(|options| options.heartbeat = Duration::from_secs(3600));
+    let waiter = locks(options_for_port(proxy.port()).application_name(&name).sessions(patient));
+    let has_session = async |condition: &str| {
+        let sql = format!("select 1 from pg_stat_activity where application_name='{name}' and {condition}");
+        value(&admin, &sql).await.is_some()
+    };
+
+    let mutex = waiter.mutex(&name);
+    let wait = tokio::spawn(async move { mutex.acquire().await });
+    eventually("it waits", || has_session("wait_event_type='Lock'")).await;
+    wait.abort();
+
+    // A wait also returns to the client after some slices, so its end alone would prove nothing.
+    eventually("the request is repeated", || async { cancels.load(Ordering::SeqCst) > 1 }).await;
+    eventually("the wait has ended", || async { !has_session("state<>'idle'").await }).await;
+    assert!(has_session("true").await, "the session is kept");
+    guard.release().await.unwrap();
 }
