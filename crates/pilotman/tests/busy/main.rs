@@ -73,7 +73,7 @@ macro_rules! ordered_backends {
                 use crate::{Server, turns};
 
                 #[test]
-                fn each_replica_of_a_service_gets_its_turns_in_real_time() {
+                fn each_replica_of_a_service_gets_its_turns_under_load_in_real_time() {
                     if let Some(server) = $server {
                         turns::each_replica_gets_a_quarter(&server);
                     }
