@@ -37,5 +37,5 @@ else
     # This lets a fault aim at the end.
     note closing
     sleep 0.3
-    note done
+    note 'done'
 fi
