@@ -14,7 +14,7 @@ use crate::common::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn shortest_lease_is_renewed_and_handed_off() {
+async fn shortest_lease_is_renewed_and_handed_off_in_real_time() {
     let node = Node::start(&[]).unwrap();
     let (ours, others) = (locks_at(node.port()), locks_at(node.port()));
     let lock = |locks: &pilotman_core::Locks| locks.mutex("tiny").lease(RedisBackend::SHORTEST_LEASE);
@@ -43,11 +43,14 @@ async fn shortest_lease_is_renewed_and_handed_off() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_holders_lock_is_freed_on_time_among_100_000_expiring_keys() {
+async fn dead_holders_lock_is_freed_on_time_among_100_000_expiring_keys_under_load() {
     const LEASE: Duration = SAFE_LEASE;
     let node = Node::start(&[]).unwrap();
-    let noise = "for i = 1, 100000 do redis.call('SET', 'noise:' .. i, i, 'PX', 3600000 + i) end";
-    node.cli(&["EVAL", noise, "0"]).unwrap();
+    // On a busy machine, one script for all keys would outlast the timeout of `cli`.
+    let noise = "for i = 1, 1000 do redis.call('SET', 'noise:' .. ARGV[1] .. ':' .. i, i, 'PX', 3600000 + i) end";
+    for part in 0..100 {
+        node.cli(&["EVAL", noise, "0", &part.to_string()]).unwrap();
+    }
     assert!(node.cli(&["DBSIZE"]).unwrap().integer().unwrap() >= 100_000);
     let proxy = Proxy::in_front_of(node.port()).unwrap();
     let (dying, others) = (locks_at(proxy.port()), locks_at(node.port()));

@@ -198,7 +198,7 @@ async fn release_times_out_if_the_majority_hangs_in_real_time() {
 ///
 /// The waiters of a process shared a small pool of subscriptions, which ran out. Some waiters missed their wake-ups.
 #[tokio::test(flavor = "multi_thread")]
-async fn waiters_do_not_run_out_of_subscriptions() {
+async fn waiters_do_not_run_out_of_subscriptions_under_load_in_real_time() {
     const NAMES: usize = 100;
     let quorum = TestNodes::start_initialized(3).await;
     let (holder, other) = (quorum.ready().await, quorum.ready().await);

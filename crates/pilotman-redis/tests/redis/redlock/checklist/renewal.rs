@@ -206,7 +206,7 @@ async fn transient_readonly_in_renew_does_not_release() {
 
 /// The shortest lease works, even where the backend's own delays and timeouts are longer.
 #[tokio::test(flavor = "multi_thread")]
-async fn shortest_lease_is_kept_and_handed_off() {
+async fn shortest_lease_is_kept_and_handed_off_in_real_time() {
     let quorum = TestNodes::start_initialized(3).await;
     let (ours, others) = (quorum.ready().await, quorum.ready().await);
     let lock = |locks: &pilotman_core::Locks| locks.mutex("tiny").lease(RedisBackend::SHORTEST_LEASE);
