@@ -24,10 +24,12 @@ pub async fn connection_does_not_leak(server: &impl Fixture) {
 }
 
 /// Releases race with the session's ping, which is sent after half a heartbeat of silence.
-pub async fn keepalive_does_not_create_race_condition(server: &impl Fixture) {
+pub async fn keepalive_does_not_create_race_condition_under_load(server: &impl Fixture) {
     let heartbeat = ms(4000);
     let races = (0..20).map(async |nth| {
-        let mutex = client(server).heartbeat(heartbeat).locks().mutex(format!("m{nth}"));
+        // All clients log in at once, which can take long on a busy machine.
+        let locks = client(server).heartbeat(heartbeat).connect_timeout(TIMEOUT).locks();
+        let mutex = locks.mutex(format!("m{nth}"));
         for step in [Duration::from_micros(200), Duration::from_micros(600)] {
             let guard = acquire(&mutex).await;
             tokio::time::sleep(heartbeat / 2 - ms(2) + step * nth).await;

@@ -87,7 +87,7 @@ macro_rules! group {
     (dotnet, $start:expr) => {
         $crate::tests! { dotnet, $start,
             connection_does_not_leak,
-            keepalive_does_not_create_race_condition,
+            keepalive_does_not_create_race_condition_under_load,
             idle_session_killer,
             lock_abandonment_with_time_based_cleanup_run,
             high_concurrency_with_small_pool_under_load,

@@ -10,9 +10,10 @@ use crate::common::{
     TIMEOUT, assert_error, client, eventually, locks, ms, options_for_port, session_options, value, within,
 };
 
-/// If the pooler went undetected, all clients that it puts on one session would get the same lock.
+/// If the pooler went undetected, all clients that it puts on one session would get the same lock. The probe
+/// that detects it gives up after half a second.
 #[tokio::test(flavor = "multi_thread")]
-async fn transaction_pooler_is_detected_despite_the_options() {
+async fn transaction_pooler_is_detected_despite_the_options_in_real_time() {
     let server = Cluster::start(&[]).unwrap();
     let pool = PgBouncer::start(Pooling::Transaction, &server).unwrap();
     let trusting_locks = || locks(options_for_port(pool.port()).trust_pooler(true));
