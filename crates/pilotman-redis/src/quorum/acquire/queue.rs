@@ -14,6 +14,7 @@ use pilotman_core::backend::Grant;
 use pilotman_core::clock::{Sleep, Time};
 
 use super::QuorumAcquire;
+use super::node::NodeState;
 use super::tally::Progress;
 use crate::common::pacing::RETRY_FIRST;
 use crate::common::timeout::within;
@@ -60,8 +61,10 @@ impl QuorumAcquire<'_> {
                 Progress::Taken | Progress::Split | Progress::Pending => {}
             }
             self.break_tie_if_due(now);
-            self.send(now, |node| node.next_request <= now);
-            let idle = self.nodes.iter().filter(|node| node.in_flight.is_none());
+            let keeps_votes = self.awaits_slow_quorum();
+            let may_ask = |node: &NodeState| !(keeps_votes && node.vote.is_some());
+            self.send(now, |node| may_ask(node) && node.next_request <= now);
+            let idle = self.nodes.iter().filter(|node| may_ask(node) && node.in_flight.is_none());
             let next = idle.map(|node| node.next_request).chain(self.tie_break_at).min().unwrap_or(Time::NEVER);
             let mut timer = Sleep::until(clock.clone(), next);
             let mails = registered.iter().map(|registered| Box::pin(registered.mail()));
@@ -120,6 +123,16 @@ impl QuorumAcquire<'_> {
                 self.tie_break_at = Some(now.after(TIE_BREAK_DELAY));
             }
         }
+    }
+
+    /// Returns whether the waiter must keep its votes until its offers are answered, because those complete a quorum.
+    ///
+    /// If a reply takes longer than the refresh interval, each vote is due for another offer as soon as it is
+    /// confirmed. The votes would then never count together, and the waiter would block the lock without getting it.
+    fn awaits_slow_quorum(&self) -> bool {
+        // The first offers don't wait for each other, so that a hung node can't delay the end of a tie.
+        let has_backed_off = self.tie_break_interval >= self.refresh_interval();
+        has_backed_off && self.last_grant_count >= self.lock.needed && self.nodes.iter().any(NodeState::is_offered)
     }
 
     /// In a new client, waits until a majority of the nodes has passed the checks of `Quorum::admit`. Votes cast

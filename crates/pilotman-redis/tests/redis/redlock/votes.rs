@@ -4,7 +4,7 @@ use pilotman_core::{Error, ErrorKind, Release, Verdict, blocking};
 use tokio::runtime::Runtime;
 
 use crate::common::{LONG, SHORT_TIMEOUT, assert_error, ms, within};
-use crate::redlock::quorum::{TestNodes, vote_counts};
+use crate::redlock::quorum::{TestNodes, queued, vote_counts};
 
 fn kill(quorum: &mut TestNodes, nodes: impl IntoIterator<Item = usize>) {
     for node in nodes {
@@ -37,6 +37,32 @@ async fn timeout_reports_the_conflicting_votes() {
     let (granted, conflicted, failed, verdict) = vote_counts(error.votes().cloned());
     assert_eq!((granted, failed, verdict), (0, 0, Verdict::Conflicted), "{error}");
     assert!(conflicted >= 2, "{error}");
+    guard.ensure_held().unwrap();
+}
+
+/// A waiter refreshes its votes every second, and a vote doesn't count until the node has confirmed it again.
+#[tokio::test(flavor = "multi_thread")]
+async fn waiter_gets_a_free_lock_although_replies_take_over_a_second() {
+    let quorum = TestNodes::start_initialized(3).await;
+    let proxies = quorum.proxies();
+    let mutex = proxies.ready().await.mutex("m");
+    // A holder of another program hands nothing off, so the waiter learns of its grants from the replies.
+    for node in &quorum.0 {
+        node.cli(&["SET", "m", "other", "EX", "3600"]).unwrap();
+    }
+    let waiter = tokio::spawn(async move { mutex.acquire().await });
+    for node in &quorum.0 {
+        queued(node, "m", 1).await;
+    }
+
+    for (proxy, delay) in proxies.0.iter().zip([1100, 1150, 1200]) {
+        proxy.delay(ms(0), ms(delay));
+    }
+    for node in &quorum.0 {
+        node.cli(&["DEL", "m"]).unwrap();
+    }
+
+    let guard = within("the grant", LONG, waiter).await.unwrap().unwrap();
     guard.ensure_held().unwrap();
 }
 
