@@ -46,7 +46,7 @@ async fn waiter_gets_a_free_lock_although_replies_take_over_a_second() {
     let quorum = TestNodes::start_initialized(3).await;
     let proxies = quorum.proxies();
     let mutex = proxies.ready().await.mutex("m");
-    // A holder of another program hands nothing off, so the waiter learns of its grants from the replies.
+    // A holder of another program hands nothing off, so each grant comes only with the waiter's next request.
     for node in &quorum.0 {
         node.cli(&["SET", "m", "other", "EX", "3600"]).unwrap();
     }
