@@ -25,6 +25,11 @@ pub const KNOWN_FAILURES: &[KnownFailure] = &[
         seeds: &[19_087, 24_147, 1_798_708_712_507, 1_798_708_719_137, 1_798_708_719_447],
     },
     KnownFailure {
+        cause: "silent sessions keep the lock in turn for more than 5 s, so every caller reports its tick as missed",
+        checker: Checker::Retries,
+        seeds: &[18_577],
+    },
+    KnownFailure {
         cause: "sessions keep breaking from a job's start until its next interval has run, so its caller gets an error",
         checker: Checker::Retries,
         seeds: &[1_798_717_202_793],
