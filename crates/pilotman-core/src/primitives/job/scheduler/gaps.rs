@@ -64,6 +64,7 @@ impl Gaps {
             last.times.end == times.start
                 && last.schedule == *schedule
                 && discriminant(&last.cause) == discriminant(&cause)
+                && was_out_of_touch(&last.cause) == was_out_of_touch(&cause)
         };
         if let Some(last) = self.open.pop_if(goes_on) {
             times.start = last.times.start;
@@ -87,10 +88,9 @@ impl Gaps {
         let Range { start, end } = gap.times;
         let oldest = due_times_on_record(history).min().unwrap_or(end);
         let is_record_new = self.known_run.is_some_and(|known| known < oldest);
-        let was_out_of_touch = matches!(gap.cause, MissCause::Backend(_) | MissCause::Delayed);
         let limit = match history.oldest_sure_due_time().and_then(Schedule::due_of) {
             Some(limit) => limit,
-            None if is_record_new && was_out_of_touch => oldest,
+            None if is_record_new && was_out_of_touch(&gap.cause) => oldest,
             None => start,
         };
         limit.clamp(start, end)
@@ -183,6 +183,16 @@ impl Scheduler {
     }
 }
 
+/// Returns whether others may have run a gap's due times unseen, before the server lost the record.
+fn was_out_of_touch(cause: &MissCause) -> bool {
+    match cause {
+        // A quarantine begins after the loss, so any run during it would be on the new record.
+        MissCause::Backend(error) => !error.is_quarantine(),
+        MissCause::Delayed => true,
+        _ => false,
+    }
+}
+
 fn due_times_on_record(history: &History) -> impl Iterator<Item = SystemTime> {
     history.runs_with_ticks().filter_map(|(tick, _)| Schedule::due_of(tick))
 }
@@ -204,6 +214,23 @@ fn ticks_in(schedule: &Schedule, times: Range<SystemTime>) -> Option<(SystemTime
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Error, ErrorKind, Vote, Votes};
+
+    #[test]
+    fn lost_record_leaves_an_outage_in_doubt_but_not_the_quarantine_after_it() {
+        let schedule = "* * * * *".parse().unwrap();
+        let minute = |minutes: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(minutes * 60);
+        let outage = Error::new(ErrorKind::NoQuorum, "too few nodes can vote");
+        let quarantine = outage.clone().with_votes(Votes::new(1, [("node".into(), Vote::SetAside)]));
+
+        let mut gaps = Gaps::default();
+        gaps.note_run(minute(0), true);
+        gaps.add(&schedule, minute(1)..minute(3), MissCause::Backend(outage));
+        gaps.add(&schedule, minute(3)..minute(5), MissCause::Backend(quarantine));
+
+        let missed = gaps.open.iter().map(|gap| gaps.sure_from(gap, &History::default())..gap.times.end);
+        assert_eq!(Vec::from_iter(missed), [minute(3)..minute(3), minute(3)..minute(5)]);
+    }
 
     #[test]
     fn few_ticks_are_counted_and_billions_are_extrapolated() {
