@@ -127,6 +127,13 @@ impl Ctx {
         self.client_with(options)
     }
 
+    /// Returns how many clients compete for one lock. A backend that has asked for few waiters gets fewer clients too.
+    ///
+    /// A store's lock has room for its lease ÷ 8 ÷ the time of a write. On a busy machine, that can be under twenty.
+    pub(crate) fn crowd_size(&self) -> usize {
+        (self.under_test.waiters / 20).clamp(10, 20)
+    }
+
     fn client_with(&self, mut options: LockOptions) -> Client {
         // Poll often: with the default interval, cases with many polling clients would take minutes and gain no
         // coverage.

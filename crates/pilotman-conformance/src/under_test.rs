@@ -164,6 +164,8 @@ impl UnderTest {
     }
 
     /// Sets how many waiters queue for one lock in the load test. Default: 1 000.
+    ///
+    /// Below 400, the cases named `parallelism` use fewer clients too.
     pub fn waiters(mut self, waiters: usize) -> Self {
         self.waiters = waiters;
         self

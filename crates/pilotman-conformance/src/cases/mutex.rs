@@ -188,7 +188,7 @@ fn dropped_before_the_first_poll(ctx: &Ctx, primitive: Exclusive) {
 fn parallelism(ctx: &Ctx, primitive: Exclusive) {
     // Use many clients, so that the backend, not the in-process queue, picks the next holder. Use fewer clients if they
     // poll, to limit server load.
-    let count = if ctx.capabilities.waiting == Waiting::Poll { 5 } else { 20 };
+    let count = if ctx.capabilities.waiting == Waiting::Poll { 5 } else { ctx.crowd_size() };
     let clients: Vec<Client> = (0..count).map(|_| ctx.client()).collect();
     let name = primitive.name(ctx);
     let waiters = (0..100).map(|i| primitive.lock(&clients[i % clients.len()], &name).start(Wait::Forever));

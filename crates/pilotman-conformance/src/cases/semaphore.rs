@@ -87,7 +87,7 @@ fn many_permits_and_a_long_name(ctx: &Ctx) {
 
 /// A hundred waiters share ten permits. The number of holders reaches ten and never exceeds it.
 fn parallelism(ctx: &Ctx) {
-    let clients: Vec<_> = (0..20).map(|_| ctx.client()).collect();
+    let clients: Vec<_> = (0..ctx.crowd_size()).map(|_| ctx.client()).collect();
     let name = ctx.name_for(Kind::Permit(10));
     let waiters = (0..100).map(|i| clients[i % clients.len()].semaphore(&name, 10).start(Wait::Forever));
     let started = AtomicUsize::new(0);
