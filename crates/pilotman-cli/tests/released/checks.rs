@@ -105,6 +105,7 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
         ticks::check_attempts(url, &name("attempts"));
         if kind == "file" {
             ticks::check_crash(url, &name("crash"));
+            ticks::check_crash_of_release(url, &name("crash-of-release"));
         }
     }
     jobs::check_long_lease(url, &name("lease"), ["redis", "kubernetes", "mongodb", "s3"].contains(&kind));

@@ -87,3 +87,15 @@ pub(crate) fn check_crash(url: &str, name: &str) {
     run(&released, url, "run --tick c NAME true", name).expect(0);
     run(&current, url, "run --tick a NAME true", name).expect(75);
 }
+
+/// The other direction of [`check_crash`]. Since 0.1.6, the release writes such tokens itself.
+pub(crate) fn check_crash_of_release(url: &str, name: &str) {
+    let [released, current] = both_versions();
+    released.run(url, &["run", "--tick", "a", name, "sh", "-c", "kill -9 $PPID"]);
+    run(&released, url, "run --tick b NAME true", name).expect(0);
+
+    run(&current, url, "run --tick a NAME true", name).expect(75);
+    run(&current, url, "run --tick b NAME false", name).expect(0);
+    run(&current, url, "run --tick a --retry-failed NAME true", name).expect(0);
+    run(&released, url, "run --tick a --retry-failed NAME false", name).expect(0);
+}
