@@ -17,6 +17,7 @@ mod replicas;
 mod rows;
 mod scale;
 mod service;
+mod turns;
 mod usage;
 mod workload;
 

@@ -9,7 +9,7 @@ use crate::figure::Figure;
 use crate::network::FAR;
 use crate::replicas::{self, Leader};
 use crate::workload::Workload::{Contention, Pair, Tasks};
-use crate::{Options, Result, burst, counts, distance, jobs, scale, service};
+use crate::{Options, Result, burst, counts, distance, jobs, scale, service, turns};
 
 pub(crate) struct Row {
     pub(crate) name: &'static str,
@@ -82,6 +82,7 @@ const ROWS: &[Row] = &[
     row("contention-mariadb", MARIADB, |o| Box::pin(mariadb::named(o, Contention(16)))),
     row("contention-etcd", ETCD, |o| Box::pin(etcd::compare(o, Contention(16)))),
     row("contention-kubernetes", KUBERNETES, |o| Box::pin(kubernetes::hand_off(o))),
+    row("turns-table-postgres", POSTGRES, |_| Box::pin(turns::on_table())),
     row("scale-waiters", REDIS, |o| Box::pin(scale::waiters(o))),
     row("scale-hung-node", REDIS, |o| Box::pin(scale::hung_node(o))),
     row("scale-renewal", REDIS, |_| Box::pin(scale::renewal())),

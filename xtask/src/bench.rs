@@ -45,7 +45,7 @@ pub(crate) struct Options {
 /// of other load doesn't.
 const RETRIES: usize = 2;
 /// The only rows that run the command, whose build takes as long as the benchmark's.
-const COMMAND_ROWS: [&str; 2] = ["command", "run-etcd"];
+const COMMAND_ROWS: [&str; 3] = ["command", "run-etcd", "turns-table-postgres"];
 /// Keeps the program from adding rounds until its ratios are precise.
 const FIXED: &str = "--fixed";
 const SHORT: &str = "--short";

@@ -28,7 +28,8 @@ pub(super) fn block(name: &str, budgets: &Budgets, figures: &Figures) -> Result<
             Ok(table(["", PILOTMAN, "compared with", "pilotman is"], &lines.collect::<Vec<_>>()))
         }
         ("goals", _) => {
-            budgets.iter().try_for_each(|budget| recorded(budget).map(drop))?;
+            // A limit without a goal only guards against a regression, which needs no recorded figure.
+            budgets.iter().filter(|budget| budget.goal.is_some()).try_for_each(|budget| recorded(budget).map(drop))?;
             // The users' page has the other values.
             Ok(goal_tables(budgets, figures, |budget| budget.internal).trim_start().to_owned())
         }

@@ -182,6 +182,7 @@ fn assert_turn_beside_a_loop(near: &Route, far: &Route, seconds: f64) {
     });
 }
 
+/// The benchmark's row `turns-table-postgres` bounds the time between two holders.
 #[test]
 #[ignore = "long: measures about 80 turns"]
 fn sixteen_workers_take_turns_under_load_in_real_time() {
@@ -195,7 +196,8 @@ fn sixteen_workers_take_turns_under_load_in_real_time() {
     let gaps: Vec<_> = turns.windows(2).map(|pair| (pair[1].began - pair[0].ended) * 1000.0).collect();
     let idle = gaps.iter().sum::<f64>() / gaps.len() as f64;
     println!("the longest wait was {ratio:.2} times the mean, with {idle:.0} ms between holders");
-    assert!(ratio <= 2.0 && idle <= 40.0 && gaps.iter().all(|gap| *gap > 0.0), "{gaps:.0?}");
+    assert!(gaps.iter().all(|gap| *gap > 0.0), "two workers held the lock at once: {gaps:.0?}");
+    assert!(ratio <= 2.0, "the longest wait was {ratio:.2} times the mean");
 }
 
 /// Google Cloud Storage and Cloudflare R2 have such a limit.
