@@ -120,7 +120,7 @@ impl Ctx {
         self.client_with(options)
     }
 
-    /// Returns a client for hundreds of holds. A busy server can't renew that many within the default lease.
+    /// Returns a client for hundreds of holds, or for a crowd. On a busy machine, those can outlast the default lease.
     pub(crate) fn long_lease_client(&self) -> Client {
         let mut options = LockOptions::default();
         options.lease = self.capabilities.lease.map(|bounds| LONG_LEASE.clamp(bounds.min, bounds.max));

@@ -189,7 +189,7 @@ fn parallelism(ctx: &Ctx, primitive: Exclusive) {
     // Use many clients, so that the backend, not the in-process queue, picks the next holder. Use fewer clients if they
     // poll, to limit server load.
     let count = if ctx.capabilities.waiting == Waiting::Poll { 5 } else { ctx.crowd_size() };
-    let clients: Vec<Client> = (0..count).map(|_| ctx.client()).collect();
+    let clients: Vec<Client> = (0..count).map(|_| ctx.long_lease_client()).collect();
     let name = primitive.name(ctx);
     let waiters = (0..100).map(|i| primitive.lock(&clients[i % clients.len()], &name).start(Wait::Forever));
     let peak = most_holders(waiters.collect(), || std::thread::sleep(Duration::from_millis(1)));

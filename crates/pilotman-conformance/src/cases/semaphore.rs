@@ -87,7 +87,7 @@ fn many_permits_and_a_long_name(ctx: &Ctx) {
 
 /// A hundred waiters share ten permits. The number of holders reaches ten and never exceeds it.
 fn parallelism(ctx: &Ctx) {
-    let clients: Vec<_> = (0..ctx.crowd_size()).map(|_| ctx.client()).collect();
+    let clients: Vec<_> = (0..ctx.crowd_size()).map(|_| ctx.long_lease_client()).collect();
     let name = ctx.name_for(Kind::Permit(10));
     let waiters = (0..100).map(|i| clients[i % clients.len()].semaphore(&name, 10).start(Wait::Forever));
     let started = AtomicUsize::new(0);
@@ -100,7 +100,8 @@ fn parallelism(ctx: &Ctx) {
         }
         std::thread::sleep(Duration::from_millis(5));
     });
-    assert_eq!(peak, 10, "concurrent holders should peak at ten");
+    assert!(peak <= 10, "too many holders: {peak} had one of ten permits at once");
+    assert!(peak == 10, "too few holders: only {peak} of ten permits were in use at once, although others waited");
 }
 
 /// Each release lets exactly one waiter acquire a permit.
