@@ -1,5 +1,5 @@
-# The public CI. `.ci/run` runs all checks on one Linux machine; these jobs add other systems and the
-# databases that no package provides.
+# The public CI. It runs the steps of `.ci/run`, and adds each backend's own suite, other systems, and the databases
+# that no package provides.
 name: CI
 
 on:
@@ -56,13 +56,34 @@ jobs:
           init-shell: none
       # These steps share one build, and so one job.
       - name: Tests of all backends
-        run: bash .ci/run test
+        run: bash .ci/run test sweep
       - name: Compatibility with the releases
         if: ${{ !cancelled() }}
         run: bash .ci/run compat
       - name: Doctests, examples and the guide
         if: ${{ !cancelled() }}
         run: bash .ci/run guide scripts
+
+  # The job `test` has the own suites of the remaining backends.
+  own-suite:
+    name: Own suite of ${{ matrix.backend }}
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        backend: [azure, etcd, kubernetes, mongodb, mssql, mysql, oracle, s3, zookeeper]
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - uses: Swatinem/rust-cache@v2
+      - run: rm -rf target/conda target/npm
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      # Some of the command's tests start servers of other backends.
+      - run: cargo xtask servers install
+      - run: cargo xtask test --install --require-servers --backend ${{ matrix.backend }}
 
   other-systems:
     name: Tests on ${{ matrix.os }}
@@ -79,7 +100,7 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
       - uses: Swatinem/rust-cache@v2
-      - run: cargo xtask test --install
+      - run: cargo xtask test --install --all-backends
 
   # Unpackaged servers run as service containers, one job each. All others (Redis, PostgreSQL, MariaDB,
   # etcd, ZooKeeper, Azurite) are installed and started by the test kit in the job `test`, as on a developer's machine.
@@ -157,7 +178,7 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: rm -rf target/conda target/npm
       - run: cargo xtask servers install
-      # Without `--check`, because shared runners are too noisy for the budgets. `.ci/run --full` enforces them.
+      # Without `--check`, because shared runners are too noisy for the budgets. `.ci/run bench` enforces them.
       - run: cargo xtask bench --short
       - uses: actions/upload-artifact@v4
         if: always()

@@ -5,21 +5,34 @@ mod inventory;
 mod release;
 mod semver;
 
-use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::{Args, ValueEnum};
 
+use self::release::Releases;
 use crate::test::selection;
 use crate::{shell, workspace};
 
+/// The argument that keeps the programs out of a command on the whole workspace. Together, they would get each other's
+/// features. They are never edited, so they can't follow new lints either.
+pub(crate) const WITHOUT_PROGRAMS: &str = "--exclude=compat-*";
+
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Run all steps, including those that build the releases. Build each program with only its own features.
-    #[arg(long, conflicts_with = "steps")]
+    /// Run all steps, with all releases and `--isolated`.
+    #[arg(long, conflicts_with_all = ["isolated", "releases", "steps"])]
     full: bool,
+    /// Build each program and the command with only its own features, as a user does.
+    #[arg(long)]
+    isolated: bool,
+    /// Install the missing servers that `binaries` needs.
+    #[arg(long)]
+    install: bool,
+    /// The releases that `binaries` and `semver` compare with.
+    #[arg(long, default_value = "first-and-last")]
+    releases: Releases,
     /// The steps to run.
     #[arg(default_values = ["programs", "scripts"])]
     steps: Vec<Step>,
@@ -51,10 +64,11 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     restore_signals()?;
     let directory = workspace::root().join("testing/compat");
     let target = workspace::metadata()?.target_directory;
-    let features = if options.full { Features::Isolated } else { Features::Shared };
+    let features = if options.full || options.isolated { Features::Isolated } else { Features::Shared };
+    let releases = if options.full { Releases::All } else { options.releases }.list();
     for step in if options.full { Step::value_variants() } else { &options.steps } {
         match step {
-            Step::Programs => run_programs(&directory, &target, features)?,
+            Step::Programs => run_programs(&directory, features)?,
             Step::Scripts => {
                 match features {
                     Features::Shared => shell::run(&mut selection::default_command_build()?)?,
@@ -63,43 +77,39 @@ pub(crate) fn run(options: &Options) -> Result<()> {
                 run_scripts(&directory, &target)?;
             }
             Step::Binaries => {
-                beside_release::run(&target)?;
+                beside_release::run(&releases, &target, options.install)?;
                 // Only this step builds the command with MongoDB and Oracle, whose URLs and names the scripts check.
                 run_scripts(&directory, &target)?;
             }
-            Step::Semver => semver::run(&target)?,
+            Step::Semver => semver::run(&releases, &target)?,
         }
     }
     Ok(())
 }
 
-fn run_programs(directory: &Path, target: &Path, features: Features) -> Result<()> {
+fn run_programs(directory: &Path, features: Features) -> Result<()> {
     inventory::check(directory)?;
-    for mut tests in prepare_programs(directory, target, features)? {
+    for mut tests in program_tests(features)? {
         shell::run(&mut tests)?;
     }
     Ok(())
 }
 
-/// Writes the lock file of the programs, and returns the command that tests each of their packages.
-pub(crate) fn prepare_programs(directory: &Path, target: &Path, features: Features) -> Result<Vec<Command>> {
-    // Reuse the main workspace's dependency versions, so that nothing is built twice.
-    let lockfile = directory.join("Cargo.lock");
-    fs::copy(workspace::root().join("Cargo.lock"), &lockfile)
-        .with_context(|| format!("cannot write {}", lockfile.display()))?;
+/// Returns the command that tests each package of programs.
+pub(crate) fn program_tests(features: Features) -> Result<Vec<Command>> {
+    let packages = workspace::metadata()?.packages.into_iter().map(|package| package.name);
     let mut commands = Vec::new();
-    for package in packages(directory)? {
+    for package in packages.filter(|name| name.starts_with("compat-") && name != "compat-support") {
         // Build each package separately, or cargo would unify their features.
         let mut tests = shell::cargo();
-        tests.args(["test", "--quiet", "--package", &package, "--target-dir"]).arg(target);
+        tests.args(["test", "--quiet", "--package", &package]);
         if features == Features::Shared {
-            tests.args(["--tests", "--package=compat-features"]);
+            tests.args(["--tests", selection::SHARED_FEATURES]);
         }
         if package == "compat-core" {
             // One test reads the traces of the whole process, so no other test can run at the same time.
             tests.env("RUST_TEST_THREADS", "1");
         }
-        tests.arg("--manifest-path").arg(directory.join("Cargo.toml"));
         commands.push(tests);
     }
     Ok(commands)
@@ -119,23 +129,10 @@ fn run_scripts(directory: &Path, target: &Path) -> Result<()> {
 /// A handler prevents the inheritance, because `exec` resets a handled signal to its default action.
 #[cfg(unix)]
 fn restore_signals() -> Result<()> {
+    use anyhow::Context;
     for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGQUIT] {
         signal_hook::flag::register_conditional_default(signal, std::sync::Arc::new(true.into()))
             .context("cannot install the signal handlers")?;
     }
     Ok(())
-}
-
-/// Returns the packages that contain the compatibility programs. Each is named `compat-` plus its directory's name.
-fn packages(directory: &Path) -> Result<Vec<String>> {
-    let mut packages = Vec::new();
-    for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
-        let path = entry?.path();
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        if path.join("Cargo.toml").exists() && !["command", "features", "support"].contains(&&*name) {
-            packages.push(format!("compat-{name}"));
-        }
-    }
-    packages.sort();
-    Ok(packages)
 }

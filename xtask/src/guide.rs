@@ -48,6 +48,6 @@ pub(crate) fn example_tests() -> Command {
 
 pub(crate) fn doctests() -> Result<Command> {
     let mut cargo = shell::cargo();
-    cargo.args(["test", "--quiet", "--doc"]).args(selection::quick_tier()?);
+    cargo.args(["test", "--quiet", "--doc"]).args(selection::published_packages()?);
     Ok(cargo)
 }

@@ -3,16 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::process::Command;
+use std::sync::LazyLock;
 
 use serde::Deserialize;
 use serde_json::Value;
 
 use crate::compat::{self, Features};
-use crate::test::selection;
-use crate::{docs, guide, lint, shell, workspace};
+use crate::test::{Options, build, selection};
+use crate::{docs, guide, lint, shell, sweep};
 
+/// What a call of cargo would build.
 #[derive(Deserialize)]
-struct Plan {
+pub(crate) struct Plan {
     units: Vec<Unit>,
 }
 
@@ -32,7 +34,33 @@ struct Dependency {
     index: usize,
 }
 
+impl Unit {
+    fn name(&self) -> &str {
+        self.target["name"].as_str().unwrap()
+    }
+
+    /// Returns the folder of one of our packages, or the name and version of another.
+    fn package(&self) -> &str {
+        let (source, name) = self.pkg_id.rsplit_once('#').unwrap();
+        if source.starts_with("path+") { source.rsplit('/').next().unwrap() } else { name }
+    }
+}
+
 impl Plan {
+    pub(crate) fn of(cargo: &mut Command) -> Self {
+        cargo.args(["-Zunstable-options", "--unit-graph"]).env("RUSTC_BOOTSTRAP", "1");
+        serde_json::from_str(&shell::output(cargo).unwrap()).unwrap()
+    }
+
+    pub(crate) fn test_programs(&self) -> impl Iterator<Item = String> {
+        let tests = self.units.iter().filter(|unit| unit.mode == "test");
+        tests.map(|unit| build::program_name(unit.package(), unit.name()))
+    }
+
+    pub(crate) fn targets(&self) -> impl Iterator<Item = String> {
+        self.units.iter().map(|unit| unit.name().to_owned())
+    }
+
     /// Hashes everything that makes cargo build a unit again.
     fn fingerprint(&self, index: usize, known: &mut BTreeMap<usize, u64>) -> u64 {
         if let Some(fingerprint) = known.get(&index) {
@@ -52,67 +80,97 @@ impl Plan {
     }
 }
 
-/// The fingerprints of each package's units.
-type Builds = BTreeMap<String, BTreeSet<u64>>;
+/// The packages whose features choose backends. Each other choice has to build them again.
+const CHOOSING_BACKENDS: [&str; 4] = ["pilotman", "pilotman-cli", "pilotman-oracle", "testkit-stand-ins"];
 
-fn builds(cargo: &mut Command) -> Builds {
-    cargo.args(["-Zunstable-options", "--unit-graph"]).env("RUSTC_BOOTSTRAP", "1");
-    let plan: Plan = serde_json::from_str(&shell::output(cargo).unwrap()).unwrap();
-    let mut known = BTreeMap::new();
-    let mut builds = Builds::new();
-    for (index, unit) in plan.units.iter().enumerate() {
-        builds.entry(unit.pkg_id.clone()).or_default().insert(plan.fingerprint(index, &mut known));
+/// An imagined build directory: the fingerprints that it has for each package, target and mode.
+#[derive(Clone, Default)]
+struct Built(BTreeMap<[String; 3], BTreeSet<u64>>);
+
+impl Built {
+    fn by_the_tests() -> Self {
+        // Each plan takes a second.
+        static BUILT: LazyLock<Built> = LazyLock::new(Built::plan_the_tests);
+        BUILT.clone()
     }
-    builds
-}
 
-fn builds_of_the_tests() -> Builds {
-    builds(shell::cargo().args(["test", "--tests"]).args(selection::quick_tier().unwrap()))
-}
-
-/// Returns the packages of an `earlier` command that `cargo` would build again.
-fn repeated(earlier: &Builds, cargo: &mut Command) -> Vec<String> {
-    let mut later = builds(cargo);
-    later.retain(|package, units| earlier.get(package).is_some_and(|built| !units.is_subset(built)));
-    later.into_keys().collect()
-}
-
-fn repeated_dependencies(earlier: &Builds, cargo: &mut Command) -> Vec<String> {
-    repeated(earlier, cargo).into_iter().filter(|package| !package.starts_with("path+")).collect()
-}
-
-fn assert_reuses_dependencies(earlier: &Builds, cargo: &mut Command) {
-    let repeated = repeated_dependencies(earlier, cargo);
-    assert!(repeated.is_empty(), "`{}` builds {repeated:#?} again; extend testing/features", shell::line(cargo));
-}
-
-#[test]
-fn command_for_the_scripts_and_the_guide_is_that_of_the_tests() {
-    assert_eq!(repeated(&builds_of_the_tests(), &mut selection::default_command_build().unwrap()), [""; 0]);
-}
-
-#[test]
-fn guide_and_tables_reuse_the_dependencies_of_the_tests() {
-    let tests = builds_of_the_tests();
-    assert_reuses_dependencies(&tests, &mut guide::example_tests());
-    assert_reuses_dependencies(&tests, &mut guide::doctests().unwrap());
-    assert_reuses_dependencies(&tests, &mut selection::complete_command_build().unwrap());
-}
-
-#[test]
-fn compatibility_programs_reuse_the_dependencies_of_the_tests_unless_isolated() {
-    let tests = builds_of_the_tests();
-    let directory = workspace::root().join("testing/compat");
-    let target = workspace::metadata().unwrap().target_directory;
-    for mut cargo in compat::prepare_programs(&directory, &target, Features::Shared).unwrap() {
-        assert_reuses_dependencies(&tests, &mut cargo);
+    fn plan_the_tests() -> Self {
+        // One call has each dependency that is built both for a macro and for a program.
+        let mut built = Self::default();
+        built.add(shell::cargo().args(["test", "--tests"]).args(selection::published_packages().unwrap()));
+        for arguments in selection::builds(&Options { all_backends: true, ..Options::default() }).unwrap() {
+            built.assert_reused_by(shell::cargo().arg("test").args(arguments), &[]);
+        }
+        built
     }
-    let mut isolated = compat::prepare_programs(&directory, &target, Features::Isolated).unwrap();
-    assert_ne!(repeated_dependencies(&tests, &mut isolated[0]), [""; 0]);
+
+    /// Adds what `cargo` would build, and returns the packages that it would build again.
+    fn add(&mut self, cargo: &mut Command) -> BTreeSet<String> {
+        let plan = Plan::of(cargo);
+        let before = self.0.clone();
+        let mut known = BTreeMap::new();
+        let mut repeated = BTreeSet::new();
+        for (index, unit) in plan.units.iter().enumerate() {
+            let key = [unit.package(), unit.name(), &unit.mode].map(str::to_owned);
+            let fingerprint = plan.fingerprint(index, &mut known);
+            if before.get(&key).is_some_and(|built| !built.contains(&fingerprint)) {
+                repeated.insert(unit.package().to_owned());
+            }
+            self.0.entry(key).or_default().insert(fingerprint);
+        }
+        repeated
+    }
+
+    #[track_caller]
+    fn assert_reused_by(&mut self, cargo: &mut Command, exceptions: &[&str]) {
+        let mut repeated = self.add(cargo);
+        repeated.retain(|package| !exceptions.contains(&&**package));
+        assert!(repeated.is_empty(), "`{}` builds {repeated:?} again; see testing/features", shell::line(cargo));
+    }
+}
+
+#[test]
+fn xtask_has_the_dependencies_of_the_tests() {
+    // Cargo's alias sets neither variable.
+    let mut cargo = shell::cargo();
+    cargo.env_remove("CARGO_INCREMENTAL").env_remove("CARGO_PROFILE_DEV_CODEGEN_UNITS");
+    Built::by_the_tests().assert_reused_by(cargo.args(["build", "--package=xtask"]), &[]);
+}
+
+#[test]
+fn default_run_and_that_of_a_backend_share_the_build_of_all_backends() {
+    let mut built = Built::by_the_tests();
+    for options in [Options::default(), Options { backend: vec!["mysql".to_owned()], ..Options::default() }] {
+        let exceptions: &[&str] = if options.backend.is_empty() { &CHOOSING_BACKENDS } else { &[] };
+        for arguments in selection::builds(&options).unwrap() {
+            built.assert_reused_by(shell::cargo().arg("test").args(arguments), exceptions);
+        }
+    }
+}
+
+#[test]
+fn guide_tables_and_sweep_reuse_the_libraries_of_the_tests() {
+    let mut built = Built::by_the_tests();
+    built.assert_reused_by(&mut selection::default_command_build().unwrap(), &[]);
+    built.assert_reused_by(&mut guide::doctests().unwrap(), &[]);
+    built.assert_reused_by(&mut guide::example_tests(), &["pilotman"]);
+    built.assert_reused_by(&mut selection::complete_command_build().unwrap(), &CHOOSING_BACKENDS);
+    built.assert_reused_by(&mut sweep::build(&sweep::Options::default()).unwrap(), &[]);
+}
+
+#[test]
+fn compatibility_programs_reuse_the_libraries_of_the_tests_unless_isolated() {
+    let mut built = Built::by_the_tests();
+    for mut cargo in compat::program_tests(Features::Shared).unwrap() {
+        built.assert_reused_by(&mut cargo, &CHOOSING_BACKENDS);
+    }
+    let mut isolated = compat::program_tests(Features::Isolated).unwrap();
+    assert!(built.add(&mut isolated[0]).contains("pilotman-core"));
 }
 
 #[test]
 fn rustdoc_reuses_the_dependencies_of_clippy() {
-    let clippy = builds(shell::cargo().arg("check").args(lint::clippy::ALL_FEATURES));
-    assert_reuses_dependencies(&clippy, &mut docs::rustdoc());
+    let mut built = Built::default();
+    built.add(shell::cargo().arg("check").args(lint::clippy::ALL_FEATURES));
+    built.assert_reused_by(&mut docs::rustdoc(), &[]);
 }

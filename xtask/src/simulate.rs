@@ -5,7 +5,7 @@ use clap::Args;
 
 use crate::shell;
 
-/// The simulator's package. It is unpublished, but the quick tier runs its tests.
+/// The simulator's package.
 pub(crate) const PACKAGE: &str = "pilotman-simulator";
 
 #[derive(Args)]

@@ -1,12 +1,13 @@
 //! `cargo xtask test`: checks the prerequisites, then runs the workspace's tests.
 //!
-//! The tests have two *tiers*. `--all-backends` runs the quick tier, and the default run is a part of it. `--full` runs
-//! every test.
+//! The default run is for a first look, `--all-backends` for a merge, and `--full` for a release. Each includes the one
+//! before it.
 
 mod batch;
-mod build;
+pub(crate) mod build;
 pub(crate) mod install;
 mod interrupt;
+mod inventory;
 mod plan;
 pub(crate) mod programs;
 mod run;
@@ -37,13 +38,15 @@ pub(crate) struct Options {
     /// Fail if a server is missing, instead of skipping its tests. skips.toml lists the exceptions.
     #[arg(long)]
     pub(crate) require_servers: bool,
-    /// Also test the backends, seeds and variants that the default run leaves out.
+    /// Run the tests before a merge: all but the long tests of the default backends, the simulator, and on Linux the
+    /// conformance suite, the library and the command on the other backends.
     #[arg(long, visible_alias = "rest", conflicts_with_all = ["backend", "full"])]
     pub(crate) all_backends: bool,
-    /// Run the full tier: every variant of every test case on all servers, plus the slow tests.
+    /// Run the tests before a release: every program with its long tests, on every version of the servers.
     #[arg(long)]
     pub(crate) full: bool,
-    /// Run only this backend's tests (can be repeated).
+    /// Run every program that tests this backend (can be repeated). With `--full`, also run its long tests, and every
+    /// variant of each conformance case.
     #[arg(long, value_name = "BACKEND")]
     pub(crate) backend: Vec<String>,
 }
@@ -66,25 +69,21 @@ impl Options {
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let packages = selection::packages(options)?;
+    let builds = selection::builds(options)?;
     let interrupt = Interrupt::catch()?;
     #[cfg(unix)]
     raise_file_limit()?;
     let (sender, built_programs) = mpsc::channel();
     // Run each test binary as soon as it is linked. The build continues while servers are installed and tests run.
     let (build, tests) = thread::scope(|scope| {
-        let build = scope.spawn(|| {
-            // Move the sender into this thread, so that the channel closes when the build ends.
-            let sender = sender;
-            build::build(&packages, &sender, &interrupt)
-        });
+        let build = scope.spawn(|| build::build(&builds, sender, &interrupt));
         let tests = run_tests(options, built_programs, &interrupt);
         (build.join().expect("the build thread panicked"), tests)
     });
     build?;
     let (mut summary, missing) = tests?;
     if options.full {
-        summary.add(run_doctests(&packages));
+        summary.add(run_doctests(&selection::whole_packages(options)?));
     }
     println!("\n{} passed, {} failed, {} skipped", summary.passed, summary.failed, summary.ignored);
     print_omissions(options, &summary, &missing);
@@ -112,18 +111,27 @@ fn run_tests(
     environment.push(servers::templates_variable()?);
 
     let settings = Settings {
-        // Quick-tier tests mostly wait. Full-tier tests keep two CPUs busy.
-        concurrency: if options.full { 2 } else { 3 },
-        real_time_concurrency: if options.full { 1 } else { 4 },
+        // With more, two processors are so busy that leases run out.
+        concurrency: 2,
+        real_time_concurrency: 4,
         tests_per_call: if options.full { 1000 } else { usize::MAX },
         arguments: if options.full { &["--include-ignored"] } else { &[] },
-        omitted: if options.is_default() { selection::VARIANTS } else { &[] },
+        runs_marked_tests: !options.is_default(),
+        runs_each_case_once: options.backend.is_empty(),
         may_lack: &|name| options.may_lack(&backends, name),
         environment: &environment,
         shared_servers: &servers.variables(),
         interrupt,
     };
-    Ok((run::run(built_programs, &settings)?, missing))
+    let mut summary = run::run(built_programs, &settings)?;
+    if options.full && options.backend.is_empty() {
+        let forgotten = inventory::forgotten_tests(&summary.started, &settings)?;
+        if !forgotten.is_empty() {
+            println!("\nNo command or step runs these tests:\n  {}", forgotten.join("\n  "));
+            summary.add(Summary::failure_of("the inventory"));
+        }
+    }
+    Ok((summary, missing))
 }
 
 /// Gives the tests the 1 024 descriptors that are usual on Linux. macOS starts with 256.
@@ -140,7 +148,7 @@ fn raise_file_limit() -> Result<()> {
 fn run_doctests(packages: &[String]) -> Summary {
     match shell::run(shell::cargo().args(["test", "--doc"]).args(packages)) {
         Ok(()) => Summary::default(),
-        Err(_) => Summary { failed: 1, failed_programs: vec!["the doctests".to_owned()], ..Summary::default() },
+        Err(_) => Summary::failure_of("the doctests"),
     }
 }
 
@@ -152,17 +160,19 @@ fn print_omissions(options: &Options, summary: &Summary, missing: &Missing) {
     if !missing.is_empty() {
         print!("Left out, with their conformance cases: {}", missing.report());
     }
-    if !selection::UNSUPPORTED.is_empty() {
-        println!("Left out: {}. Run the tests in WSL to include them.", selection::UNSUPPORTED.join(", "));
+    if !cfg!(unix) {
+        println!("Left out: the backends that have a server. Run the tests in WSL to include them.");
     } else if !cfg!(target_os = "linux") {
-        println!("Left out: the tests that inject faults into servers. They need Linux.");
+        println!("Left out: servers other than Redis and PostgreSQL, and faults in servers. They need Linux.");
     }
     if options.is_default() {
-        println!("Left out: some seeds and variants, and {}.", selection::REST.join(", "));
-        println!("  On Linux, run `cargo xtask test --all-backends --install`.");
-    }
-    if !options.full {
-        println!("Left out: slow tests and other server versions. On Linux, run `cargo xtask test --full --install`.");
+        println!("Left out: unit tests, the backends' own suites, other backends, the simulator, real time and load.");
+        println!("  Before a merge, run `cargo xtask test --all-backends --install`.");
+    } else if options.all_backends {
+        println!("Left out: long tests, other server versions, and the own suites of the other backends.");
+        println!("  If you have changed a backend, run `cargo xtask test --backend NAME --install`.");
+    } else if !options.full {
+        println!("Left out: long tests and other server versions. On Linux, add `--full`.");
     }
 }
 

@@ -23,6 +23,10 @@ const CASE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The maximum number of locks that the quick tier's load test holds at once.
 const QUICK_TIER_MAX_LOCKS: usize = 1000;
 
+/// If this variable is set, every tier has one variant of each case. It is for this repository's own runs, which have
+/// dozens of server versions and setups.
+const ONE_VARIANT: &str = "PILOTMAN_TEST_ONE_VARIANT";
+
 /// A placeholder namespace, used when a backend is created only to read its capabilities.
 const PLACEHOLDER_PLACE: &str = "listing";
 
@@ -140,16 +144,20 @@ fn backend_trials(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (
         Tiers::FullOnly => String::new(),
         Tiers::QuickAndFull => format!("{}::", under_test.name),
     };
+    let one_of_each = case::quick_tier(&chosen, under_test.name.bytes().map(usize::from).sum());
     let quick = match tiers {
         _ if under_test.full_tier_only => BTreeSet::new(),
         Tiers::FullOnly => chosen.iter().map(|variant| variant.name.clone()).collect(),
-        Tiers::QuickAndFull => case::quick_tier(&chosen, under_test.name.bytes().map(usize::from).sum()),
+        Tiers::QuickAndFull => one_of_each.clone(),
     };
     let mut quick_trial_names: BTreeSet<String> = quick.iter().map(|name| format!("{prefix}{name}")).collect();
     let mut trials = Vec::new();
     if !under_test.full_tier_only {
         trials = claim_trials(under_test, &prefix, &capabilities, &chosen);
         quick_trial_names.extend(trials.iter().map(|trial| trial.name().to_owned()));
+    }
+    if std::env::var_os(ONE_VARIANT).is_some() {
+        chosen.retain(|variant| one_of_each.contains(&variant.name));
     }
     for variant in chosen {
         let is_quick = quick.contains(&variant.name);

@@ -163,7 +163,14 @@ pub const BACKENDS: &[BackendNeeds] = &[
     // No server is needed: the tests use a stand-in.
     BackendNeeds {
         backend: "oracle",
-        crates: &["pilotman-connect", "pilotman-session", "pilotman-testkit-oracle", "pilotman-oracle", "pilotman"],
+        crates: &[
+            "pilotman-connect",
+            "pilotman-session",
+            "pilotman-testkit-oracle",
+            "pilotman-oracle",
+            "pilotman",
+            "pilotman-cli",
+        ],
         programs: &[],
         full_tier_programs: &[],
         servers: &[],
@@ -283,10 +290,9 @@ pub const BACKENDS: &[BackendNeeds] = &[
         servers: if cfg!(target_os = "linux") { &["minio"] } else { &[] },
         full_tier_servers: &[],
     },
-    // Only the full tier builds the library and the command with it.
     BackendNeeds {
         backend: "mongodb",
-        crates: &["pilotman-store", "pilotman-mongodb"],
+        crates: &["pilotman-store", "pilotman-mongodb", "pilotman", "pilotman-cli"],
         programs: &[],
         full_tier_programs: &[],
         servers: if cfg!(target_os = "linux") { &["mongodb", "mongodb-standalone"] } else { &[] },

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use pilotman_testkit::needs::BACKENDS;
 use pilotman_testkit::servers::SKIP_VARIABLE;
 
-use super::release::{self, RELEASES, Release};
+use super::release::{self, Release};
 use crate::{shell, test};
 
 /// Runs the tests that use two binaries, once for each release.
@@ -15,17 +15,17 @@ use crate::{shell, test};
 /// # Errors
 ///
 /// Fails if a server that the tests need is missing, a release can't be built, or a test fails.
-pub(super) fn run(target: &Path) -> Result<()> {
-    let options = test::Options { full: true, ..test::Options::requiring_servers(false) };
+pub(super) fn run(releases: &[&Release], target: &Path, install: bool) -> Result<()> {
+    let options = test::Options { full: true, ..test::Options::requiring_servers(install) };
     let skipped = test::prepare(&BACKENDS.iter().collect::<Vec<_>>(), &options)?.servers;
     let directory = target.join("released");
     let build = directory.join("build");
-    let binaries: Vec<_> = RELEASES.iter().map(|release| binary(release, &directory, &build)).collect::<Result<_>>()?;
+    let binaries: Vec<_> = releases.iter().map(|release| binary(release, &directory, &build)).collect::<Result<_>>()?;
     release::remove(&build)?;
     for binary in binaries {
         let mut tests = shell::cargo();
         // Select the same packages as the full tests, so that cargo can reuse their build.
-        tests.args(["test", "--test", "released"]).args(test::selection::packages(&options)?);
+        tests.args(["test", "--test", "released"]).args(test::selection::EVERYTHING);
         shell::run(tests.env("PILOTMAN_RELEASED", binary).env(SKIP_VARIABLE, skipped.join(",")))?;
     }
     Ok(())

@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result};
+use clap::ValueEnum;
 
 use crate::history;
 
@@ -27,6 +28,25 @@ pub(super) const RELEASES: [Release; 7] = [
     Release { version: "0.1.5", commit: "fb237d60", features: "mongodb,oracle", superseded: &[] },
     Release { version: "0.1.6", commit: "0b1056d9", features: "mongodb,oracle", superseded: &[] },
 ];
+
+/// A choice among the [`RELEASES`].
+#[derive(Clone, Copy, ValueEnum)]
+pub(super) enum Releases {
+    FirstAndLast,
+    Middle,
+    All,
+}
+
+impl Releases {
+    pub(super) fn list(self) -> Vec<&'static Release> {
+        let [first, middle @ .., last] = &RELEASES;
+        match self {
+            Self::FirstAndLast => vec![first, last],
+            Self::Middle => middle.iter().collect(),
+            Self::All => RELEASES.iter().collect(),
+        }
+    }
+}
 
 impl Release {
     /// Checks the release out below `directory`, calls `build` with the path of its manifest, and removes the files.

@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-use super::release::{self, RELEASES};
+use super::release::{self, Release};
 use crate::shell;
 use crate::workspace::{self, Metadata};
 
@@ -21,8 +21,8 @@ const TOOL_VERSION: &str = "0.51.0";
 const RUSTDOC_FLAGS: &str =
     "-Z unstable-options --document-private-items --document-hidden-items --output-format=json --cap-lints=allow";
 
-/// Checks every library of every release, and reports all that are broken.
-pub(super) fn run(target: &Path) -> Result<()> {
+/// Checks every library of these releases, and reports all that are broken.
+pub(super) fn run(releases: &[&Release], target: &Path) -> Result<()> {
     let tool = tool(target)?;
     let directory = target.join("released");
     let current = directory.join("api");
@@ -32,7 +32,7 @@ pub(super) fn run(target: &Path) -> Result<()> {
     let rust = rustdoc.split(' ').nth(1).context("rustdoc printed no version")?;
 
     let mut broken = Vec::new();
-    for release in &RELEASES {
+    for release in releases {
         let released = directory.join(format!("api-{}-rust-{rust}", release.version));
         if !released.exists() {
             release.with_source(&directory, |manifest| document(manifest, target, &released))?;

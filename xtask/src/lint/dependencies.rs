@@ -44,6 +44,8 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
     Some(match package {
         "pilotman" => Role::Facade,
         "examples" | "xtask" => Role::Tool,
+        "compat-support" => Role::Testkit,
+        programs if programs.starts_with("compat-") => Role::Tool,
         other => match other.strip_prefix("pilotman-")? {
             "core" => Role::Core,
             "connect" => Role::Connect,

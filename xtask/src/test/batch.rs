@@ -33,16 +33,13 @@ pub(super) struct Batch {
     pub(super) log: PathBuf,
 }
 
-/// Returns the calls that run each of a program's tests once, except those that the run omits.
+/// Returns the calls that run each of a program's tests once. A test is *marked* if it needs real time or makes load.
 pub(super) fn divide(program: &Program, all: &BTreeSet<String>, settings: &Settings<'_>) -> Vec<Batch> {
-    let omitted = settings.omitted.iter().filter(|(name, _)| *name == program.name);
-    let omitted: Vec<&str> = omitted.map(|(_, part)| *part).collect();
-    let included = all.iter().filter(|test| !omitted.iter().any(|part| test.contains(part))).cloned();
     let (marked, ordinary): (Vec<_>, Vec<_>) =
-        included.partition(|test| test.contains(REAL_TIME_SUFFIX) || test.contains(LOAD_MARK));
+        all.iter().cloned().partition(|test| test.contains(REAL_TIME_SUFFIX) || test.contains(LOAD_MARK));
 
     // Every conformance suite has cases with many locks or callers.
-    let is_suite = program.name.ends_with("::conformance");
+    let is_suite = program.is_conformance_suite();
     let batch = |tests: &[String], arguments: Vec<&str>| Batch {
         program: program.clone(),
         name: program.name.clone(),
@@ -56,7 +53,7 @@ pub(super) fn divide(program: &Program, all: &BTreeSet<String>, settings: &Setti
     let mut batches = Vec::new();
     if ordinary.len() <= settings.tests_per_call {
         // A program that lists no test still runs once, because it may have crashed.
-        batches.push(batch(&ordinary, skipping([REAL_TIME_SUFFIX, LOAD_MARK].into_iter().chain(omitted))));
+        batches.push(batch(&ordinary, skipping([REAL_TIME_SUFFIX, LOAD_MARK].into_iter())));
     } else {
         for tests in ordinary.chunks(settings.tests_per_call) {
             // The conformance suite takes only one filter, but any number of skips.
@@ -65,6 +62,9 @@ pub(super) fn divide(program: &Program, all: &BTreeSet<String>, settings: &Setti
         }
     }
 
+    if !settings.runs_marked_tests {
+        return batches;
+    }
     if is_suite && !marked.is_empty() && !marked.iter().any(|test| test.contains(LOAD_MARK)) {
         // Each call of a suite sets up all its backends, so these tests share one.
         batches.push(Batch {
@@ -93,7 +93,7 @@ fn single(program: &Program, test: String) -> Batch {
     };
     Batch {
         program: program.clone(),
-        name: format!("{} {test}", program.name),
+        name: program.name_of(&test),
         arguments: vec!["--exact".to_owned(), test.clone()],
         log: program.path.with_extension(format!("{}.log", test.replace("::", "-"))),
         tests: [test].into(),

@@ -1,5 +1,6 @@
 //! Builds the test binaries and passes each to the runner as soon as it is linked.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -9,6 +10,7 @@ use anyhow::{Context, Result, bail};
 use serde::Deserialize;
 
 use super::interrupt::Interrupt;
+use super::selection::Arguments;
 use crate::shell;
 
 /// A test program, ready to run.
@@ -19,6 +21,18 @@ pub(super) struct Program {
     pub(super) path: PathBuf,
     /// The package directory, which cargo uses as the working directory for tests.
     pub(super) directory: PathBuf,
+}
+
+impl Program {
+    /// Returns whether this is a backend's conformance suite. That of the memory backend has another name.
+    pub(super) fn is_conformance_suite(&self) -> bool {
+        self.name.ends_with("::conformance")
+    }
+
+    /// Returns a name for one of its tests that is unique in the workspace.
+    pub(super) fn name_of(&self, test: &str) -> String {
+        format!("{} {test}", self.name)
+    }
 }
 
 /// The relevant fields of cargo's artifact message.
@@ -41,38 +55,45 @@ struct Profile {
     test: bool,
 }
 
-/// Builds these packages' test binaries, and sends each one to the channel as soon as it is ready.
+/// Runs these calls of `cargo test --no-run`, and sends each program to the channel once, as soon as it is ready.
 ///
 /// # Errors
 ///
 /// Fails if cargo can't be started or fails, or a signal arrives.
-pub(super) fn build(packages: &[String], sender: &Sender<Program>, interrupt: &Interrupt) -> Result<()> {
+pub(super) fn build(builds: &[Arguments], sender: Sender<Program>, interrupt: &Interrupt) -> Result<()> {
+    let mut sent = BTreeSet::new();
+    let mut send = |program: Program| {
+        if sent.insert(program.path.clone()) {
+            // Ignore a failed send: the receiver exits early when a signal arrives.
+            let _ = sender.send(program);
+        }
+    };
+    builds.iter().try_for_each(|arguments| call_cargo(arguments, &mut send, interrupt))
+}
+
+fn call_cargo(arguments: &[String], mut send: impl FnMut(Program) + Send, interrupt: &Interrupt) -> Result<()> {
     let mut command = with_low_priority(shell::cargo());
-    command.args(["test", "--no-run", "--message-format=json-render-diagnostics", "--tests"]);
-    command.args(packages);
+    command.args(["test", "--no-run", "--message-format=json-render-diagnostics"]).args(arguments);
     let line = shell::line(&command);
     eprintln!("$ {line}");
     let mut child = command.stdout(Stdio::piped()).spawn().with_context(|| format!("cannot start `{line}`"))?;
     let output = child.stdout.take().context("cargo's stdout is not piped")?;
-    let reader = std::thread::spawn({
-        let sender = sender.clone();
-        move || {
+    let status = std::thread::scope(|scope| {
+        scope.spawn(|| {
             let mut ready = ReadyQueue::default();
             for line in BufReader::new(output).lines().map_while(Result::ok) {
                 for program in ready.handle_line(&line) {
-                    // Ignore a failed send: the receiver exits early when a signal arrives.
-                    let _ = sender.send(program);
+                    send(program);
                 }
             }
             // `ready` holds tests back until their package's main binary is linked. Cargo never links that binary if
             // the package has only unit tests, so send the remaining tests now.
             for program in ready.held_back {
-                let _ = sender.send(program);
+                send(program);
             }
-        }
-    });
-    let status = interrupt.wait(&mut child, None)?;
-    reader.join().expect("the reader thread panicked");
+        });
+        interrupt.wait(&mut child, None)
+    })?;
     interrupt.check()?;
     if !status.success() {
         bail!("`{line}` failed ({status})");
@@ -111,13 +132,14 @@ fn parse_artifact(line: &str) -> Option<(Program, bool)> {
         return None;
     }
     let directory = message.manifest_path?.parent()?.to_owned();
-    let package = directory.file_name()?.to_string_lossy().into_owned();
-    let name = match message.target?.name {
-        // A library's unit tests are named after the library.
-        target if target.replace('_', "-") == package => package,
-        target => format!("{package}::{target}"),
-    };
+    let name = program_name(&directory.file_name()?.to_string_lossy(), &message.target?.name);
     Some((Program { name, path: message.executable?, directory }, message.profile?.test))
+}
+
+/// Returns the name of a test program, from the folder of its package and the name of its target.
+pub(crate) fn program_name(folder: &str, target: &str) -> String {
+    // A library's unit tests are named after the library.
+    if target.replace('_', "-") == folder { folder.to_owned() } else { format!("{folder}::{target}") }
 }
 
 /// Lowers the build's priority, so that it yields the CPU to tests that are already running.

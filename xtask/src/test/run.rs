@@ -19,6 +19,9 @@ use super::interrupt::Interrupt;
 /// A program that runs longer than this is considered hung.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
+/// Makes a conformance suite run one variant of each case. `pilotman_conformance` reads it.
+const ONE_VARIANT: &str = "PILOTMAN_TEST_ONE_VARIANT";
+
 /// The results of a run.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(super) struct Summary {
@@ -28,6 +31,8 @@ pub(super) struct Summary {
     pub(super) ignored: usize,
     /// The number of reported skips for each reason.
     pub(super) skips: BTreeMap<String, usize>,
+    /// The tests that a call has selected, each with the name of its program.
+    pub(super) started: BTreeSet<String>,
     /// The programs that failed.
     pub(super) failed_programs: Vec<String>,
 }
@@ -44,8 +49,10 @@ pub(super) struct Settings<'a> {
     /// A program with more tests runs in several calls, so that none takes as long as a hung one.
     pub(super) tests_per_call: usize,
     pub(super) arguments: &'a [&'a str],
-    /// The tests that don't run: a program, and a part of their names.
-    pub(super) omitted: &'a [(&'a str, &'a str)],
+    /// Whether the tests that need real time or make load run too.
+    pub(super) runs_marked_tests: bool,
+    /// Whether a backend's conformance suite runs one variant of each case. The memory backend has them all.
+    pub(super) runs_each_case_once: bool,
     /// Returns whether a test that fails for lack of this server or program counts as skipped.
     pub(super) may_lack: &'a (dyn Fn(&str) -> bool + Sync),
     pub(super) environment: &'a [(String, OsString)],
@@ -106,6 +113,16 @@ fn threads(program: &Program, settings: &Settings<'_>) -> usize {
     if is_quick && program.name == "pilotman-redis::redis" { 6 } else { 4 }
 }
 
+/// Returns the command that starts a program, without the shared servers.
+fn command(program: &Program, settings: &Settings<'_>) -> Command {
+    let mut command = Command::new(&program.path);
+    command.current_dir(&program.directory).envs(settings.environment.iter().cloned());
+    if settings.runs_each_case_once && program.is_conformance_suite() {
+        command.env(ONE_VARIANT, "1");
+    }
+    command
+}
+
 fn run_batch(batch: &Batch, settings: &Settings<'_>) -> Result<Summary> {
     settings.interrupt.check()?;
     let Batch { program, name, tests, log, .. } = batch;
@@ -113,12 +130,11 @@ fn run_batch(batch: &Batch, settings: &Settings<'_>) -> Result<Summary> {
     let context = || format!("cannot run {}", program.name);
     let output = File::create(log).with_context(context)?;
     let start = Instant::now();
-    let mut child = Command::new(&program.path)
+    let mut child = command(program, settings)
         .args(settings.arguments)
         .args(&batch.arguments)
-        .current_dir(&program.directory)
         .env("RUST_TEST_THREADS", threads(program, settings).to_string())
-        .envs(settings.environment.iter().chain(shared_servers).cloned())
+        .envs(shared_servers.iter().cloned())
         .stdin(Stdio::null())
         .stdout(output.try_clone().with_context(context)?)
         .stderr(output)
@@ -130,6 +146,7 @@ fn run_batch(batch: &Batch, settings: &Settings<'_>) -> Result<Summary> {
     // Use only the last summary line. Some tests re-run their own binary, which prints another such line.
     let summary_line = text.lines().rfind(|line| line.starts_with(SUMMARY_PREFIX)).unwrap_or_default();
     let mut summary = Summary::from_output(summary_line);
+    summary.started = tests.iter().map(|test| program.name_of(test)).collect();
     let reported = text.lines().filter_map(parse_skip).filter(|(test, _)| tests.contains(*test));
     let mut skips: BTreeMap<_, _> = reported.map(|(test, reason)| (test, reason.to_owned())).collect();
     let mut lacking = lacking_tests(&text);
@@ -167,10 +184,8 @@ fn lacking_tests(output: &str) -> BTreeMap<&str, &str> {
 }
 
 /// Returns the names of a program's tests, including those that only `--full` runs.
-fn list_tests(program: &Program, settings: &Settings<'_>) -> Result<BTreeSet<String>> {
-    let mut command = Command::new(&program.path);
-    command.envs(settings.environment.iter().chain(settings.shared_servers).cloned());
-    let list = command.arg("--list").current_dir(&program.directory).output()?;
+pub(super) fn list_tests(program: &Program, settings: &Settings<'_>) -> Result<BTreeSet<String>> {
+    let list = command(program, settings).envs(settings.shared_servers.iter().cloned()).arg("--list").output()?;
     // An empty list would leave out the tests that need a process of their own.
     anyhow::ensure!(list.status.success(), "--list has failed: {}", String::from_utf8_lossy(&list.stderr));
     Ok(String::from_utf8_lossy(&list.stdout)
@@ -181,6 +196,10 @@ fn list_tests(program: &Program, settings: &Settings<'_>) -> Result<BTreeSet<Str
 }
 
 impl Summary {
+    pub(super) fn failure_of(name: &str) -> Self {
+        Self { failed: 1, failed_programs: vec![name.to_owned()], ..Self::default() }
+    }
+
     /// Adds up the summary lines of test harnesses: `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
     fn from_output(text: &str) -> Self {
         let mut summary = Self::default();
@@ -203,6 +222,7 @@ impl Summary {
         for (reason, count) in other.skips {
             *self.skips.entry(reason).or_default() += count;
         }
+        self.started.extend(other.started);
         self.failed_programs.extend(other.failed_programs);
     }
 }
@@ -223,6 +243,10 @@ mod tests {
 
     /// Runs shell scripts as test programs. Returns the summary, and what the scripts wrote to the file `calls`.
     fn run_scripts(scripts: &[(&str, &str)], arguments: &'static [&'static str]) -> (Summary, String) {
+        run_scripts_with(scripts, |settings| settings.arguments = arguments)
+    }
+
+    fn run_scripts_with(scripts: &[(&str, &str)], change: impl FnOnce(&mut Settings<'_>)) -> (Summary, String) {
         // A script can't be run while a process that another test has forked still has it open for writing.
         static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
         let _guard = ONE_AT_A_TIME.lock();
@@ -236,17 +260,19 @@ mod tests {
         }
         drop(sender);
         let interrupt = Interrupt::default();
-        let settings = Settings {
+        let mut settings = Settings {
             concurrency: 2,
             real_time_concurrency: 2,
             tests_per_call: 2,
-            arguments,
-            omitted: &[("partly", "omitted"), ("large", "omitted")],
+            arguments: &[],
+            runs_marked_tests: true,
+            runs_each_case_once: true,
             shared_servers: &[("SERVER".to_owned(), "shared".into())],
             may_lack: &|name| name == "optional",
             environment: &[],
             interrupt: &interrupt,
         };
+        change(&mut settings);
         let summary = run(programs, &settings).unwrap();
         (summary, fs::read_to_string(directory.path().join("calls")).unwrap_or_default())
     }
@@ -278,18 +304,26 @@ mod tests {
     }
 
     #[test]
-    fn omitted_tests_do_not_run() {
-        let script = "[ $1 = --list ] && printf '%s: test\\n' a omitted_in_real_time b_in_real_time && exit\n\
+    fn default_run_starts_no_test_that_needs_real_time_or_makes_load() {
+        let script = "[ $1 = --list ] && printf '%s: test\\n' a b_in_real_time c_under_load && exit\n\
                       echo \"$*\" >> calls";
-        let (_, calls) = run_scripts(&[("partly", script)], &[]);
-        assert_eq!(calls, "--skip _in_real_time --skip _under_load --skip omitted\n--exact b_in_real_time\n");
+        let (summary, calls) = run_scripts_with(&[("partly", script)], |settings| settings.runs_marked_tests = false);
+        assert_eq!(calls, "--skip _in_real_time --skip _under_load\n");
+        assert_eq!(Vec::from_iter(summary.started), ["partly a"]);
+    }
+
+    #[test]
+    fn only_the_memory_backend_keeps_all_variants() {
+        let script = format!("echo ${{{ONE_VARIANT}:-all}} >> calls");
+        assert_eq!(run_scripts(&[("db::conformance", &script)], &[]).1, "1\n1\n");
+        assert_eq!(run_scripts(&[("pilotman-conformance::memory", &script)], &[]).1, "all\nall\n");
     }
 
     #[test]
     fn large_program_runs_each_test_in_one_of_several_calls() {
-        let script = "[ $1 = --list ] && printf '%s: test\\n' a b c omitted && exit\necho \"$*\" >> calls";
+        let script = "[ $1 = --list ] && printf '%s: test\\n' a b c && exit\necho \"$*\" >> calls";
         let (_, calls) = run_scripts(&[("large", script)], &[]);
-        assert_eq!(calls, "--exact --skip c --skip omitted\n--exact --skip a --skip b --skip omitted\n");
+        assert_eq!(calls, "--exact --skip c\n--exact --skip a --skip b\n");
     }
 
     #[test]

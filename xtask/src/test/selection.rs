@@ -1,6 +1,7 @@
-//! Selects the backends, packages and tests of a run.
+//! Decides what each command builds: its backends, its features and its test programs.
 //!
-//! The default run leaves out whole backends, and some variants of the tests that it keeps.
+//! Nothing here names a single test. Within a program, only a test's own marks decide: `#[ignore = "long: …"]`, and the
+//! [end of its name](super::batch).
 
 use std::collections::BTreeSet;
 use std::process::Command;
@@ -10,54 +11,50 @@ use pilotman_testkit::BackendNeeds;
 use pilotman_testkit::needs::{self, BACKENDS};
 
 use super::Options;
-use crate::{shell, simulate, workspace};
+use crate::{compat, shell, simulate, workspace};
 
-/// The backends, features and crates that are left to `--all-backends`.
-pub(super) const REST: [&str; 11] =
-    ["azure", "etcd", "kubernetes", "mongodb", "mssql", "mysql", "oracle", "s3", "sqlx", "store", "zookeeper"];
+/// The backends of the default run.
+const DEFAULT_BACKENDS: [&str; 6] = ["memory", "file", "os", "redis", "redlock", "postgres"];
 
-/// The crates that `cargo xtask clients` tests. The quick tier doesn't build them.
+/// The features of the library and the command that bring the [`DEFAULT_BACKENDS`].
+const DEFAULT_FEATURES: [&str; 5] = ["file", "memory", "os", "postgres", "redis"];
+
+/// The test programs of the default run, in whichever of its packages has one.
+const DEFAULT_PROGRAMS: [&str; 8] = ["cli", "conformance", "core", "engine", "facade", "fencing", "memory", "metrics"];
+
+/// The library and the command.
+const FRONT_PACKAGES: [&str; 2] = ["pilotman", "pilotman-cli"];
+
+/// The packages below the library whose tests run on every system.
+const PORTABLE_PACKAGES: [&str; 6] =
+    ["pilotman-conformance", "pilotman-connect", "pilotman-core", "pilotman-file", "pilotman-os", "pilotman-session"];
+
+/// The default backends that have a server. The test kit starts servers only on Unix.
+const UNIX_PACKAGES: &[&str] = if cfg!(unix) { &["pilotman-postgres", "pilotman-redis"] } else { &[] };
+
+/// The crates that `cargo xtask clients` tests.
 const ADAPTERS: [&str; 2] = ["pilotman-diesel", "pilotman-sqlx08"];
 
-/// The default run's crates whose tests don't compile here, because the test kit starts servers only on Unix.
-pub(super) const UNSUPPORTED: &[&str] = if cfg!(unix) { &[] } else { &["pilotman-postgres", "pilotman-redis"] };
+/// Whether the tests of the other backends run on this system.
+const HAS_ALL_BACKENDS: bool = cfg!(target_os = "linux");
 
 /// The argument with which builds share their dependencies. The package explains how.
 pub(crate) const SHARED_FEATURES: &str = "--package=pilotman-features";
 
-/// The seeds and variants that are left to `--all-backends`: a program, and a part of the names of its tests.
-pub(super) const VARIANTS: &[(&str, &str)] = &[
-    // These keep a processor busy while the build needs it.
-    ("simulator", "bursts::"),
-    ("simulator", "crowds::"),
-    ("simulator", "defects::"),
-    ("simulator", "determinism::"),
-    ("simulator", "known_failures_fail_as_listed"),
-    ("simulator", "even_default_seeds_pass"),
-    ("simulator", "seeds_that_found_faults_pass"),
-    ("pilotman-conformance::memory", "memory-"),
-    // Nothing else can run beside most of these.
-    ("pilotman::busy", "postgres_table::"),
-    ("pilotman::busy", "quorum::"),
-    ("pilotman-cli::cli", "few_round_trips_on_postgres"),
-    ("pilotman-cli::cli", "few_round_trips_on_quorum"),
-    ("pilotman-cli::cli", "sweep::"),
-    ("pilotman-postgres::postgres", "six_replicas"),
-    ("pilotman-postgres::postgres", "two_hundred_jobs"),
-    // These wait for minutes in all. `pilotman::busy` still tests a whole service on PostgreSQL.
-    ("pilotman-postgres::postgres", "full_pool::"),
-    ("pilotman-postgres::postgres", "records_that_outlast_a_heartbeat"),
-    ("pilotman-postgres::postgres", "suite::busy"),
-];
+/// The library's features that the command doesn't turn on.
+const LIBRARY_FEATURES: &str = "--features=pilotman/metrics,pilotman/serde";
 
-fn is_rest(name: &str) -> bool {
-    REST.contains(&name.trim_start_matches("pilotman-"))
-}
+/// The packages and features of `--full`. A cargo command with these reuses its build.
+pub(crate) const EVERYTHING: [&str; 3] = ["--workspace", compat::WITHOUT_PROGRAMS, "--all-features"];
+
+/// The arguments of one call of cargo.
+pub(crate) type Arguments = Vec<String>;
 
 /// Returns the backends whose servers the run uses.
 pub(super) fn backends(options: &Options) -> Result<Vec<&'static BackendNeeds>> {
     if options.backend.is_empty() {
-        return Ok(BACKENDS.iter().filter(|needs| !(options.is_default() && is_rest(needs.backend))).collect());
+        let has_all = HAS_ALL_BACKENDS && !options.is_default();
+        return Ok(BACKENDS.iter().filter(|needs| has_all || DEFAULT_BACKENDS.contains(&needs.backend)).collect());
     }
     let find = |name: &String| {
         needs::of(name).with_context(|| {
@@ -68,64 +65,110 @@ pub(super) fn backends(options: &Options) -> Result<Vec<&'static BackendNeeds>> 
     options.backend.iter().map(find).collect()
 }
 
-/// Returns cargo's package arguments. Of the unpublished test tools, the quick tier runs only the simulator.
-pub(crate) fn packages(options: &Options) -> Result<Vec<String>> {
-    let argument = |name: &str| format!("--package={name}");
-    if !options.backend.is_empty() {
-        let names: BTreeSet<&str> = backends(options)?.iter().flat_map(|needs| needs.crates).copied().collect();
-        return Ok(names.into_iter().map(argument).collect());
-    }
-    if options.full {
-        return Ok(vec!["--workspace".to_owned(), "--features=pilotman-cli/mongodb,pilotman-cli/oracle".to_owned()]);
-    }
-    let mut packages = workspace::metadata()?.packages;
-    packages.retain(|package| package.is_published() || package.name == simulate::PACKAGE);
-    packages.retain(|package| !ADAPTERS.contains(&&*package.name));
-    let mut arguments = vec![SHARED_FEATURES.to_owned()];
+/// Returns the calls of `cargo test` that build the run's programs, in their order.
+///
+/// Cargo links test programs last. With several calls, the programs of one already run while the next one builds.
+pub(crate) fn builds(options: &Options) -> Result<Vec<Arguments>> {
     if options.is_default() {
-        packages.retain(|package| !is_rest(&package.name) && !UNSUPPORTED.contains(&&*package.name));
-        let features: Vec<_> = packages.iter().flat_map(default_features_without_rest).collect();
-        arguments.extend(["--no-default-features".to_owned(), format!("--features={}", features.join(","))]);
+        Ok(vec![default_build()])
+    } else if options.all_backends {
+        builds_before_a_merge(HAS_ALL_BACKENDS)
+    } else {
+        Ok(vec![with(whole_packages(options)?, "--tests")])
     }
-    arguments.extend(packages.iter().map(|package| argument(&package.name)));
+}
+
+fn default_build() -> Arguments {
+    let mut arguments = select(PORTABLE_PACKAGES.iter().chain(UNIX_PACKAGES).chain(&FRONT_PACKAGES));
+    arguments.extend(only_default_backends());
+    arguments.extend(DEFAULT_PROGRAMS.map(|program| format!("--test={program}")));
+    arguments
+}
+
+fn builds_before_a_merge(has_all_backends: bool) -> Result<Vec<Arguments>> {
+    let below_the_library = select(PORTABLE_PACKAGES.iter().chain(UNIX_PACKAGES));
+    let mut builds = vec![with(below_the_library, "--tests")];
+    if has_all_backends {
+        let front = select(FRONT_PACKAGES.iter().chain(&["pilotman-sqlx", "pilotman-store"]));
+        builds.push(with(with(front, LIBRARY_FEATURES), "--tests"));
+        builds.push(with(published_packages()?, "--test=conformance"));
+    } else {
+        let front = [select(FRONT_PACKAGES), only_default_backends()].concat();
+        builds.push(with(with(front, "--features=pilotman-cli/top"), "--tests"));
+    }
+    builds.push(with(select([simulate::PACKAGE]), "--tests"));
+    Ok(builds)
+}
+
+/// Returns the packages and features of `--full` or `--backend`, which run every program of their packages.
+pub(super) fn whole_packages(options: &Options) -> Result<Arguments> {
+    if options.backend.is_empty() {
+        return Ok(EVERYTHING.map(str::to_owned).into());
+    }
+    let names: BTreeSet<&str> = backends(options)?.iter().flat_map(|needs| needs.crates).copied().collect();
+    let mut arguments = select(&names);
+    if names.contains("pilotman-cli") {
+        arguments.push(LIBRARY_FEATURES.to_owned());
+        // The command lacks some backends by default.
+        arguments.extend(command_features()?.into_iter().filter(|name| options.backend.contains(name)).map(feature));
+    }
     Ok(arguments)
 }
 
-/// Returns the package arguments of the whole quick tier. A cargo command with these reuses the build of the tests.
-pub(crate) fn quick_tier() -> Result<Vec<String>> {
-    packages(&Options { all_backends: true, ..Options::default() })
+/// Returns the packages and features of `--all-backends`. A cargo command with these reuses its build.
+pub(crate) fn published_packages() -> Result<Arguments> {
+    let mut packages = workspace::metadata()?.packages;
+    packages.retain(|package| package.is_published() && !ADAPTERS.contains(&&*package.name));
+    Ok(with(select(packages.iter().map(|package| &package.name)), LIBRARY_FEATURES))
 }
 
-/// Returns a cargo command that puts the quick tier's `pilotman` into the build directory.
+/// Returns a cargo command that puts the `pilotman` of `--all-backends` into the build directory.
 pub(crate) fn default_command_build() -> Result<Command> {
     let mut cargo = shell::cargo();
-    cargo.args(["build", "--quiet", "--bin=pilotman"]).args(quick_tier()?);
+    cargo.args(["build", "--quiet", "--bin=pilotman"]).args(published_packages()?);
     Ok(cargo)
 }
 
 /// Like [`default_command_build`], with every feature of the command.
 pub(crate) fn complete_command_build() -> Result<Command> {
-    let packages = workspace::metadata()?.packages;
-    let command = packages.iter().find(|package| package.name == "pilotman-cli").context("pilotman-cli is missing")?;
     let mut cargo = default_command_build()?;
     // `--all-features` would apply to every selected package.
-    cargo.args(command.features.keys().map(|feature| format!("--features=pilotman-cli/{feature}")));
+    cargo.args(command_features()?.into_iter().map(feature));
     Ok(cargo)
 }
 
-fn default_features_without_rest(package: &workspace::Package) -> Vec<String> {
-    let Some(defaults) = package.features.get("default") else { return Vec::new() };
-    let mut kept: Vec<&str> = defaults.iter().map(String::as_str).filter(|name| !is_rest(name)).collect();
-    // Cargo builds a crate again if even the names of its features differ.
-    if kept.len() == defaults.len() {
-        kept = vec!["default"];
-    }
-    kept.into_iter().map(|feature| format!("{}/{feature}", package.name)).collect()
+fn command_features() -> Result<Vec<String>> {
+    let mut packages = workspace::metadata()?.packages.into_iter();
+    let command = packages.find(|package| package.name == "pilotman-cli").context("pilotman-cli is missing")?;
+    Ok(command.features.into_keys().collect())
 }
 
-#[cfg(test)]
+fn only_default_backends() -> Arguments {
+    let mut arguments = vec!["--no-default-features".to_owned(), LIBRARY_FEATURES.to_owned()];
+    arguments.extend(DEFAULT_FEATURES.map(feature));
+    arguments
+}
+
+/// Returns the argument that turns on a feature of the command.
+fn feature(name: impl AsRef<str>) -> String {
+    format!("--features=pilotman-cli/{}", name.as_ref())
+}
+
+/// Returns the arguments that select these packages, with the shared features.
+fn select(packages: impl IntoIterator<Item = impl AsRef<str>>) -> Arguments {
+    let packages = packages.into_iter().map(|name| format!("--package={}", name.as_ref()));
+    with(packages.collect(), SHARED_FEATURES)
+}
+
+fn with(mut arguments: Arguments, argument: &str) -> Arguments {
+    arguments.push(argument.to_owned());
+    arguments
+}
+
+#[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
+    use crate::sharing::Plan;
 
     fn all_backends() -> Options {
         Options { all_backends: true, ..Options::default() }
@@ -135,6 +178,17 @@ mod tests {
         Options { backend: backends.iter().map(ToString::to_string).collect(), ..Options::default() }
     }
 
+    fn other_backends() -> Vec<&'static str> {
+        BACKENDS.iter().map(|needs| needs.backend).filter(|name| !DEFAULT_BACKENDS.contains(name)).collect()
+    }
+
+    /// Returns the names of the test programs that these calls build, and those of all their targets.
+    fn planned(builds: Result<Vec<Arguments>>) -> (BTreeSet<String>, BTreeSet<String>) {
+        let plans =
+            Vec::from_iter(builds.unwrap().iter().map(|build| Plan::of(shell::cargo().arg("test").args(build))));
+        (plans.iter().flat_map(Plan::test_programs).collect(), plans.iter().flat_map(Plan::targets).collect())
+    }
+
     #[test]
     fn unknown_backend_error_lists_valid_names() {
         let error = backends(&only(&["redix"])).unwrap_err().to_string();
@@ -142,70 +196,52 @@ mod tests {
     }
 
     #[test]
-    fn backend_crates_are_deduplicated() {
-        let crates = ["--package=pilotman", "--package=pilotman-cli", "--package=pilotman-file"];
-        assert_eq!(packages(&only(&["file", "file"])).unwrap(), crates);
-    }
-
-    #[test]
-    fn every_crate_of_a_backend_exists() {
-        let metadata = workspace::metadata().unwrap();
-        for name in BACKENDS.iter().flat_map(|needs| needs.crates) {
-            assert!(metadata.packages.iter().any(|package| package.name == *name), "{name}");
-        }
-    }
-
-    #[test]
     fn only_the_default_run_leaves_backends_out() {
         let names = |options| Vec::from_iter(backends(&options).unwrap().iter().map(|needs| needs.backend));
-        assert_eq!(names(Options::default()), ["memory", "file", "os", "redis", "redlock", "postgres"]);
-        assert_eq!(names(Options { all_backends: true, ..Options::default() }).len(), BACKENDS.len());
+        assert_eq!(names(Options::default()), DEFAULT_BACKENDS);
+        assert_eq!(names(all_backends()).len(), BACKENDS.len());
         assert_eq!(names(Options { full: true, ..Options::default() }).len(), BACKENDS.len());
     }
 
-    #[cfg(unix)]
     #[test]
-    fn quick_tier_tests_each_published_crate_and_the_default_run_those_of_its_backends() {
-        let (default, all) = (packages(&Options::default()).unwrap(), quick_tier().unwrap());
-        for package in workspace::metadata().unwrap().packages {
-            let is_tested = match &*package.name {
-                "pilotman-features" => continue,
-                name if ADAPTERS.contains(&name) => false,
-                name => package.is_published() || name == simulate::PACKAGE,
-            };
-            let argument = format!("--package={}", package.name);
-            assert_eq!(all.contains(&argument), is_tested, "{argument}");
-            assert_eq!(default.contains(&argument), is_tested && !is_rest(&package.name), "{argument}");
+    fn default_run_builds_no_other_driver_and_no_stand_in() {
+        let (_, default) = planned(builds(&Options::default()));
+        let (_, all) = planned(builds(&all_backends()));
+        let unused = ["mongodb", "oracledb", "pilotman_testkit_mssql", "pilotman_testkit_oracle", "ratatui", "tonic"];
+        for library in unused {
+            assert!(all.contains(library) && !default.contains(library), "{library}");
+        }
+        assert!(!all.contains("diesel") && !all.contains("pilotman_sqlx08"));
+    }
+
+    #[test]
+    fn merge_needs_every_program_of_the_default_backends_and_the_conformance_of_the_others() {
+        let (merge, _) = planned(builds(&all_backends()));
+        assert!(merge.is_superset(&planned(builds(&Options::default())).0));
+        assert!(merge.is_superset(&planned(builds(&only(&DEFAULT_BACKENDS))).0));
+        let (others, _) = planned(builds(&only(&other_backends())));
+        for backend in other_backends() {
+            let own_suite = format!("pilotman-{backend}::{backend}");
+            assert!(merge.contains(&format!("pilotman-{backend}::conformance")), "{backend}");
+            assert!(!merge.contains(&own_suite), "{backend}");
+            assert!(others.contains(&own_suite), "{backend}");
         }
     }
 
     #[test]
-    fn quick_tier_builds_neither_diesel_nor_the_older_sqlx() {
-        for options in [Options::default(), all_backends()] {
-            let tree = shell::output(shell::cargo().arg("tree").args(packages(&options).unwrap())).unwrap();
-            assert!(tree.contains("tokio v") && !tree.contains("diesel v") && !tree.contains("sqlx v0.8"), "{tree}");
+    fn other_systems_run_the_own_suites_of_the_default_backends_and_the_simulator() {
+        let (programs, targets) = planned(builds_before_a_merge(false));
+        for program in ["pilotman-cli::windows", "pilotman-file::file", "pilotman-redis::redis", "simulator"] {
+            assert!(programs.contains(program), "{program} is not in {programs:?}");
         }
+        assert!(targets.contains("ratatui") && !targets.contains("mysql_async"));
     }
 
     #[test]
-    fn default_run_does_not_depend_on_the_drivers_of_etcd_and_mongodb() {
-        for (options, has_drivers) in [(Options::default(), false), (all_backends(), true)] {
-            let tree = shell::output(shell::cargo().arg("tree").args(packages(&options).unwrap())).unwrap();
-            assert_eq!([" tonic v", " mongodb v"].map(|driver| tree.contains(driver)), [has_drivers; 2]);
-        }
-    }
-
-    #[cfg(unix)]
-    #[test]
-    fn other_backends_change_the_features_of_only_the_library_and_the_command() {
-        let tree = |options| -> BTreeSet<String> {
-            let mut cargo = shell::cargo();
-            cargo.args(["tree", "--color=never", "--prefix=none", "--format={p} {f}"]);
-            let tree = shell::output(cargo.args(packages(&options).unwrap())).unwrap();
-            tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
-        };
-        let (default, all) = (tree(Options::default()), tree(all_backends()));
-        let changed: Vec<_> = default.difference(&all).filter_map(|line| line.split(' ').next()).collect();
-        assert_eq!(changed, ["pilotman", "pilotman-cli"], "add the features of the others to testing/features");
+    fn public_workflow_runs_the_own_suite_of_each_other_backend() {
+        let workflow = std::fs::read_to_string(workspace::root().join(".github/workflows/ci.yml")).unwrap();
+        let mut others = other_backends();
+        others.sort_unstable();
+        assert!(workflow.contains(&format!("backend: [{}]", others.join(", "))), "{others:?}");
     }
 }

@@ -101,8 +101,6 @@ mod stops;
 mod stores;
 #[cfg(unix)]
 mod surroundings;
-#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
-mod sweep;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "mysql"))]
 mod table;
 #[cfg(unix)]

@@ -2,7 +2,7 @@
 //! paused, and must follow the same rules for comparing fences.
 #![cfg(target_os = "linux")]
 
-#[cfg(feature = "postgres")]
+#[cfg(all(feature = "oracle", feature = "postgres"))]
 mod oracle_row;
 mod resource;
 mod rules;

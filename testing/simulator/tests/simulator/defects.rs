@@ -14,6 +14,7 @@ fn catches(defect: Defect, checker: Checker) -> impl Iterator<Item = u64> {
 }
 
 #[test]
+#[ignore = "long: searches seeds for each planted defect"]
 fn each_defect_is_caught_by_its_checker() {
     let mut missed = Vec::new();
     for (defect, checker) in Defect::ALL {

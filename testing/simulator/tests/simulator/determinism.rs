@@ -18,6 +18,7 @@ fn simulate(arguments: &[&str]) -> (Option<i32>, String) {
 
 /// Each hash map has its own random order, so this also finds orders that leak into a run.
 #[test]
+#[ignore = "long: runs its seeds twice"]
 fn seed_repeats_its_history() {
     let mut lengths = BTreeSet::new();
     for seed in 0..100 {
@@ -30,6 +31,7 @@ fn seed_repeats_its_history() {
 }
 
 #[test]
+#[ignore = "long: runs its seeds twice"]
 fn seed_repeats_its_history_in_another_process() {
     for seed in 0..20 {
         let (_, output) = simulate(&["--seed", &seed.to_string()]);
@@ -38,6 +40,7 @@ fn seed_repeats_its_history_in_another_process() {
 }
 
 #[test]
+#[ignore = "long: runs its seeds twice"]
 fn notes_do_not_change_a_run() {
     let without_notes = |mut history: History| {
         history.entries.retain(|entry| !matches!(entry.event, Event::Note(_)));

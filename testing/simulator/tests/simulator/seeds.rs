@@ -12,6 +12,7 @@ pub(crate) fn assert_clean(runs: impl IntoIterator<Item = Run>) {
 }
 
 #[test]
+#[ignore = "long: runs 650 more seeds"]
 fn even_default_seeds_pass() {
     assert_clean((0..DEFAULT_SEEDS).step_by(2).map(Run::new));
 }
