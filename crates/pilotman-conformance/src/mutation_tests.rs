@@ -254,7 +254,7 @@ fn exclusion() {
     check(Defect::NoExclusion, "async::mutex::excludes_other_clients", "was free");
     check(Defect::NoExclusion, "blocking::writer_as_mutex::excludes_other_clients", "was free");
     check(Defect::RareDoubleGrant, "async::mutex::parallelism", "two holders at once");
-    check(Defect::RareDoubleGrant, "blocking::semaphore::parallelism", "should peak at ten");
+    check(Defect::RareDoubleGrant, "blocking::semaphore::parallelism", "too many holders");
 }
 
 #[test]
