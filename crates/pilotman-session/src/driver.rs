@@ -3,13 +3,13 @@
 use std::fmt;
 use std::future::Future;
 use std::hash::Hash;
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, Result};
-use tokio::sync::watch;
+
+use crate::stop::Stop;
 
 /// Starts a timer for a new session's setup. The future completes once the setup is overdue, although another session
 /// of the pool gets answers.
@@ -41,6 +41,12 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
     /// [`Session::lock`] is not called.
     fn shares_sessions(&self) -> bool {
         true
+    }
+
+    /// Closes the connections that the driver keeps besides its sessions. The pool calls it after ending those.
+    #[doc(hidden)]
+    fn close_other_connections(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
     }
 
     /// Has no effect: the futures of a session always run in the session's own task.
@@ -331,42 +337,4 @@ pub trait Session: Send + 'static {
     ///
     /// One message.
     fn end(self) -> impl Future<Output = ()> + Send;
-}
-
-/// A signal to cancel a wait because its caller no longer wants the lock.
-#[derive(Debug, Clone)]
-pub struct Stop(watch::Receiver<bool>);
-
-// The receiver lacks these traits if any crate in the program turns on tokio's feature `parking_lot`.
-impl UnwindSafe for Stop {}
-impl RefUnwindSafe for Stop {}
-
-impl Stop {
-    pub(crate) fn new() -> (watch::Sender<bool>, Self) {
-        let (sender, receiver) = watch::channel(false);
-        (sender, Self(receiver))
-    }
-
-    /// Completes when cancellation is requested.
-    ///
-    /// # Errors
-    ///
-    /// None.
-    ///
-    /// # Cancel safety
-    ///
-    /// Cancel safe.
-    ///
-    /// # Cost
-    ///
-    /// None.
-    pub async fn requested(&mut self) {
-        // If the sender is gone, nobody wants the lock.
-        let _ = self.0.wait_for(|stop| *stop).await;
-    }
-
-    /// Returns whether cancellation was requested.
-    pub fn is_requested(&self) -> bool {
-        *self.0.borrow()
-    }
 }

@@ -49,6 +49,7 @@
 // - `permits`: semaphores, for databases that have only plain locks
 // - `pool`: the session pool, on which `Sessions` runs attempts, waits and releases
 // - `driver`: the traits that a backend implements for its database
+// - `stop`: the signal that ends a wait
 // - `connection_limit`, `row_lock`: how a driver says that the server is full, or a record is locked
 // - `options`: limits, idle timeout and heartbeat
 // - `environment`, `callers`: the engine's clock and randomness, and the timeouts of a session's callers
@@ -81,6 +82,7 @@ mod setters;
 #[cfg(feature = "table")]
 pub mod sql;
 mod statement_cache;
+mod stop;
 #[cfg(feature = "table")]
 #[doc(hidden)]
 pub mod table;
@@ -88,7 +90,7 @@ mod tokens;
 mod url;
 
 pub use connection_limit::ConnectionLimit;
-pub use driver::{Attempted, Driver, Granted, QueueTimer, Request, Session, Stop, allow_inline};
+pub use driver::{Attempted, Driver, Granted, QueueTimer, Request, Session, allow_inline};
 pub use environment::EnvironmentCell;
 pub use object_name::ObjectNames;
 pub use options::SessionOptions;
@@ -101,6 +103,7 @@ pub use pilotman_connect::{
 pub use pool::{SessionHold, Sessions, VisitKind};
 pub use records::{RECORD_READ_LIMIT, from_hex, hex, listed_job, record_id};
 pub use statement_cache::CachedStatement;
+pub use stop::Stop;
 pub use tokens::{TokenFloor, Tokens};
 pub use url::{SESSION_OPTIONS, database_in_path, take_sessions};
 

@@ -28,6 +28,13 @@ impl SessionOptions {
     pub fn claim_seconds(&self) -> u64 {
         self.heartbeat.as_secs().saturating_add((self.heartbeat.subsec_nanos() > 0).into()).clamp(2, 59)
     }
+
+    /// Returns how long a driver may try to connect in order to cancel a wait. It must give up within a heartbeat, or
+    /// the pool closes the waiting session.
+    #[doc(hidden)]
+    pub fn cancel_connect_timeout(&self) -> Duration {
+        self.heartbeat - self.heartbeat / 4
+    }
 }
 
 impl Default for SessionOptions {

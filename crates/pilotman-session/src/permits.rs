@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use pilotman_core::Result;
 
-use crate::driver::Stop;
 use crate::environment::EnvironmentCell;
+use crate::stop::Stop;
 
 /// How often a waiter counts the holders while there are too many of them for the waiter's limit.
 const COUNT_INTERVAL: Duration = Duration::from_millis(50);

@@ -29,7 +29,7 @@ const SHARD_INTERVAL: Duration = ms(400);
 /// The random part of the pause between two turns of a standby.
 const LONGEST_PAUSE: Duration = ms(2000);
 const LONG_HOLD: Duration = ms(10_000);
-/// A pool asks a full server again after a second, at a waiter's next poll.
+/// During a brief shortage, a pool asks the server again after a second, at a waiter's next poll.
 const LOGIN_RETRY: Duration = ms(1600);
 
 #[derive(Debug)]

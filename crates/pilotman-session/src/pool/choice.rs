@@ -117,7 +117,7 @@ fn for_attempt(pool: &Snapshot) -> Choice {
 
 fn for_wait(pool: &Snapshot, leaves_spare: bool) -> Choice {
     // The caller has a place, but its predecessor may not have left the server's queue yet.
-    if pool.count(|session| session.activity == Activity::Waiting) >= pool.max_waiting {
+    if pool.waiting_count() >= pool.max_waiting {
         return Choice::Later;
     }
 
@@ -126,7 +126,8 @@ fn for_wait(pool: &Snapshot, leaves_spare: bool) -> Choice {
     let lacks_spare = leaves_spare && pool.has_room() && serving_others < 2;
     match pool.idle_session() {
         Some(index) if !lacks_spare => Choice::Reserve(index),
-        _ if pool.can_open() => Choice::Open,
+        // The places fit into a full server's limit, so a session will be free. Only probes ask for more.
+        _ if pool.can_open() && pool.sessions.len() < pool.session_limit() => Choice::Open,
         _ => Choice::Full,
     }
 }
@@ -172,6 +173,10 @@ impl Snapshot {
         needed > allowed && matches!(for_attempt(self), Choice::Share(index) if saves_session(self.sessions[index]))
     }
 
+    pub(crate) fn waiting_count(&self) -> usize {
+        self.count(|session| session.activity == Activity::Waiting)
+    }
+
     fn session_limit(&self) -> usize {
         self.server_limit.unwrap_or(self.max_sessions)
     }
@@ -198,7 +203,7 @@ impl Snapshot {
 }
 
 impl SessionSnapshot {
-    fn can_be_shared(&self) -> bool {
+    pub(crate) fn can_be_shared(&self) -> bool {
         matches!(self.activity, Activity::Idle | Activity::Shared)
     }
 }

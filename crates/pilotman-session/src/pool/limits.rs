@@ -24,7 +24,7 @@ pub(crate) const MAX_BROKEN_SESSIONS: usize = 1024;
 
 /// The first pause between two polls of a lock. Most holds are short.
 pub(crate) const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The longest pause between two polls, and so the longest time for which a free lock goes unnoticed.
+/// The default for the longest pause between two polls, and so the longest time for which a free lock goes unnoticed.
 pub(crate) const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How soon a waiter asks for a session again, if nothing will announce that it can have one.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -46,6 +46,9 @@ pub(crate) const CROWD_MEMORY: Duration = Duration::from_secs(5);
 pub(crate) const EXTRA_SESSIONS_FOR_HOLDS: usize = 3;
 /// Up to this `max_sessions`, waits that fit may take every session. A spare one would cost them much of their order.
 pub(crate) const SMALL_POOL: usize = 4;
+/// How long waiters don't log in for their turns after a refused password. The pause doubles without a limit, because
+/// the server may lock the account.
+pub(crate) const FIRST_PASSWORD_PAUSE: Duration = Duration::from_secs(30);
 /// How many busy locks the pool remembers. Forgetting one costs it only a turn.
 pub(crate) const MAX_BUSY_LOCKS: usize = 256;
 
@@ -76,8 +79,14 @@ pub(crate) const QUEUED_LOGIN_AFTER: Duration = Duration::from_millis(500);
 pub(crate) const QUEUED_LOGIN_PINGS: usize = 3;
 /// How long the pool doesn't try to grow after a refused login. Each refusal costs the server work and a line of log.
 pub(crate) const LOGIN_PAUSE: Duration = Duration::from_secs(1);
-/// The pause after a displacement that has cost a session. The server needs about a second to free its connection, and
-/// the pool another to ask for it.
+/// For this long, waiters ask a full server for room after each [`LOGIN_PAUSE`]. A burst of other clients, as during a
+/// deploy, then costs them their order only while it lasts.
+pub(crate) const BRIEF_SHORTAGE: Duration = Duration::from_secs(10);
+/// The longest pause between two tries whether a full server has room for more waits. It is below
+/// [`SHORTAGE_DURATION`], so that the shortage lasts for as long as the server refuses them.
+pub(crate) const MAX_PROBE_PAUSE: Duration = Duration::from_secs(20);
+/// The pause after a displacement that was declined, or has cost a session. The server needs about a second to free
+/// that connection, and the pool another to ask for it.
 pub(crate) const DISPLACEMENT_PAUSE: Duration = Duration::from_secs(2);
 /// How long a shortage lasts after a refused login. A server that was full is likely to be full again soon.
 pub(crate) const SHORTAGE_DURATION: Duration = Duration::from_secs(30);

@@ -21,6 +21,7 @@ use crate::pool::registry::SessionDropGuard;
 use crate::pool::session_handle::{Command, SessionHandle, State, VisitReply};
 use crate::pool::state::Pool;
 use crate::pool::task::Task;
+use crate::pool::turn_logins::TurnLogins;
 
 /// The most round trips that a login takes, with TLS and the settings of the session.
 const LOGIN_ROUND_TRIPS: u32 = 12;
@@ -212,6 +213,7 @@ impl<D: Driver> Pool<D> {
 
         self.registry.handles().push(handle);
         self.registry.shortage.note_login(self.open_count());
+        *self.turn_logins() = TurnLogins::default();
         // The task ends with its session, so its join handle is not needed.
         drop(self.spawn(callers.serve(Box::pin(task.run()))));
 

@@ -10,6 +10,7 @@
 // - `state`: the pool itself
 // - `places`: decides which waiters may wait on the server
 // - `visit_turns`: the queue of a backend's own queries
+// - `turn_logins`: paces the logins for waiters' turns after a refusal
 // - `connect_gate`: decides who may open a session
 // - `task`: the task that runs a session's statements
 // - `registry`: the open sessions, shared by the pool and their tasks
@@ -31,6 +32,7 @@ mod shortage;
 mod state;
 mod task;
 mod ticket;
+mod turn_logins;
 mod visit_turns;
 mod waits;
 

@@ -115,6 +115,10 @@ impl Places {
         self.waiters.len()
     }
 
+    pub(crate) fn occupied_count(&self) -> usize {
+        self.waiters.len() - self.line.len()
+    }
+
     pub(crate) fn has_line(&self) -> bool {
         !self.line.is_empty()
     }

@@ -101,9 +101,13 @@ impl<D: Driver> Pool<D> {
         request: Option<&RequestOf<D>>,
         tried: &[HandleOf<D>],
     ) -> Result<Offer<D>> {
+        let is_wait = matches!(need, Need::Wait { .. });
         let error = loop {
             if let Some(offer) = self.offer(need, request, tried) {
                 return Ok(offer);
+            }
+            if is_wait && self.turn_logins().are_paused(self.environment.now()) && self.can_poll() {
+                return Ok(Offer::Later);
             }
             let request = request.cloned();
             let tried = tried.to_vec();
@@ -115,12 +119,25 @@ impl<D: Driver> Pool<D> {
             }
         };
 
+        // Waiters that take turns depend on the session on which they poll. They neither give it up, nor fail.
+        let has_line = self.places().has_line();
+        if is_wait && has_line && self.can_poll() {
+            tracing::debug!(%error, "can't open a session for a waiter's turn");
+            self.turn_logins().note_failure(&error, self.environment.now());
+            return Ok(Offer::Later);
+        }
+
         // A session may have become free during the failed login, or the login was only for a spare session.
         let need = match need {
             Need::Wait { .. } => Need::Wait { leaves_spare: false },
             need => need,
         };
         self.offer(need, request, tried).ok_or(error)
+    }
+
+    fn can_poll(&self) -> bool {
+        let (snapshot, _) = self.snapshot(&self.registry.handles(), None, &[]);
+        snapshot.sessions.iter().any(|session| session.can_be_shared())
     }
 
     /// Returns an open session for an attempt, if one suits.

@@ -61,7 +61,7 @@ pub(crate) enum Purpose {
 pub(crate) enum Command<S: Session> {
     Try { id: AttemptId, request: S::Request, reply: oneshot::Sender<Result<Attempted<S::Cookie>>> },
     Wait { id: AttemptId, request: S::Request, reply: oneshot::Sender<Result<Waited<S::Cookie>>> },
-    Displace { id: AttemptId },
+    Displace { id: AttemptId, declined: oneshot::Sender<()> },
     Release { ids: Vec<AttemptId>, reply: oneshot::Sender<Vec<Result<Released>>> },
     Abandon { id: AttemptId, reply: oneshot::Sender<()> },
     Mint { id: AttemptId, reply: oneshot::Sender<Result<u64>> },

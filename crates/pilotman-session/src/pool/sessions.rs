@@ -535,6 +535,7 @@ impl<D: Driver> Sessions<D> {
         for ended in self.0.end_all() {
             let _ = ended.await;
         }
+        self.0.driver.close_other_connections().await;
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use pilotman_core::Error;
 use pilotman_core::clock::Time;
 
-use crate::pool::limits::{LOGIN_PAUSE, SHORTAGE_DURATION};
+use crate::pool::limits::{BRIEF_SHORTAGE, LOGIN_PAUSE, MAX_PROBE_PAUSE, SHORTAGE_DURATION};
 
 #[derive(Default)]
 pub(crate) struct Shortage {
@@ -22,11 +23,18 @@ struct Refusal {
     error: Error,
     /// Whether the pool has had more than `open_sessions` since.
     is_outgrown: bool,
-    /// When waiters may next try whether the server has room.
-    next_probe: Time,
+    /// When the server was last asked for room.
+    asked_at: Time,
+    /// The time of the first refusal of this shortage.
+    began: Time,
 }
 
 impl Refusal {
+    /// Returns the pause before the next probe. Once the shortage is no longer brief, each is twice the last.
+    fn probe_pause(&self) -> Duration {
+        self.asked_at.since(self.began).saturating_sub(BRIEF_SHORTAGE).clamp(LOGIN_PAUSE, MAX_PROBE_PAUSE)
+    }
+
     fn session_limit(&self, now: Time) -> Option<usize> {
         let stands = !self.is_outgrown && now < self.time.after(SHORTAGE_DURATION);
         stands.then_some(self.open_sessions)
@@ -39,8 +47,10 @@ impl Shortage {
     }
 
     pub(crate) fn begin(&self, now: Time, open_sessions: usize, error: Error) {
-        let next_probe = now.after(LOGIN_PAUSE);
-        *self.latest() = Some(Refusal { time: now, open_sessions, error, is_outgrown: false, next_probe });
+        let mut latest = self.latest();
+        let lasting = latest.as_ref().filter(|refusal| now < refusal.time.after(SHORTAGE_DURATION));
+        let began = lasting.map_or(now, |refusal| refusal.began);
+        *latest = Some(Refusal { time: now, open_sessions, error, is_outgrown: false, asked_at: now, began });
     }
 
     pub(crate) fn note_login(&self, open_sessions: usize) {
@@ -55,12 +65,14 @@ impl Shortage {
     }
 
     /// Returns whether it is the caller's turn to try a login beyond [`Self::session_limit`].
-    pub(crate) fn begin_probe(&self, now: Time, open_sessions: usize) -> bool {
+    pub(crate) fn begin_probe(&self, now: Time, open_sessions: usize, place_count: usize) -> bool {
         let mut latest = self.latest();
         let Some(refusal) = latest.as_mut() else { return false };
-        let is_due = now >= refusal.next_probe && refusal.session_limit(now) == Some(open_sessions);
+        // Without a place, no waiter can get a busy lock.
+        let pause = if place_count == 0 { LOGIN_PAUSE } else { refusal.probe_pause() };
+        let is_due = now >= refusal.asked_at.after(pause) && refusal.session_limit(now) == Some(open_sessions);
         if is_due {
-            refusal.next_probe = now.after(LOGIN_PAUSE);
+            refusal.asked_at = now;
         }
         is_due
     }
@@ -90,5 +102,31 @@ impl Shortage {
 
     pub(crate) fn latest_error(&self) -> Option<Error> {
         self.latest().as_ref().map(|refusal| refusal.error.clone())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the seconds at which a pool of six sessions asks a server that stays full.
+    fn probes(place_count: usize, seconds: u64) -> Vec<u64> {
+        let shortage = Shortage::default();
+        shortage.begin(Time::ZERO, 6, Error::unavailable("full"));
+        let mut probes = Vec::new();
+        for second in 0..=seconds {
+            let now = Time::ZERO.after(Duration::from_secs(second));
+            if shortage.begin_probe(now, 6, place_count) {
+                shortage.begin(now, 6, Error::unavailable("full"));
+                probes.push(second);
+            }
+        }
+        probes
+    }
+
+    #[test]
+    fn full_server_is_asked_less_and_less_often_unless_the_pool_has_no_place() {
+        assert_eq!(probes(5, 100), [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 14, 18, 26, 42, 62, 82]);
+        assert_eq!(probes(0, 100), Vec::from_iter(1..=100));
     }
 }

@@ -19,6 +19,7 @@ use crate::pool::limits::{MAX_BROKEN_SESSIONS, MAX_BUSY_LOCKS, RETRY_INTERVAL};
 use crate::pool::places::Places;
 use crate::pool::registry::Registry;
 use crate::pool::session_handle::{Command, Key, SessionHandle};
+use crate::pool::turn_logins::TurnLogins;
 use crate::pool::visit_turns::VisitTurns;
 
 pub(crate) type RequestOf<D> = <<D as Driver>::Session as Session>::Request;
@@ -35,6 +36,7 @@ pub(crate) struct Pool<D: Driver> {
     /// When the next displaced wait may leave the server's queue. Locked while one does, because cancelling a wait can
     /// take an extra connection.
     pub(crate) next_displacement: tokio::sync::Mutex<Time>,
+    turn_logins: Mutex<TurnLogins>,
     /// The locks that a rival took when their grants were moved, oldest first.
     busy_locks: Mutex<VecDeque<Key<D::Session>>>,
     /// Each caller that waits for a lock has a clone.
@@ -55,6 +57,7 @@ impl<D: Driver> Pool<D> {
         Self {
             places: Mutex::default(),
             next_displacement: tokio::sync::Mutex::default(),
+            turn_logins: Mutex::default(),
             busy_locks: Mutex::default(),
             waiters: Arc::new(()),
             visit_turns: VisitTurns::new(),
@@ -94,6 +97,10 @@ impl<D: Driver> Pool<D> {
 
     pub(crate) fn places(&self) -> MutexGuard<'_, Places> {
         self.places.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn turn_logins(&self) -> MutexGuard<'_, TurnLogins> {
+        self.turn_logins.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn is_busy(&self, request: &RequestOf<D>) -> bool {

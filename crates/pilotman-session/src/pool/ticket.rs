@@ -38,14 +38,14 @@ impl<'a, D: Driver> Ticket<'a, D> {
             let freed = pool.registry.freed.notified();
             let place_count = self.assign_places();
             let has_place = *self.has_place.borrow_and_update();
-            if has_place {
+            if has_place && !self.awaits_predecessor() {
                 // A lone waiter needs no spare session, so that the command gets by with one connection.
                 let need = Need::Wait { leaves_spare: pool.waiter_count() > 1 };
                 if let Offer::Reserved(reserved) = pool.session_for(need, None, &[]).await? {
                     return Ok(Some(reserved));
                 }
-            } else if place_count < pool.options.max_waiting {
-                self.look_for_room();
+            } else if !has_place && place_count < pool.options.max_waiting {
+                self.look_for_room(place_count);
             }
 
             // Stays have no timers of their own. The waiters in line check whether one is over.
@@ -60,9 +60,15 @@ impl<'a, D: Driver> Ticket<'a, D> {
         }
     }
 
-    /// Begins the waiter's stay, and completes when it must leave the server's queue. Keep the guard until it has left.
-    pub(crate) async fn stay(&mut self, clock: &Arc<dyn Clock>) -> MutexGuard<'a, Time> {
-        self.pool.places().set_queued_at(self.id, Some(clock.now()));
+    /// Records that the wait on the server begins.
+    pub(crate) fn begin_stay(&self) {
+        self.pool.places().set_queued_at(self.id, Some(self.pool.environment.now()));
+    }
+
+    /// Completes when the waiter must leave the server's queue, but not before `earliest`. Keep the guard until it has
+    /// left.
+    pub(crate) async fn displaced(&mut self, clock: &Arc<dyn Clock>, earliest: Time) -> MutexGuard<'a, Time> {
+        Sleep::until(clock.clone(), earliest).await;
         loop {
             // This can't fail, because the sender lives as long as the ticket.
             let _ = self.has_place.wait_for(|has_place| !has_place).await;
@@ -89,10 +95,18 @@ impl<'a, D: Driver> Ticket<'a, D> {
         count
     }
 
+    /// Returns whether a displaced wait still has the session of this waiter's place. Opening another one instead would
+    /// cost a login for the turn, and fail the waiter if the password has changed.
+    fn awaits_predecessor(&self) -> bool {
+        let (snapshot, _) = self.pool.snapshot(&self.pool.registry.handles(), None, &[]);
+        let places = self.pool.places();
+        places.has_line() && snapshot.waiting_count() >= places.occupied_count()
+    }
+
     /// Tries another login if a full server limits the places, because nothing else shows that it has room again.
-    fn look_for_room(&self) {
+    fn look_for_room(&self, place_count: usize) {
         let open_sessions = self.pool.registry.handles().len();
-        if !self.pool.registry.shortage.begin_probe(self.pool.environment.now(), open_sessions) {
+        if !self.pool.registry.shortage.begin_probe(self.pool.environment.now(), open_sessions, place_count) {
             return;
         }
         let pool = self.pool.clone();

@@ -5,7 +5,9 @@ use std::slice;
 use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, Grant, Outcome, next_pause};
+use pilotman_core::clock::Time;
 use pilotman_core::{ErrorKind, Result};
+use tokio::sync::oneshot;
 
 use crate::driver::{Attempted, Driver, Session};
 use crate::pool::limits::{DISPLACEMENT_PAUSE, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};
@@ -100,13 +102,14 @@ impl<D: Driver> Sessions<D> {
     /// Polls until the lock is granted. Attempts have no timeout of their own, because it takes a while to open many
     /// sessions.
     async fn poll(&self, attempt: &Attempt, request: &RequestOf<D>) -> Result<Grant> {
+        let longest = attempt.spec.options.retry.unwrap_or(MAX_POLL_INTERVAL);
         let mut pause = MIN_POLL_INTERVAL;
         loop {
             if let Some(grant) = self.try_on_any_session(attempt, request).await? {
                 return Ok(grant);
             }
             // The rivals poll too, so even an old waiter needs some short pauses to stand a chance.
-            pause = next_pause(self.0.environment.random(), pause, MIN_POLL_INTERVAL, longest_pause(attempt));
+            pause = next_pause(self.0.environment.random(), pause, MIN_POLL_INTERVAL, longest);
             self.until_next_poll(attempt, request, pause).await?;
         }
     }
@@ -175,13 +178,22 @@ impl<D: Driver> Sessions<D> {
         let environment = self.0.environment.get()?;
         let send = |reply| _ = handle.send(Command::Wait { id, request: request.clone(), reply });
         let mut reply = pin!(self.send_attempt(handle, attempt, send));
-        let (reply, next_displacement) = tokio::select! {
-            biased;
-            reply = &mut reply => (reply, None),
-            next_displacement = ticket.stay(&environment.clock) => {
-                // The server may grant the lock before it learns of this, so only the reply says how the wait ended.
-                handle.send(Command::Displace { id });
-                (reply.await, Some(next_displacement))
+        let mut stay_ends = Time::ZERO;
+        ticket.begin_stay();
+        let (reply, next_displacement) = loop {
+            let next_displacement = tokio::select! {
+                biased;
+                reply = &mut reply => break (reply, None),
+                next_displacement = ticket.displaced(&environment.clock, stay_ends) => next_displacement,
+            };
+            // The server may grant the lock before it learns of this, so only the reply says how the wait ended.
+            let (declined, is_declined) = oneshot::channel();
+            handle.send(Command::Displace { id, declined });
+            tokio::select! {
+                biased;
+                reply = &mut reply => break (reply, Some(next_displacement)),
+                // The driver can't reach the server to cancel the wait, and couldn't replace the session either.
+                Ok(()) = is_declined => stay_ends = environment.clock.now().after(DISPLACEMENT_PAUSE),
             }
         };
         ticket.end_stay();
@@ -235,7 +247,8 @@ impl<D: Driver> Sessions<D> {
     }
 }
 
-/// Returns the longest pause between two polls of an attempt's lock.
+/// Returns the longest pause between the polls of a waiter that is between its turns. Its caller expects the server
+/// to wake it, so a long `retry` doesn't apply.
 fn longest_pause(attempt: &Attempt) -> Duration {
     attempt.spec.options.retry.unwrap_or(MAX_POLL_INTERVAL).min(MAX_POLL_INTERVAL)
 }

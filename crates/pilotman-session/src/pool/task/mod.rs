@@ -157,7 +157,7 @@ impl<S: Session> Task<S> {
                 self.wait(id, request, reply).await?;
                 self.handle.state().unreserve();
             }
-            // It has stopped its wait, or has come too late.
+            // It has come too late to stop its wait.
             Command::Displace { .. } => {}
             Command::Release { ids, reply } => self.release_each((ids, reply)).await?,
             Command::Abandon { id, reply } => {
@@ -249,7 +249,12 @@ impl<S: Session> Task<S> {
 
         let mut answers = answers.into_iter();
         for (id, request, reply) in batch {
-            let answer = answers.next().unwrap_or_else(|| Err(session_ended_error()));
+            let answer = match answers.next() {
+                // The lock ends with this session.
+                Some(Ok(Attempted::Granted(_))) if usable.is_err() => Err(session_ended_error()),
+                Some(answer) => answer,
+                None => Err(session_ended_error()),
+            };
             {
                 let mut shared = self.handle.state();
                 shared.remove_pending(id);

@@ -1,13 +1,74 @@
 //! The commands that wait on the server. While one runs, it reads the channel to notice its cancellation.
 
-use pilotman_core::backend::AttemptId;
-use pilotman_core::{Error, LossReason, Result};
-use tokio::sync::oneshot;
+use std::collections::VecDeque;
 
-use super::Task;
+use pilotman_core::backend::AttemptId;
+use pilotman_core::clock::Sleep;
+use pilotman_core::{Error, LossReason, Result};
+use tokio::sync::{mpsc, oneshot};
+
 use super::watchdog::{EndReason, SessionResult};
-use crate::driver::{Session, Stop};
-use crate::pool::session_handle::{Command, Waited};
+use super::{Task, session_ended_error};
+use crate::driver::Session;
+use crate::pool::session_handle::{Command, SessionHandle, Waited};
+use crate::stop::{Stop, StopReason, Stopper};
+
+/// Reads a session's commands while it waits for the lock of the attempt `id`.
+struct Inbox<'a, S: Session> {
+    id: AttemptId,
+    commands: &'a mut mpsc::UnboundedReceiver<Command<S>>,
+    backlog: &'a mut VecDeque<Command<S>>,
+    handle: &'a SessionHandle<S>,
+}
+
+/// A command that ends the wait.
+enum Interruption {
+    Displaced { declined: oneshot::Sender<()> },
+    Unwanted,
+}
+
+impl<S: Session> Inbox<'_, S> {
+    /// Stops the wait when a command says so. Completes if the driver neither ends it in time, nor declines.
+    async fn until_overdue(mut self, stopper: Stopper, start_timer: impl Fn() -> Sleep) {
+        while let Interruption::Displaced { declined } = self.next_interruption().await {
+            stopper.request(StopReason::Displaced);
+            // Later commands stay in the channel meanwhile, and are read if the wait goes on.
+            tokio::select! {
+                biased;
+                () = stopper.declined() => {}
+                () = start_timer() => return,
+            }
+            let _ = declined.send(());
+        }
+        stopper.request(StopReason::Unwanted);
+        start_timer().await;
+    }
+
+    async fn next_interruption(&mut self) -> Interruption {
+        // `finish_command` is not called for a command that is handled here.
+        let finish = || self.handle.state().unfinished_commands -= 1;
+        while let Some(command) = self.commands.recv().await {
+            match command {
+                // A session that waits has no holds, so there is nothing to release.
+                Command::Abandon { id, reply } if id != self.id => {
+                    finish();
+                    let _ = reply.send(());
+                }
+                // An earlier wait may have been granted just as it was displaced. Its command must not end this one.
+                Command::Displace { id, declined } if id == self.id => {
+                    finish();
+                    return Interruption::Displaced { declined };
+                }
+                Command::Abandon { .. } | Command::End { .. } => {
+                    self.backlog.push_back(command);
+                    break;
+                }
+                _ => self.backlog.push_back(command),
+            }
+        }
+        Interruption::Unwanted
+    }
+}
 
 impl<S: Session> Task<S> {
     /// Waits on the server until the lock is granted, or the wait is abandoned or displaced.
@@ -18,28 +79,10 @@ impl<S: Session> Task<S> {
         reply: oneshot::Sender<Result<Waited<S::Cookie>>>,
     ) -> SessionResult {
         let (stopper, stop) = Stop::new();
-        let stopped = async {
-            while let Some(command) = self.commands.recv().await {
-                match command {
-                    // A session that waits has no holds, so there is nothing to release.
-                    Command::Abandon { id: other, reply } if other != id => {
-                        // This command is handled here, so `finish_command` is not called for it.
-                        self.handle.state().unfinished_commands -= 1;
-                        let _ = reply.send(());
-                    }
-                    // An earlier wait was granted just as it was displaced. Its late command must not end this wait.
-                    Command::Displace { id: other } if other != id => self.backlog.push_back(command),
-                    Command::Abandon { .. } | Command::Displace { .. } | Command::End { .. } => {
-                        self.backlog.push_back(command);
-                        break;
-                    }
-                    _ => self.backlog.push_back(command),
-                }
-            }
-            let _ = stopper.send(true);
-        };
+        let inbox = Inbox { id, commands: &mut self.commands, backlog: &mut self.backlog, handle: &self.handle };
+        let overdue = inbox.until_overdue(stopper, self.watchdog.stop_timer());
 
-        let answer = match self.watchdog.run_wait(self.session.lock(&request, stop), stopped).await? {
+        let mut answer = match self.watchdog.run_wait(self.session.lock(&request, stop), overdue).await? {
             Ok(Some(granted)) => {
                 self.watchdog.guard.environment.events.asking(id);
                 let completed = self.watchdog.run(self.session.complete_wait(&request, granted)).await;
@@ -54,6 +97,10 @@ impl<S: Session> Task<S> {
         };
 
         let usable = self.ensure_usable();
+        if usable.is_err() && matches!(answer, Ok(Waited::Granted(_))) {
+            // The lock ends with this session, so the caller has to wait again.
+            answer = Err(session_ended_error());
+        }
         if let Ok(Waited::Granted(granted)) = &answer {
             let mut state = self.handle.state();
             state.add_hold(id, request, granted.cookie.clone());
@@ -79,16 +126,18 @@ impl<S: Session> Task<S> {
 
         let answer = if waits {
             let (stopper, stop) = Stop::new();
-            let stopped = async {
+            let start_timer = self.watchdog.stop_timer();
+            let overdue = async {
                 tokio::select! {
                     biased;
                     () = reply.closed() => {}
                     // The command either releases the hold or ends the session.
                     command = self.commands.recv() => self.backlog.extend(command),
                 }
-                let _ = stopper.send(true);
+                stopper.request(StopReason::Unwanted);
+                start_timer().await;
             };
-            self.watchdog.run_wait(self.session.upgrade(&request, &cookie, Some(stop)), stopped).await?
+            self.watchdog.run_wait(self.session.upgrade(&request, &cookie, Some(stop)), overdue).await?
         } else {
             self.watchdog.run(self.session.upgrade(&request, &cookie, None)).await?
         };

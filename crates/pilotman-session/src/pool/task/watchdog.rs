@@ -63,21 +63,22 @@ impl<S: Session> Watchdog<S> {
         Ok(answer)
     }
 
-    /// Runs a statement that waits on the server. It must end within a heartbeat after `stopped` has completed.
+    /// Runs a statement that waits on the server. Gives the session up if `overdue` completes first.
     pub(super) async fn run_wait<T>(
         &mut self,
         wait: impl Future<Output = T>,
-        stopped: impl Future,
+        overdue: impl Future<Output = ()>,
     ) -> SessionResult<T> {
+        let answer = self.watch(wait, overdue).await?;
+        self.last_reply_at = self.clock().now();
+        Ok(answer)
+    }
+
+    /// Returns a function that starts the time within which a stopped wait must end.
+    pub(super) fn stop_timer(&self) -> impl Fn() -> Sleep + use<S> {
         let clock = self.clock();
         let heartbeat = self.guard.heartbeat;
-        let timeout = async {
-            stopped.await;
-            Sleep::new(clock.clone(), heartbeat).await;
-        };
-        let answer = self.watch(wait, timeout).await?;
-        self.last_reply_at = clock.now();
-        Ok(answer)
+        move || Sleep::new(clock.clone(), heartbeat)
     }
 
     async fn watch<T>(&mut self, work: impl Future<Output = T>, timeout: impl Future<Output = ()>) -> SessionResult<T> {
