@@ -36,6 +36,7 @@ pub(crate) struct Connector {
     pub(crate) sole_lock: SoleLock,
     /// Whether a test has shown that the pooler doesn't share sessions. The test then isn't repeated.
     pub(crate) is_pooler_checked: AtomicBool,
+    pub(crate) has_warned_of_lost_cancels: AtomicBool,
 }
 
 /// The state of the fencing token sequence, shared by all sessions.
@@ -106,6 +107,7 @@ impl Connector {
             sequence: Sequence::default(),
             sole_lock: SoleLock::default(),
             is_pooler_checked: AtomicBool::new(false),
+            has_warned_of_lost_cancels: AtomicBool::new(false),
         }
     }
 

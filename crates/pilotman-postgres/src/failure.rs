@@ -20,6 +20,12 @@ pub(crate) fn is_cancelled(error: &tokio_postgres::Error) -> bool {
     error.code() == Some(&SqlState::QUERY_CANCELED)
 }
 
+/// Returns the error for a statement that somebody else has cancelled. `message` is the server's.
+pub(crate) fn cancelled(message: &str) -> Error {
+    let code = SqlState::QUERY_CANCELED;
+    Error::unavailable(format!("somebody cancelled the statement: {message} ({})", code.code())).no_effect(true)
+}
+
 /// Returns whether a `create .. if not exists` lost the race against another client.
 pub(crate) fn is_duplicate(error: &tokio_postgres::Error) -> bool {
     matches!(error.code(), Some(&SqlState::UNIQUE_VIOLATION | &SqlState::DUPLICATE_TABLE | &SqlState::DUPLICATE_OBJECT))
@@ -44,7 +50,7 @@ pub(crate) fn statement_error(error: tokio_postgres::Error) -> Error {
     } else if code == SqlState::INSUFFICIENT_PRIVILEGE {
         Error::misconfigured(with_cause("the role lacks a permission")).with_advice(grant_advice(&message))
     } else if code == SqlState::QUERY_CANCELED {
-        Error::unavailable(with_cause("somebody cancelled the statement"))
+        cancelled(&message)
     } else if code == SqlState::OUT_OF_MEMORY {
         Error::unavailable(with_cause("the server has no room for more locks"))
             .with_advice("raise max_locks_per_transaction at the server")
@@ -209,6 +215,11 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
         || ["not permitted to log in", "pg_hba.conf", "permission denied for database"]
             .into_iter()
             .any(is_pooler_error);
+    // Supavisor uses `INTERNAL_ERROR`, and its versions differ in their capitals.
+    let is_supavisor_error = |words: &str| code == SqlState::INTERNAL_ERROR && message.to_lowercase().contains(words);
+    let is_pooler_full =
+        ["no more connections allowed", "client connections exceeded"].into_iter().any(is_pooler_error)
+            || ["max clients reached", "max client connections reached"].into_iter().any(is_supavisor_error);
     let error = if code == SqlState::INVALID_PASSWORD
         || code == SqlState::INVALID_AUTHORIZATION_SPECIFICATION
         || pooler_refuses_role
@@ -232,7 +243,7 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
         Error::unavailable(format!("{host} has no connection left"))
             .with_source(ConnectionLimit(format!("{message} ({})", code.code())))
             .with_advice("raise max_connections or the role's or database's connection limit, or lower max-sessions")
-    } else if ["no more connections allowed", "client connections exceeded"].into_iter().any(is_pooler_error) {
+    } else if is_pooler_full {
         Error::unavailable(format!("the pooler at {host} has no connection left"))
             .with_source(ConnectionLimit(format!("{message} ({})", code.code())))
             .with_advice("raise that limit at the pooler, or lower max-sessions")

@@ -29,6 +29,9 @@ const BATCH_START_SETTING: &str = "pilotman.batch";
 /// displaced. The pause doubles, because each request costs the server a connection.
 const FIRST_CANCEL_PAUSE: Duration = Duration::from_millis(100);
 
+/// After this many cancel requests without effect, which take 1.5 s, they are lost on the way rather than slow.
+const LOST_CANCELS: u32 = 4;
+
 /// A session that acquires and releases locks.
 pub(crate) struct PostgresSession {
     pub(crate) connector: Arc<Connector>,
@@ -54,6 +57,13 @@ pub(crate) enum WaitFailure {
     Refused(tokio_postgres::Error),
     /// The server stopped sending the periodic notices that show that a wait is alive.
     Silent,
+}
+
+/// Why a cancel request failed.
+enum CancelFailure {
+    /// Nothing was sent.
+    NoConnection(Error),
+    Other(Error),
 }
 
 /// The index of the held semaphore permit; 0 for other locks.
@@ -194,40 +204,68 @@ impl PostgresSession {
         has_notices: bool,
     ) -> Result<(), WaitFailure> {
         let mut work = pin!(self.connection.client.simple_query(sql));
-        let done = tokio::select! {
-            biased;
-            done = &mut work => done,
-            () = stop.requested() => self.cancel_until_ended(work).await,
-            () = self.notices_stopped(), if has_notices => {
-                self.mark_lost();
-                return Err(WaitFailure::Silent);
+        let mut silence = pin!(self.notices_stopped());
+        loop {
+            let done = tokio::select! {
+                biased;
+                done = &mut work => Some(done),
+                () = stop.requested() => self.cancel_until_ended(&mut work, stop).await,
+                () = &mut silence, if has_notices => {
+                    self.mark_lost();
+                    return Err(WaitFailure::Silent);
+                }
+            };
+            if let Some(done) = done {
+                return done.map(drop).map_err(WaitFailure::Refused);
             }
-        };
-        done.map(drop).map_err(WaitFailure::Refused)
+        }
     }
 
-    /// Cancels a statement, and returns its result. The session's task gives it only a limited time to end.
+    /// Cancels a statement, and returns its result. The session's task gives it only a limited time to end. Returns
+    /// `None` if the wait goes on, because only its turn was over and the server accepts no connection.
     ///
     /// One request may not be enough. The server ignores it if the statement hasn't begun. If it arrives just as a
     /// slice times out, the server reports only the timeout, and the wait goes on with its next slice.
-    async fn cancel_until_ended<T>(&self, statement: impl Future<Output = T>) -> T {
+    async fn cancel_until_ended<T>(&self, statement: impl Future<Output = T>, stop: &Stop) -> Option<T> {
         let mut statement = pin!(statement);
         let mut pause = FIRST_CANCEL_PAUSE;
+        let mut sent = 0;
         loop {
             // Finish the request even if the statement ends meanwhile, or it could hit a later one.
-            if let Err(error) = self.cancel().await {
-                tracing::debug!(%error, "can't cancel a wait");
-                // The cancel request may still arrive, and hit a later statement.
-                self.mark_lost();
-                return statement.await;
+            match self.cancel().await {
+                Ok(()) => sent += 1,
+                Err(CancelFailure::NoConnection(error)) if stop.decline() => {
+                    tracing::debug!(%error, "can't end a waiter's turn");
+                    return None;
+                }
+                Err(CancelFailure::NoConnection(error)) => tracing::debug!(%error, "can't cancel a wait yet"),
+                Err(CancelFailure::Other(error)) => {
+                    tracing::debug!(%error, "can't cancel a wait");
+                    // The cancel request may still arrive, and hit a later statement.
+                    self.mark_lost();
+                    return Some(statement.await);
+                }
             }
 
-            let Ok(next_cancel) = self.connector.environment.sleep(pause) else { return statement.await };
+            let Ok(next_cancel) = self.connector.environment.sleep(pause) else { return Some(statement.await) };
             tokio::select! {
                 biased;
-                result = &mut statement => return result,
+                result = &mut statement => return Some(result),
                 () = next_cancel => pause = pause.saturating_mul(2),
             }
+            if sent == LOST_CANCELS {
+                self.warn_of_lost_cancels();
+            }
+        }
+    }
+
+    fn warn_of_lost_cancels(&self) {
+        if !self.connector.has_warned_of_lost_cancels.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                lock.backend = "postgres",
+                "cancel requests get lost, so waits end late and waiters get few turns; if several PgBouncers share \
+                 this address, set up their peering, or use scope=lease"
+            );
         }
     }
 
@@ -260,12 +298,16 @@ impl PostgresSession {
 
     /// Cancels the current statement over another connection. Once this succeeds, the cancel request can no longer hit
     /// a later statement.
-    async fn cancel(&self) -> Result<()> {
+    async fn cancel(&self) -> Result<(), CancelFailure> {
+        let Connector { postgres, environment, .. } = &*self.connector;
         let Some(key) = self.identity.key else {
-            return Err(Error::unsupported("the server sent no key for cancel requests"));
+            return Err(CancelFailure::Other(Error::unsupported("the server sent no key for cancel requests")));
         };
-        let work = wire::cancel(&self.connector.postgres, &self.host, self.identity.address, key);
-        self.connector.environment.request(work).await
+        let limit = postgres.sessions.cancel_connect_timeout();
+        let timeout_error = || Error::unavailable(format!("{} accepted no connection within {limit:?}", self.host));
+        let connect = environment.request(Box::pin(wire::connect(postgres, &self.host, self.identity.address)));
+        let connected = environment.within(limit, connect, timeout_error).await.map_err(CancelFailure::NoConnection)?;
+        environment.request(wire::cancel(connected, key)).await.map_err(CancelFailure::Other)
     }
 
     /// Converts an error, and runs `release` to undo anything that the server granted before the error.

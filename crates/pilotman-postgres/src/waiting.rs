@@ -18,6 +18,9 @@
 //! Each slice sends a `NOTICE`. If one is more than a heartbeat late, the connection counts as silent: the backend ends
 //! the session over another connection, and waits again.
 //!
+//! A wait ends early by a cancel request. The server would log that as an error, with the whole statement. So the
+//! statement catches it, and leaves a marker that tells the client to undo the wait.
+//!
 //! The server grants a lock even if the client is stopped. So a transaction with an idle timeout follows each wait.
 //! The waiter *claims* the lock by committing that transaction. If the waiter doesn't commit in time, the server ends
 //! the session, which has no other holds.
@@ -48,6 +51,9 @@ const MAX_SLICES: u32 = 20;
 
 /// The session setting with the state of a wait that returned without the lock. It is empty at other times.
 const PAUSED_SETTING: &str = "pilotman.paused";
+
+/// Begins [`PAUSED_SETTING`] if the wait was cancelled. The server's message follows.
+const CANCELLED_MARKER: &str = "cancelled:";
 
 /// Ends the transaction that [`wait`] leaves open.
 pub(crate) const CLAIM: &str = "commit";
@@ -97,6 +103,16 @@ impl WaitQueue {
     }
 }
 
+/// How a wait statement has returned.
+enum Returned {
+    Granted,
+    /// It has used its slices, and keeps its place.
+    Paused,
+    /// It may have stopped anywhere, with or without the lock and its place, so it can't resume.
+    /// The text is the server's message.
+    Cancelled(String),
+}
+
 /// Waits for a lock, using a session that has no holds. Returns `false` if `stop` ended the wait. After `true`, the
 /// caller must still run [`CLAIM`] to keep the lock.
 pub(crate) async fn wait(session: &mut PostgresSession, key: PostgresKey, mode: Mode, stop: &mut Stop) -> Result<bool> {
@@ -107,32 +123,32 @@ pub(crate) async fn wait(session: &mut PostgresSession, key: PostgresKey, mode: 
         session.stored_wait = (!session.is_behind_trusted_pooler()).then_some((key, mode));
     }
     let block = session.block_with_pooler_check(&key.pg_locks_condition(1), |check| wait_block(check, mode));
-    let mut granted = wait_once(session, &block, stop, true).await;
-    if matches!(&granted, Err(WaitFailure::Refused(error)) if forbids_slices(error)) {
+    let mut returned = wait_once(session, &block, stop, true).await;
+    if matches!(&returned, Err(WaitFailure::Refused(error)) if forbids_slices(error)) {
         // The block may have taken helper locks, or the lock itself, before it failed.
         let undo = format!("rollback;{}select pg_catalog.pg_advisory_unlock_all()", session.pooler_check(None));
         session.query_in_wait(&undo).await?;
         let wait = format!("select {}", statements::wait(key, Scope::Session, mode));
-        granted = wait_once(session, &wait, stop, false).await;
+        returned = wait_once(session, &wait, stop, false).await;
     }
-    while matches!(granted, Ok(false)) && !stop.is_requested() {
+    while matches!(returned, Ok(Returned::Paused)) && !stop.is_requested() {
         // The driver pipelines the statements, so the session is never idle without a timeout.
         let resume = long_wait_block(mode, true);
         let (committed, resumed) = join(session.query_in_wait(CLAIM), wait_once(session, &resume, stop, true)).await;
         committed?;
-        granted = resumed;
+        returned = resumed;
     }
-    finish(session, granted, stop).await
+    finish(session, returned, stop).await
 }
 
-/// Runs a wait statement, and opens the transaction whose idle timeout is the deadline for the claim. Returns whether
-/// the lock was granted. `has_notices` says whether the statement sends periodic notices.
+/// Runs a wait statement, and opens the transaction whose idle timeout is the deadline for the claim.
+/// `has_notices` says whether the statement sends periodic notices.
 async fn wait_once(
     session: &PostgresSession,
     sql: &str,
     stop: &mut Stop,
     has_notices: bool,
-) -> Result<bool, WaitFailure> {
+) -> Result<Returned, WaitFailure> {
     let begin = format!(
         "begin isolation level read committed;set local idle_in_transaction_session_timeout='{}s';\
          {}select pg_catalog.current_setting('{PAUSED_SETTING}',true)",
@@ -152,15 +168,24 @@ async fn wait_once(
         }
         Either::Right((paused, wait)) => wait.await.map(|()| paused)?,
     };
-    Ok(paused.map_err(WaitFailure::Refused)?.is_none_or(|state| state.is_empty()))
+    let state = paused.map_err(WaitFailure::Refused)?.unwrap_or_default();
+    Ok(match state.strip_prefix(CANCELLED_MARKER) {
+        Some(message) => Returned::Cancelled(message.to_owned()),
+        None if state.is_empty() => Returned::Granted,
+        None => Returned::Paused,
+    })
 }
 
 /// Returns whether the wait succeeded. If not, releases the lock and all helper locks.
-async fn finish(session: &PostgresSession, granted: Result<bool, WaitFailure>, stop: &Stop) -> Result<bool> {
+async fn finish(session: &PostgresSession, returned: Result<Returned, WaitFailure>, stop: &Stop) -> Result<bool> {
     let undo = format!("rollback;set {PAUSED_SETTING}='';select pg_catalog.pg_advisory_unlock_all()");
-    match granted {
-        Ok(true) => Ok(true),
-        Ok(false) => session.query_in_wait(&undo).await.map(|_| false),
+    match returned {
+        Ok(Returned::Granted) => Ok(true),
+        Ok(Returned::Paused) => session.query_in_wait(&undo).await.map(|_| false),
+        Ok(Returned::Cancelled(message)) => {
+            session.query_in_wait(&undo).await?;
+            if stop.is_requested() { Ok(false) } else { Err(failure::cancelled(&message)) }
+        }
         Err(WaitFailure::Silent) => Err(failure::silent_wait()),
         Err(WaitFailure::Refused(error)) => {
             let stopped = failure::is_cancelled(&error) && stop.is_requested();
@@ -238,6 +263,16 @@ fn store_statements(key: PostgresKey, mode: Mode) -> String {
     format!("select {},{}", set(FIRST_SLICE_SETTING, &first_wait), set(STATEMENTS_SETTING, &other_statements.join(";")))
 }
 
+/// Returns the handler of a cancel request. It must set the marker, because a return without one is a grant.
+///
+/// A block with a handler can't commit, so each part between two commits needs its own.
+fn cancel_handler() -> String {
+    format!(
+        "when query_canceled then \
+         perform pg_catalog.set_config('{PAUSED_SETTING}','{CANCELLED_MARKER}'||sqlerrm,false);return;"
+    )
+}
+
 /// Returns the `DO` block that waits for the lock. The first slice uses the server's queue, unless other waiters have
 /// places. Later slices use places. `check` is empty, or the PL/pgSQL that detects a session shared by a pooler.
 ///
@@ -251,12 +286,13 @@ fn wait_block(check: &str, mode: Mode) -> String {
         Mode::Shared => (String::new(), format!("if has is null then {rw_ordering} into has;end if;")),
         Mode::Exclusive | Mode::Permit(_) => (String::new(), String::new()),
     };
+    let on_cancel = cancel_handler();
     format!(
         "do $pilotman$ declare has bool; begin {check}{before}\
            begin \
              execute pg_catalog.current_setting('{FIRST_SLICE_SETTING}') into has;{after}\
              if has then return;end if;\
-           exception when lock_not_available then null;end;\
+           exception when lock_not_available then null;{on_cancel}end;\
            {};\
          end $pilotman$",
         long_wait_block(mode, false)
@@ -281,6 +317,7 @@ fn long_wait_block(mode: Mode, is_resumed: bool) -> String {
     };
     let take_place =
         "while not pg_catalog.pg_try_advisory_lock(places|place) loop place:=(place+1)&4294967295;end loop;";
+    let on_cancel = cancel_handler();
     let start = if is_resumed {
         format!(
             "select s[1],s[2],s[3] into place,writes,slice \
@@ -293,8 +330,11 @@ fn long_wait_block(mode: Mode, is_resumed: bool) -> String {
         )
     } else {
         format!(
-            "{take_place}loop execute texts[3] into has;exit when has;perform pg_catalog.pg_sleep(0.001);end loop;\
-             {bar_readers}commit;"
+            "begin \
+               {take_place}loop execute texts[3] into has;exit when has;perform pg_catalog.pg_sleep(0.001);end loop;\
+               {bar_readers}\
+             exception {on_cancel}end;\
+             commit;"
         )
     };
     format!(
@@ -306,27 +346,29 @@ fn long_wait_block(mode: Mode, is_resumed: bool) -> String {
          begin \
            {start}\
            loop \
-             {bar_readers}if late then execute texts[4] into has,others;exit when has;end if;\
-             slices:=slices+1;\
-             if slices>{MAX_SLICES} then \
-               if ahead is not null then slice:={SLICE_MILLIS}/2;end if;\
-               perform pg_catalog.set_config('{PAUSED_SETTING}',pg_catalog.concat_ws(';',place,writes,slice),false);\
-               return;\
-             end if;\
-             slice:=case when late and others and ahead is null then least(slice*2,{MAX_SLICE_MILLIS}) \
-             else {SLICE_MILLIS} end;\
-             perform pg_catalog.set_config('lock_timeout',slice::text,true);raise notice '{NOTICE_PREFIX}%',slice;\
              begin \
+               {bar_readers}if late then execute texts[4] into has,others;exit when has;end if;\
+               slices:=slices+1;\
+               if slices>{MAX_SLICES} then \
+                 if ahead is not null then slice:={SLICE_MILLIS}/2;end if;\
+                 perform pg_catalog.set_config('{PAUSED_SETTING}',pg_catalog.concat_ws(';',place,writes,slice),false);\
+                 return;\
+               end if;\
+               slice:=case when late and others and ahead is null then least(slice*2,{MAX_SLICE_MILLIS}) \
+               else {SLICE_MILLIS} end;\
+               perform pg_catalog.set_config('lock_timeout',slice::text,true);raise notice '{NOTICE_PREFIX}%',slice;\
                select objid::int8 into ahead from pg_catalog.pg_locks where granted and {THIS_DATABASE} and objsubid=1 \
                  and classid::int8=(places>>32&4294967295) and (place-objid::int8)&4294967295 between 1 and 2147483647 \
                  order by (place-objid::int8)&4294967295 limit 1;\
                if ahead is null then execute texts[5];exit;end if;\
                perform pg_catalog.pg_advisory_xact_lock_shared(places|ahead);\
                late:=false;\
-             exception when lock_not_available then late:=true;end;\
+             exception when lock_not_available then late:=true;{on_cancel}end;\
              commit;\
            end loop;\
-           perform pg_catalog.pg_advisory_unlock(places|place);execute texts[6];{admit_readers}\
+           begin \
+             perform pg_catalog.pg_advisory_unlock(places|place);execute texts[6];{admit_readers}\
+           exception {on_cancel}end;\
          end $line$"
     )
 }

@@ -195,13 +195,7 @@ fn unexpected_reply(host: &Host) -> Error {
 
 /// Cancels the current statement of a session over a new connection. Waits until the server has signalled the session,
 /// because a late signal would hit another statement.
-pub(crate) async fn cancel(
-    postgres: &Postgres,
-    host: &Host,
-    address: Option<SocketAddr>,
-    key: SessionKey,
-) -> Result<()> {
-    let Connected { mut stream, .. } = connect(postgres, host, address).await?;
+pub(crate) async fn cancel(Connected { mut stream, .. }: Connected, key: SessionKey) -> Result<()> {
     let exchange = async {
         stream.write_all(&[CANCEL_REQUEST, key.0].concat()).await?;
         stream.flush().await?;

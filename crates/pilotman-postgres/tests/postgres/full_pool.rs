@@ -1,11 +1,13 @@
 //! Tests that jobs and elections don't block themselves when a pooler or a role has no connection to spare.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::future::join_all;
 use pilotman_core::Locks;
 use pilotman_postgres::tokio_postgres::Client;
 use pilotman_postgres::{Postgres, PostgresBackend, Scope};
+use pilotman_testkit::proxy::{Proxy, Traffic, unframed};
 use pilotman_testkit::servers::postgres::{PgBouncer, Pooling, Postgres as Cluster};
 use pilotman_testkit::wait::{until_async, with_timeout};
 use tokio::sync::watch;
@@ -140,4 +142,37 @@ async fn silent_pooler_is_not_taken_for_a_full_one() {
     let error = replica.check().await.unwrap_err();
     pooler.thaw().unwrap();
     assert!(error.to_string().contains("can't open a session on"), "{error}");
+}
+
+/// Starts a mock of Supavisor with one connection left. It refuses all further logins with this message.
+fn supavisor(server: &Cluster, message: &str) -> Proxy {
+    const PROTOCOL_VERSION: [u8; 4] = [0, 3, 0, 0];
+    let fields = format!("SFATAL\0VFATAL\0CXX000\0M{message}\0\0");
+    let refusal = [b"E", &(fields.len() as u32 + 4).to_be_bytes()[..], fields.as_bytes()].concat();
+    let connections = AtomicUsize::new(0);
+    let proxy = Proxy::rewriting(server.port(), unframed, move || {
+        let is_full = connections.fetch_add(1, Ordering::SeqCst) > 0;
+        let refusal = refusal.clone();
+        move |traffic, client| {
+            let Traffic::Request(bytes) = traffic else { return };
+            if is_full && bytes.get(4..8) == Some(&PROTOCOL_VERSION) {
+                bytes.clear();
+                client.send(&refusal);
+            }
+        }
+    });
+    proxy.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn job_gets_by_with_the_last_connection_of_supavisor() {
+    let server = Cluster::start(&[]).unwrap();
+    for message in ["MaxClientsInSessionMode: max clients reached", "Max client connections reached"] {
+        let pooler = supavisor(&server, message);
+        let replica = locks(options_for_port(pooler.port()).trust_pooler(true));
+        let held = replica.mutex("held").acquire().await.unwrap();
+        let job = replica.mutex(message).job().tick("tonight");
+        assert!(!with_timeout("the job runs", job.run(async |_| ())).await.unwrap().is_skipped());
+        held.finish().await.unwrap();
+    }
 }

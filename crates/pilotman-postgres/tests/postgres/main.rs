@@ -4,6 +4,7 @@
 #![cfg(target_os = "linux")]
 
 mod bad_input;
+mod cancels;
 mod common;
 mod connecting;
 mod connections;
