@@ -11,6 +11,7 @@ use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, Host, Tokens, connect_any};
 
+use crate::control::shared::SharedControl;
 use crate::failure::{self, catch_panic};
 use crate::login::{Transport, log_out};
 use crate::options::MySql;
@@ -33,6 +34,7 @@ pub(crate) struct Connector {
     pub(crate) mysql: MySql,
     pub(crate) environment: EnvironmentCell,
     pub(crate) tokens: TokenHistory,
+    pub(crate) control: SharedControl,
     /// The latest snapshot of the server's process list. All waits share it to check that their sessions are alive.
     pub(crate) snapshot: tokio::sync::Mutex<Option<ProcessList>>,
     /// For each server, the transport (unencrypted, or this crate's TLS tunnel) that last worked after the driver's TLS
@@ -100,6 +102,7 @@ impl Connector {
             mysql,
             environment: EnvironmentCell::default(),
             tokens: TokenHistory::default(),
+            control: SharedControl::default(),
             snapshot: tokio::sync::Mutex::default(),
             fallbacks: Mutex::default(),
             is_password_unreadable: AtomicBool::new(false),
@@ -114,7 +117,9 @@ impl Connector {
     }
 
     pub(crate) async fn open_session(self: Arc<Self>, server: Server) -> Result<(Server, Conn, Identity)> {
-        let mut conn = self.log_in(&server).await?;
+        let login = self.log_in(&server).await;
+        self.control.note_login(&login);
+        let mut conn = login?;
         let host = &server.host;
         let failed = |error| failure::connect_error(&host.to_string(), &self.mysql.user_name(), error);
         // The settings go out with the identity query, for the version in the handshake. MariaDB's begin at 10.

@@ -2,8 +2,11 @@
 //!
 //! A waiting session can't send heartbeats, so once per heartbeat another connection looks for it in the process list.
 //! If the session is gone, its reply was lost, or the lookup fails three times in a row, the wait starts again. A
-//! lookup is skipped if the server has no connection to spare. A wait ends by `KILL QUERY`, or with its session if that
-//! races with the grant.
+//! lookup is skipped if the server has no connection to spare. A wait ends by `KILL QUERY`, or with its session if the
+//! server is full.
+
+pub(crate) mod cancel;
+pub(crate) mod shared;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -16,6 +19,7 @@ use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::ConnectionLimit;
 
+use self::shared::Purpose;
 use crate::connect::{Connector, Identity, ProcessList, SET_NO_ROW_LIMIT, Server};
 use crate::failure::{self, catch_panic};
 use crate::login::log_out;
@@ -33,19 +37,18 @@ const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 const MAX_FAILED_CHECKS: u32 = 3;
 
 /// A connection that controls other sessions.
-pub(crate) struct ControlConnection {
-    connector: Arc<Connector>,
+struct ControlConnection {
     conn: Conn,
 }
 
 impl ControlConnection {
     /// Connects to the server.
-    pub(crate) async fn open(connector: &Arc<Connector>, server: &Server) -> Result<Self> {
+    async fn open(connector: &Connector, server: &Server) -> Result<Self> {
         let limit = connector.mysql.connect_timeout;
         let timeout_error =
             || Error::unavailable(format!("{} accepted no second connection within {limit:?}", server.host));
         let open = async {
-            let mut control = Self { connector: connector.clone(), conn: connector.log_in(server).await? };
+            let mut control = Self { conn: connector.log_in(server).await? };
             control.rows(SET_NO_ROW_LIMIT).await?;
             Ok(control)
         };
@@ -56,40 +59,25 @@ impl ControlConnection {
         catch_panic(self.conn.query(sql)).await.map_err(failure::statement_error)
     }
 
-    /// Kills the session's current statement. Once this returns `Ok`, the `KILL` has run and can't hit a later
-    /// statement.
-    pub(crate) async fn end_statement(self, identity: &Identity) -> Result<()> {
-        if self.kill_query(identity).await? {
-            return Ok(());
-        }
-        Err(Error::unavailable("the session doesn't exist: another server may have answered under the same name"))
+    async fn log_out(self) {
+        log_out(self.conn).await;
     }
 
     /// Ends a session if it still exists, and waits until it has gone.
     async fn end_session(mut self, identity: &Identity) -> Result<()> {
-        let connector = self.connector.clone();
-        let work = async move {
-            let mut statement = format!("KILL CONNECTION {}", identity.id);
-            while self.exists(identity).await? {
-                self.rows(&std::mem::replace(&mut statement, "DO SLEEP(0.02)".into())).await?;
-            }
-            log_out(self.conn).await;
-            Ok(())
-        };
-        connector.environment.request(work).await
+        let mut statement = format!("KILL CONNECTION {}", identity.id);
+        while self.exists(identity).await? {
+            self.rows(&std::mem::replace(&mut statement, "DO SLEEP(0.02)".into())).await?;
+        }
+        self.log_out().await;
+        Ok(())
     }
 
     /// Returns the client address and current command of each of this user's sessions, by connection id.
-    async fn snapshot(mut self) -> Result<HashMap<u64, (String, String)>> {
+    async fn snapshot(&mut self) -> Result<HashMap<u64, (String, String)>> {
         const SQL: &str = "SELECT ID, HOST, COMMAND FROM information_schema.PROCESSLIST \
                            WHERE USER=(SELECT USER FROM information_schema.PROCESSLIST WHERE ID=CONNECTION_ID())";
-        let connector = self.connector.clone();
-        let work = async move {
-            let rows = self.rows(SQL).await?;
-            log_out(self.conn).await;
-            Ok(rows)
-        };
-        let rows = connector.environment.request(work).await?;
+        let rows = self.rows(SQL).await?;
         let read = |row: &Row| Some((text(row, 0)?.parse().ok()?, (text(row, 1)?, text(row, 2)?)));
         Ok(rows.iter().filter_map(read).collect())
     }
@@ -107,21 +95,13 @@ impl ControlConnection {
             format!("SHOW GLOBAL STATUS WHERE Variable_name='Uptime' AND Value+{began_seconds}>=UNIX_TIMESTAMP()");
         Ok(client.contains(':') || !self.rows(&uptime_query).await?.is_empty())
     }
+}
 
-    /// Sends `KILL QUERY` for a session. Returns whether the session existed.
-    async fn kill_query(mut self, identity: &Identity) -> Result<bool> {
-        let connector = self.connector.clone();
-        let id = identity.id;
-        let work = async move {
-            let exists = self.exists(identity).await?;
-            if exists {
-                self.rows(&format!("KILL QUERY {id}")).await?;
-            }
-            log_out(self.conn).await;
-            Ok(exists)
-        };
-        connector.environment.request(work).await
-    }
+/// Runs `work` to its end, even if the caller stops waiting. MariaDB logs a warning for an interrupted login, and an
+/// interrupted statement would cost the kept connection.
+async fn to_completion<T: Send + 'static>(work: impl Future<Output = Result<T>> + Send + 'static) -> Result<T> {
+    let stopped = |error| Error::unavailable("the task of a control connection has stopped").with_source(error);
+    tokio::spawn(work).await.map_err(stopped)?
 }
 
 /// Completes when a waiting session no longer exists, when the reply to its `GET_LOCK` has been lost, or when the
@@ -138,7 +118,10 @@ pub(crate) async fn until_wait_is_broken(connector: &Arc<Connector>, server: &Se
     let mut failed_checks = 0;
     while failed_checks < MAX_FAILED_CHECKS {
         Sleep::new(clock.clone(), pause).await;
-        let lookup = recent_command(connector, server, identity, max_age).await;
+        if connector.control.standing_refusal(Purpose::Check, clock.now()).is_some() {
+            continue;
+        }
+        let lookup = to_completion(recent_command(connector.clone(), server.clone(), identity.clone(), max_age)).await;
         let is_idle = matches!(&lookup, Ok(Some(command)) if command == "Sleep");
         match lookup {
             Ok(None) => return,
@@ -173,17 +156,18 @@ fn is_final(connector: &Connector, error: &Error) -> bool {
 /// Returns what a session is doing, from a snapshot that is at most `max_age` old. Returns `None` if the session
 /// doesn't exist.
 async fn recent_command(
-    connector: &Arc<Connector>,
-    server: &Server,
-    identity: &Identity,
+    connector: Arc<Connector>,
+    server: Server,
+    identity: Identity,
     max_age: Duration,
 ) -> Result<Option<String>> {
     let clock = connector.environment.get()?.clock.clone();
     let mut last = connector.snapshot.lock().await;
-    let is_fresh =
-        |snapshot: &ProcessList| snapshot.server == *server && clock.now().since(snapshot.taken_at) < max_age;
+    let is_fresh = |snapshot: &ProcessList| snapshot.server == server && clock.now().since(snapshot.taken_at) < max_age;
     if !last.as_ref().is_some_and(is_fresh) {
-        let sessions = ControlConnection::open(connector, server).await?.snapshot().await?;
+        let mut control = Box::pin(shared::borrow(&connector, &server, &identity, Purpose::Check)).await?;
+        let sessions = connector.environment.request(control.connection.snapshot()).await?;
+        control.finish().await;
         *last = Some(ProcessList { server: server.clone(), taken_at: clock.now(), sessions });
     }
     let session = last.as_ref().and_then(|snapshot| snapshot.sessions.get(&identity.id));
@@ -203,7 +187,10 @@ pub(crate) async fn end_session(connector: Arc<Connector>, server: Server, ident
     let mut pause = Duration::from_millis(250);
     for nth in 1..=MAX_KILL_TRIES {
         let Some(connector) = strong_connector.clone().or_else(|| weak_connector.upgrade()) else { return false };
-        let ended = async { ControlConnection::open(&connector, &server).await?.end_session(&identity).await };
+        let ended = async {
+            let control = ControlConnection::open(&connector, &server).await?;
+            connector.environment.request(control.end_session(&identity)).await
+        };
         match ended.await {
             Ok(()) => return true,
             // Retrying a refused login could make the server lock the account.

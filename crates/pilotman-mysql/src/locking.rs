@@ -48,6 +48,10 @@ impl Driver for MySqlDriver {
     fn connect(&self) -> BoxFuture<'_, Result<MySqlSession>> {
         Box::pin(MySqlSession::open(&self.0))
     }
+
+    fn close_other_connections(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.control.close())
+    }
 }
 
 impl MySqlSession {

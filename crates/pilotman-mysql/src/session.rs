@@ -1,6 +1,5 @@
 //! The state of one MySQL session, and its calls to the server.
 
-use std::pin::pin;
 use std::sync::Arc;
 
 use mysql_async::prelude::Queryable;
@@ -9,7 +8,8 @@ use pilotman_core::{Error, Result};
 use pilotman_session::{CachedStatement, ConnectionLimit, Stop, hex};
 
 use crate::connect::{Connector, Identity, Server, TokenHistory};
-use crate::control::{self, ControlConnection};
+use crate::control;
+use crate::control::cancel::{self, Ended};
 use crate::failure::{self, catch_panic};
 use crate::options::MySql;
 use crate::request::MySqlRequest;
@@ -36,13 +36,6 @@ pub(crate) struct MySqlSession {
 pub(crate) enum LockStatement {
     Attempt,
     Release,
-}
-
-/// The result of a wait on the server.
-struct WaitResult {
-    answer: mysql_async::Result<Option<String>>,
-    /// Whether the server was asked to end the wait.
-    was_cancelled: bool,
 }
 
 /// Runs statements in one round trip, and returns the rows of each. The server stops at the first error, which is then
@@ -173,42 +166,31 @@ impl MySqlSession {
     }
 
     /// Runs a statement that waits for a lock, and ends the wait when `stop` is requested.
-    async fn wait_unless_stopped(&mut self, sql: &str, stop: &mut Stop) -> WaitResult {
-        let connector = self.connector.clone();
-        let server = self.server.clone();
-        let identity = self.identity.clone();
-        let (answer, was_cancelled) = {
-            let mut work = pin!(catch_panic(self.conn.query_first::<Row, _>(sql)));
-            let control_after_stop = async {
-                stop.requested().await;
-                ControlConnection::open(&connector, &server).await
-            };
-            tokio::select! {
-                biased;
-                answer = &mut work => (answer, false),
-                () = control::until_wait_is_broken(&connector, &server, &identity) => {
-                    let error = "the waiting session doesn't respond";
-                    // This isn't a server error, so `mark_lost_if_fatal` below marks the session as lost.
-                    (Err(mysql_async::Error::Other(error.into())), false)
-                }
-                control = control_after_stop => match control {
-                    Ok(control) => {
-                        let (answer, ended) = tokio::join!(work, control.end_statement(&identity));
-                        if let Err(error) = ended {
-                            tracing::debug!(%error, "can't end a wait");
-                        }
-                        (answer, true)
-                    }
-                    // Without a second connection, end the wait by closing the waiting connection.
-                    Err(error) => {
-                        self.has_left_full_server = ConnectionLimit::is_cause_of(&error);
-                        (Err(mysql_async::Error::Other(error.to_string().into())), false)
-                    }
-                },
+    async fn wait_unless_stopped(&mut self, sql: &str, stop: &mut Stop) -> Ended<mysql_async::Result<Option<String>>> {
+        let statement = catch_panic(self.conn.query_first::<Row, _>(sql));
+        let ended = tokio::select! {
+            biased;
+            ended = cancel::run_until_stopped(&self.connector, &self.server, &self.identity, statement, stop) => ended,
+            () = control::until_wait_is_broken(&self.connector, &self.server, &self.identity) => {
+                Err(Error::unavailable("the waiting session doesn't respond"))
             }
         };
+        let Ended { answer, was_killed } = ended.unwrap_or_else(|error| {
+            self.has_left_full_server = ConnectionLimit::is_cause_of(&error);
+            // This isn't a server error, so `mark_lost_if_fatal` below marks the session as lost.
+            Ended { answer: Err(mysql_async::Error::Other(error.to_string().into())), was_killed: false }
+        });
         let answer = self.mark_lost_if_fatal(answer).map(|row| row.and_then(|row| text(&row, 0)));
-        WaitResult { answer, was_cancelled }
+        if was_killed && !self.is_lost {
+            self.absorb_kill().await;
+        }
+        Ended { answer, was_killed }
+    }
+
+    /// Runs a throwaway statement. A `KILL QUERY` that came just after the end of a wait can still hit the next one.
+    async fn absorb_kill(&mut self) {
+        let answer = self.rows("DO 0").await;
+        self.is_lost |= answer.is_err_and(|error| !failure::is_interrupted(&error));
     }
 
     /// Releases a lock after an acquire that failed or was stopped, because the server may have granted the lock first.
@@ -226,24 +208,20 @@ impl MySqlSession {
         }
     }
 
-    /// Waits for a lock. Returns whether it was granted before the wait was stopped. Unless the result is
-    /// `Ok(true)`, the caller must call [`Self::release_if_held`].
+    /// Waits for a lock. Returns whether it was granted. Unless the result is `Ok(true)`, the caller must call
+    /// [`Self::release_if_held`].
     pub(crate) async fn wait(&mut self, name: &str, stop: &mut Stop) -> Result<bool> {
         let sql = statements::wait(name);
         loop {
-            let WaitResult { answer, was_cancelled } = self.wait_unless_stopped(&sql, stop).await;
+            let Ended { answer, was_killed } = self.wait_unless_stopped(&sql, stop).await;
             match answer {
-                Ok(Some(answer)) if answer == "1" => {
-                    // The request to end the wait may still hit the next statement, so don't use this session.
-                    self.is_lost |= was_cancelled;
-                    return Ok(!was_cancelled);
-                }
+                Ok(Some(answer)) if answer == "1" => return Ok(!self.is_lost),
                 Ok(Some(answer)) if answer == statements::ALREADY_HELD => return Err(self.mark_shared()),
                 Ok(Some(answer)) if answer == READ_ONLY => return Err(self.leave_old_primary()),
                 // The server-side timeout of one year has expired, so wait again.
-                Ok(Some(answer)) if answer == "0" && !was_cancelled => {}
+                Ok(Some(answer)) if answer == "0" && !was_killed => {}
                 Err(error) if !failure::is_interrupted(&error) => return Err(failure::statement_error(error)),
-                _ if was_cancelled => return Ok(false),
+                _ if was_killed => return Ok(false),
                 _ => return Err(self.give_up_after_kill()),
             }
             if stop.is_requested() {

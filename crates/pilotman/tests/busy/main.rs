@@ -2,9 +2,15 @@
 //!
 //! A new backend needs one line in `backends!`, and one in `ordered_backends!` if it promises an order.
 #![cfg(all(target_os = "linux", feature = "redis"))]
+// Each case runs on its test's thread.
+#![allow(clippy::future_not_send)]
 
 mod contended;
 mod crowd;
+#[cfg(feature = "postgres")]
+mod database;
+#[cfg(feature = "postgres")]
+mod quiet;
 mod server;
 mod turns;
 mod whole_service;
@@ -72,10 +78,10 @@ macro_rules! ordered_backends {
             mod $module {
                 use crate::{Server, turns};
 
-                #[test]
-                fn each_replica_of_a_service_gets_its_turns_under_load_in_real_time() {
+                #[tokio::test(flavor = "multi_thread")]
+                async fn each_replica_of_a_service_gets_its_turns_under_load_in_real_time() {
                     if let Some(server) = $server {
-                        turns::each_replica_gets_a_quarter(&server);
+                        turns::each_replica_gets_a_quarter(&server.url(&server.ports)).await;
                     }
                 }
             }
@@ -83,12 +89,11 @@ macro_rules! ordered_backends {
     };
 }
 
+// PostgreSQL and MariaDB have this test in `quiet`, which also reads their logs.
 ordered_backends! {
     "etcd" etcd: Server::etcd();
     "memory" memory: Server::memory();
     "mssql" mssql: Server::mssql();
-    "mysql" mariadb: Server::shared("mariadb", "");
-    "postgres" postgres: Server::shared("postgres", "");
     "redis" quorum: Server::quorum();
     "redis" redis: Server::redis();
     "zookeeper" zookeeper: Server::shared("zookeeper", "directory=/{unique}");
