@@ -7,10 +7,15 @@ use std::sync::Arc;
 const MASK: &str = "***";
 /// How the names of secret query parameters end, in lower case.
 const SECRET_PARAMETERS: [&str; 7] = ["credential", "key", "password", "secret", "sig", "signature", "token"];
+/// What precedes a password, in lower case. Outside a URL, `key=` and `token=` are no secrets.
+const PASSWORD_PREFIXES: [&str; 4] = ["passwd=", "password=", "pwd=", "secret="];
 
-/// Masks the logins and the secret parameters of the URLs in `text`.
+/// Masks the logins and the secret parameters of the URLs in `text`, and any `password=…` outside them.
 pub(crate) fn message(text: String) -> String {
-    if text.contains("://") { text.split_inclusive(char::is_whitespace).map(mask_urls).collect() } else { text }
+    if !text.contains("://") && !text.contains('=') {
+        return text;
+    }
+    text.split_inclusive(char::is_whitespace).map(mask_urls).map(mask_password).collect()
 }
 
 /// Returns `error` itself, so that callers can downcast it, unless it or one of its causes shows a credential.
@@ -31,7 +36,7 @@ fn mask_foreign(text: &str) -> String {
         Some((login, host)) if login.contains(':') && !login.contains('/') => format!("{MASK}@{}", mask_urls(host)),
         _ => mask_urls(word),
     };
-    text.split_inclusive(char::is_whitespace).map(mask).collect()
+    text.split_inclusive(char::is_whitespace).map(mask).map(mask_password).collect()
 }
 
 fn mask_urls(word: &str) -> String {
@@ -67,11 +72,26 @@ fn is_secret_login(text: &str, is_http: bool) -> bool {
 fn mask_parameter(parameter: &str) -> String {
     match parameter.split_once('=') {
         Some((name, value)) if SECRET_PARAMETERS.iter().any(|end| name.to_ascii_lowercase().ends_with(end)) => {
-            let secret = value.trim_end_matches(|c: char| c.is_whitespace() || "&\"'),:;".contains(c));
-            format!("{name}={MASK}{}", &value[secret.len()..])
+            format!("{name}={}", mask_value(value))
         }
         _ => parameter.to_owned(),
     }
+}
+
+/// After a wrong separator, as in `host/shop&password=…`, a password is part of a name that the server's error quotes.
+fn mask_password(word: String) -> String {
+    let lower_case = word.to_ascii_lowercase();
+    let starts = PASSWORD_PREFIXES.iter().filter_map(|prefix| Some(lower_case.find(prefix)? + prefix.len()));
+    match starts.min().map(|start| word.split_at(start)) {
+        Some((before, value)) if !value.starts_with(MASK) => format!("{before}{}", mask_value(value)),
+        _ => word,
+    }
+}
+
+/// Keeps the punctuation after the value.
+fn mask_value(value: &str) -> String {
+    let secret = value.trim_end_matches(|c: char| c.is_whitespace() || "&\"'),:;".contains(c));
+    format!("{MASK}{}", &value[secret.len()..])
 }
 
 /// The masked texts of an error and its causes.
@@ -115,6 +135,8 @@ mod tests {
             ("redis://:SECRET@a,redis://u:SECRET@b", "redis://***@a,redis://***@b"),
             ("(https://a/b?sv=1&sig=SECRET): reset", "(https://a/b?sv=1&sig=***): reset"),
             ("https://sts/?WebIdentityToken=SECRET&Version=2", "https://sts/?WebIdentityToken=***&Version=2"),
+            ("redis://h?password=SECRET&db=1", "redis://h?password=***&db=1"),
+            ("no database 'shop&Password=SE;CRET' for key=5", "no database 'shop&Password=***' for key=5"),
         ] {
             assert_eq!(crate::Error::unavailable(text.to_owned()).to_string(), expected);
         }

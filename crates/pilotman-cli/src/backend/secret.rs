@@ -41,17 +41,32 @@ fn scrub(url: &str, text: &str) -> String {
 
 /// Masks the secrets in a valid URL. A scheme, user or host that happens to equal the password stays visible.
 pub(crate) fn redact(url: &str) -> String {
-    if contains_secret(url) { mask(url, url, |_| false) } else { url.to_owned() }
+    let has_secret = contains_secret(url) || secret_options(url).next().is_some();
+    if has_secret { mask(url, url, |_| false) } else { url.to_owned() }
 }
 
-/// Replaces everything after the first secret option's `=` with `***`, whatever separator precedes the option.
-pub(super) fn cut_after_secret_name(text: &str) -> String {
-    let starts = text.match_indices(['?', '&', ';', ',', ' ']).map(|(at, _)| at + 1);
-    let is_pair = |rest: &&str| rest.split('=').next().is_some_and(|name| !name.contains(['/', ':']));
-    match starts.map(|at| &text[at..]).filter(is_pair).find_map(secret_value) {
-        Some(value) => format!("{}***", &text[..text.len() - value.len()]),
-        None => text.to_owned(),
-    }
+/// Returns the value of each secret option, whatever separator precedes it, as in `host/shop&password=…`.
+///
+/// [`contains_secret`] doesn't count a misplaced option. Such a URL may work, and nested calls must still inherit it.
+fn secret_options(url: &str) -> impl Iterator<Item = &str> {
+    let is_connection_string = pilotman::address::split_scheme(url).is_none();
+    url.match_indices(['?', '&', ';', ',', ' ']).filter_map(move |(at, _)| {
+        let (before, rest) = url.split_at(at + 1);
+        let (name, _) = rest.split_once('=')?;
+        // This is a host or a path, and the `=` belongs to a later option.
+        if name.contains(['/', ':', '?', '&', ';', ',']) {
+            return None;
+        }
+        let end = if is_connection_string && before.trim_end().ends_with(',') {
+            rest.find(',')
+        } else if before.contains('?') {
+            rest.find('&')
+        } else {
+            // Outside the options, nothing says where the value ends.
+            None
+        };
+        secret_value(&rest[..end.unwrap_or(rest.len())])
+    })
 }
 
 /// Returns whether the text between `before` and `after` is a whole value: quoted, or following `:` or `=`.
@@ -64,7 +79,8 @@ fn is_value(before: &str, after: &str) -> bool {
 /// `masks_everywhere` returns `true` for that secret.
 fn mask(url: &str, text: &str, masks_everywhere: impl Fn(&str) -> bool) -> String {
     let mut secret_ranges = Vec::new();
-    for secret in secrets(url).into_iter().flat_map(|secret| [decoded(&secret), secret]) {
+    let all_secrets = secrets(url).into_iter().chain(secret_options(url).map(str::to_owned));
+    for secret in all_secrets.flat_map(|secret| [decoded(&secret), secret]) {
         secret_ranges.extend(text.char_indices().filter_map(|(at, _)| {
             let after = text[at..].strip_prefix(secret.as_str())?;
             (masks_everywhere(&secret) || is_value(&text[..at], after)).then_some((at, at + secret.len()))
@@ -206,6 +222,20 @@ mod tests {
         assert_eq!(scrub(url, url), "redlock://?node=h:1&node=***&lease=5s");
         assert_eq!(scrub(url, "hunter2 is no password"), "*** is no password");
         assert_eq!(scrub("redis://u:hun%74er2@h", "bad password hunter2"), "bad password ***");
+    }
+
+    #[test]
+    fn redaction_keeps_the_other_options() {
+        for shown in [
+            "postgres://app@h/shop&password=***",
+            "postgres://app:***@h/shop?password=***&sslmode=require",
+            "redis://h?prefix=a;password=***&db=1",
+            "h:1, Password=***,ssl=True",
+            "redlock://a,secret-b,c?lease=5s",
+            "file:///my secrets?shared=true",
+        ] {
+            assert_eq!(redact(&shown.replace("***", "hunter2")), shown);
+        }
     }
 
     #[test]

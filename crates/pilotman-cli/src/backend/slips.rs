@@ -41,9 +41,7 @@ pub(super) fn in_url(url: &str) -> Vec<Slip> {
         } else {
             return None;
         };
-        // A misplaced option can be a secret that the redaction has missed.
-        let part = secret::cut_after_secret_name(part);
-        Some(Slip { what: format!("'{}' in the URL contains {problem}, {CONSEQUENCE}", printable(&part)), advice })
+        Some(Slip { what: format!("'{}' in the URL contains {problem}, {CONSEQUENCE}", printable(part)), advice })
     };
     std::iter::once((address, address, true)).chain(values).filter_map(slip).collect()
 }

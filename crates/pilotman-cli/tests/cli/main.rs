@@ -87,6 +87,8 @@ mod sandbox;
 #[cfg(unix)]
 mod schedules;
 #[cfg(unix)]
+mod secrets;
+#[cfg(unix)]
 mod service;
 #[cfg(unix)]
 mod signals;
