@@ -58,14 +58,27 @@ struct Progress {
 
 impl Progress {
     fn note(&mut self, request: Demand, now: Time) {
+        // Check before noting this signal. The first one, such as a service's stop, must not cut a cleanup short.
+        let ends_grace = self.are_leftovers_in_grace() && self.has_got_first_signal();
         match request {
             Demand::End => self.was_terminated = true,
             Demand::Ambiguous { signal } => self.ambiguous_signal = Some((signal, now)),
             Demand::Die => self.wrapper_died = true,
         }
-        if self.wrapper_died || self.were_leftovers_signalled {
+        if self.wrapper_died || self.were_leftovers_signalled || ends_grace {
             self.killing_since.get_or_insert(now);
         }
+    }
+
+    /// Returns whether the hold is ending, and only leftovers use its grace period. That implies `--on-lost kill`.
+    fn are_leftovers_in_grace(&self) -> bool {
+        self.lost && self.ended_at.is_some()
+    }
+
+    /// An ambiguous signal counts only after the command's end, because an earlier one may have asked for a reload.
+    fn has_got_first_signal(&self) -> bool {
+        let is_after_end = |(_, sent)| self.ended_at.is_some_and(|ended_at| sent >= ended_at);
+        self.was_terminated || self.ambiguous_signal.is_some_and(is_after_end)
     }
 
     /// Returns whether a forwarded signal explains the command's end. An ambiguous one counts only if the command died
@@ -222,8 +235,7 @@ impl<'a> Supervisor<'a> {
 
         let next_look = self.update_snapshot();
         // The grace period outlasts the command only while the lock is held.
-        let are_leftovers_in_grace = self.progress.lost && self.progress.ended_at.is_some();
-        if are_leftovers_in_grace && self.snapshot.lost.is_some() {
+        if self.progress.are_leftovers_in_grace() && self.snapshot.lost.is_some() {
             self.progress.killing_since.get_or_insert_with(now);
         }
 
@@ -292,6 +304,17 @@ mod tests {
         assert!(progress.was_asked_to_end(Ending::ChildSignal(1), grace, at(16)));
         progress.ended_at = Some(at(15));
         assert!(progress.was_asked_to_end(Ending::Child(0), grace, at(99)), "the wait for leftovers doesn't count");
+    }
+
+    #[test]
+    fn reload_of_the_command_is_no_first_signal_for_its_leftovers() {
+        let mut progress = Progress { lost: true, ..Progress::default() };
+        progress.note(Demand::Ambiguous { signal: 1 }, at(1));
+        progress.ended_at = Some(at(2));
+        progress.note(Demand::Ambiguous { signal: 1 }, at(3));
+        assert_eq!(progress.killing_since, None);
+        progress.note(Demand::End, at(4));
+        assert_eq!(progress.killing_since, Some(at(4)));
     }
 
     #[test]

@@ -11,6 +11,7 @@ use pilotman_testkit::servers::is_skipped;
 use pilotman_testkit::servers::redis::Node;
 
 use crate::common::*;
+use crate::terminal::Session;
 
 const SUBCOMMANDS: [&str; 3] = ["run", "elect", "cron"];
 const CHAIN: &str = "./x.sh && ./y.sh";
@@ -18,6 +19,7 @@ const CHAIN: &str = "./x.sh && ./y.sh";
 /// Reactions of `x.sh` to `TERM`.
 const CLEANS_UP: &str = "sleep 0.5 && echo cleaned >>log; exit";
 const GOES_ON: &str = "sleep 100";
+const IGNORES_SIGNALS: &str = r#"trap "" TERM INT; echo ignoring >>log; sleep 100"#;
 
 /// `TERM` comes after 3 s. Waiting for the whole grace period would exceed every timeout of these tests.
 const LONG_GRACE: End = End::Limit { at_most: "90s", grace: "87s" };
@@ -89,6 +91,14 @@ impl Job {
         until("TERM", || self.scratch.read("events").contains(r#""event":"lost""#));
         thread::sleep(Duration::from_millis(500));
         assert!(self.is_script_running(), "the script was killed with its shell");
+    }
+
+    /// Signals `pilotman`, and checks that a script with [`IGNORES_SIGNALS`] goes on.
+    fn expect_to_survive(&self, sent: Signal) {
+        until("the script ignores signals", || self.scratch.read("log").contains("ignoring"));
+        signal(self.pilotman.id().cast_signed(), sent);
+        thread::sleep(Duration::from_millis(500));
+        assert!(self.is_script_running(), "{sent} has killed the script");
     }
 }
 
@@ -190,6 +200,42 @@ fn reported_loss_ends_the_grace_period() {
         job.await_grace();
         std::fs::remove_file(out(&locks.run(&["name", "x"])).trim()).unwrap();
         until("the script's end", || !job.is_script_running());
+    });
+}
+
+#[test]
+fn second_signal_ends_the_grace_period_of_leftovers() {
+    for_each(&["run", "elect"], |subcommand| {
+        let locks = Scratch::new();
+        let mut job = Job::start(subcommand, &locks.url(), LONG_GRACE, CHAIN, IGNORES_SIGNALS);
+        job.await_grace();
+        job.expect_to_survive(Signal::SIGTERM);
+        signal(job.pilotman.id().cast_signed(), Signal::SIGTERM);
+        assert_eq!(job.pilotman.wait_exit(TEST_TIMEOUT).unwrap().code(), Some(76));
+        assert!(!job.is_script_running());
+    });
+}
+
+#[test]
+fn second_signal_leaves_the_command_its_grace_period() {
+    let locks = Scratch::new();
+    let job = Job::start("run", &locks.url(), LONG_GRACE, "exec ./x.sh", IGNORES_SIGNALS);
+    job.expect_to_survive(Signal::SIGTERM);
+    job.expect_to_survive(Signal::SIGTERM);
+}
+
+#[test]
+fn ctrl_c_ends_the_grace_period_of_leftovers() {
+    let scratch = Scratch::new();
+    scratch.write_script("x.sh", "#!/bin/sh\ntrap '' TERM INT\necho $$ >pid\nexec sleep 100");
+    let mut session = Session::start(&scratch);
+    session.send(&format!("$P run --at-most 90s --grace 87s x sh -c '{CHAIN}'\n"));
+    session.expect("limit");
+    let script = Path::new("/proc").join(scratch.read("pid").trim());
+    until("the script's end", || {
+        session.send("\x03");
+        thread::sleep(Duration::from_millis(100));
+        !script.exists()
     });
 }
 

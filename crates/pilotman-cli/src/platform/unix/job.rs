@@ -21,6 +21,9 @@ use crate::platform::common::{Demand, Launch, StartError, now};
 /// How often to check whether a process other than the child is waiting for the terminal.
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// How long the leftovers of a terminated job keep the terminal. An editor needs it to restore the settings.
+const TERMINAL_GRACE: Duration = Duration::from_secs(1);
+
 /// Whether the job's orphans become children of this process. If not, only the child's group can be found.
 const ADOPTS_ORPHANS: bool = cfg!(all(target_os = "linux", not(pilotman_portable)));
 
@@ -44,6 +47,8 @@ struct State {
     had_terminal: bool,
     /// The job is being ended because of a loss.
     is_terminated: bool,
+    /// When the leftovers of a terminated job lose the terminal.
+    terminal_deadline: Option<Time>,
     /// The signal that `--on-lost` has sent.
     loss_signal: Option<Signal>,
     /// Whether the child was last seen stopped.
@@ -131,6 +136,14 @@ impl<'a> ProcessTree<'a> {
             Some(Stop { is_over: true, .. }) => {
                 self.host.signal_wrapper(SIGCONT);
                 return Ok(now().after(RESUME_INTERVAL));
+            }
+            None if self.state.is_terminated && self.state.ending.is_some() && self.terminal.is_lent() => {
+                let deadline = *self.state.terminal_deadline.get_or_insert(now().after(TERMINAL_GRACE));
+                if now() >= deadline {
+                    // Ctrl-C must reach the wrapper, so that the user can end the grace period.
+                    self.terminal.take_back(self.child.pid);
+                }
+                return Ok(now().after(Self::KILL_INTERVAL));
             }
             // Nothing announces the end of the group's last member.
             _ if self.child.is_reaped.get() => return Ok(now().after(Self::KILL_INTERVAL)),
