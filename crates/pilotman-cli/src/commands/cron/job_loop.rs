@@ -143,6 +143,7 @@ impl JobLoop<'_> {
             on_lost: self.job.line().options.on_lost,
             limits: self.job.limits,
             acquired,
+            resets_hangup: client.main_loop.host.reloads_on_hangup(),
         };
 
         let failed = |error| Failure::system("can't start the command", error);

@@ -25,6 +25,8 @@ pub(super) struct Assignment {
     pub(super) on_lost: OnLost,
     pub(super) limits: Limits,
     pub(super) acquired: Time,
+    /// The runner ignores `SIGHUP` only because that reloads the daemon, so the job must not inherit that.
+    pub(super) resets_hangup: bool,
 }
 
 impl Assignment {
@@ -44,6 +46,7 @@ impl Assignment {
             "at_most": self.limits.at_most.map(nanos),
             "grace": nanos(self.limits.grace),
             "acquired": self.acquired.as_nanos(),
+            "resets_hangup": self.resets_hangup,
         })
     }
 
@@ -61,6 +64,8 @@ impl Assignment {
                 grace: duration("grace")?,
             },
             acquired: Time::from_nanos(fields["acquired"].as_u64()?),
+            // A daemon up to version 0.1.6 doesn't send it.
+            resets_hangup: fields["resets_hangup"].as_bool().unwrap_or(false),
         })
     }
 }

@@ -45,12 +45,17 @@ pub(crate) fn run(arguments: &[OsString]) -> Result<Ending, Failure> {
     command.extend(std::env::var_os(LINE_VARIABLE));
 
     let link = take_link().map_err(|error| Failure::system("can't take over the standard input", error))?;
-    let main_loop = match Host::for_jobs()? {
-        ControlFlow::Continue(host) => MainLoop::new(host),
+    let mut host = match Host::for_jobs()? {
+        ControlFlow::Continue(host) => host,
         ControlFlow::Break(ending) => return Ok(ending),
     };
     let mut lines = BufReader::new(link).lines().map_while(Result::ok);
     let assignment = lines.next().and_then(|line| Assignment::parse(&line)).ok_or_else(not_from_cron)?;
+    if assignment.resets_hangup {
+        host.reset_hangup_in_jobs();
+    }
+
+    let main_loop = MainLoop::new(host);
     let reporter = Reporter::new(assignment.name.clone(), assignment.verbosity, None);
     let result = panics::catch(|| {
         let hold = ReportedHold::new(lines.filter_map(|line| HoldReport::parse(&line)))?;

@@ -65,7 +65,7 @@ impl Host {
 
     /// Keeps `SIGHUP` from ending the process before [`Self::with_reloads`].
     pub(crate) fn ignore_early_reloads() -> Result<(), Failure> {
-        signals::ignore(Signal::SIGHUP)
+        signals::ignore(Signal::SIGHUP).map_err(signals::failed)
     }
 
     /// Like [`Self::new`], but `SIGHUP` asks for a reload, even under `nohup`.
@@ -75,6 +75,15 @@ impl Host {
         let mut host = Self::with_wrapper(getpid(), getpgrp(), blocked, None)?;
         host.needs_reload = Some(Cell::new(false));
         Ok(host)
+    }
+
+    pub(crate) fn reloads_on_hangup(&self) -> bool {
+        self.needs_reload.is_some()
+    }
+
+    /// Lets jobs start with the default action for `SIGHUP`, although this process ignores it.
+    pub(crate) fn reset_hangup_in_jobs(&mut self) {
+        self.blocked.resets_hangup = true;
     }
 
     /// Returns whether [`Self::interruption`] has seen a request for a reload since the last call.

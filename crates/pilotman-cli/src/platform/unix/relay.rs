@@ -1,24 +1,27 @@
-//! Gives the jobs of `pilotman cron` a pipe for each output that is a socket, such as systemd's journal. Linux can't
-//! open a socket by a path, so a script's `> /dev/stderr` would fail.
+//! Gives each run of `pilotman cron` a pipe for each output that is a socket, such as systemd's journal. Linux can't
+//! open a socket by a path, so a script's `> /dev/stderr` would fail. Runs share no pipe, because programs such as
+//! `ssh` make their output non-blocking, for all its writers.
 //!
 //! A *relay* copies from the pipe to the socket, until the pipe has no writer. It is a process, because a thread would
-//! end with `pilotman cron`, and whatever a job has left running would then die of `SIGPIPE`.
+//! end with `pilotman cron`, and whatever a job has left running would then die of `SIGPIPE`. The daemon starts it,
+//! because a child of the runner would inherit the job's file lock.
 
-use std::collections::hash_map::{Entry, HashMap};
 use std::fs::File;
-use std::io::{self, BufRead, PipeWriter};
+use std::io::{self, PipeWriter};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::Pid;
-use rustix::io::Errno;
+use rustix::io::{Errno, retry_on_intr};
 
 use super::runners::Runners;
 use crate::exit::{Ending, Failure};
+use crate::platform::common::Output;
 
 /// The only argument of a relay.
 pub(crate) const ARGUMENT: &str = "--cron-relay";
@@ -27,38 +30,76 @@ pub(crate) const ARGUMENT: &str = "--cron-relay";
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The relays, by the inodes of their sockets. Outputs that share a socket share a pipe, which keeps their order.
+/// An ordinary user's pipes share 64 MiB. Beyond that, all new pipes of that user are tiny.
+const MAX_LARGE_PIPES: usize = 16;
+/// While the log is stalled, each run leaves its relay behind. They must not use up the service's processes.
+const MAX_STALLED_RELAYS: usize = 256;
+
+/// Linux splits a longer write to a socket, and another writer's line could land between the parts.
+const MAX_WRITE_BYTES: usize = 32 * 1024;
+/// How long a relay waits for the rest of a line.
+const PARTIAL_LINE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The relays that have not been reaped.
 #[derive(Debug, Default)]
-pub(super) struct Relays(HashMap<u64, Relay>);
+pub(super) struct Relays(Vec<Relay>);
+
+#[derive(Debug)]
+struct Relay {
+    process: Child,
+    has_large_pipe: bool,
+}
 
 impl Relays {
-    /// Replaces the outputs that `command` would inherit, if they are sockets.
-    pub(super) fn redirect(&mut self, command: &mut Command) -> io::Result<()> {
+    /// Replaces the outputs that `command` would inherit, if they are sockets. An output that can't get a relay stays
+    /// as it is, because most jobs work with a socket.
+    pub(super) fn redirect(&mut self, command: &mut Command) {
         // On other systems, opening `/dev/stderr` duplicates the descriptor.
         if !cfg!(target_os = "linux") {
-            return Ok(());
+            return;
         }
-        command.stdout(self.substitute(io::stdout().as_fd())?);
-        command.stderr(self.substitute(io::stderr().as_fd())?);
-        Ok(())
+        let stdout = Socket::of(io::stdout().as_fd());
+        let stderr = Socket::of(io::stderr().as_fd());
+        let is_shared = matches!((&stdout, &stderr), (Some(first), Some(second)) if first.inode == second.inode);
+
+        let stdout_pipe = stdout.and_then(|socket| self.start(socket));
+        let stderr_pipe = if is_shared {
+            // One pipe keeps the order of the two outputs.
+            stdout_pipe.as_ref().and_then(|pipe| pipe.try_clone().ok())
+        } else {
+            stderr.and_then(|socket| self.start(socket))
+        };
+
+        if let Some(pipe) = stdout_pipe {
+            command.stdout(pipe);
+        }
+        if let Some(pipe) = stderr_pipe {
+            command.stderr(pipe);
+        }
     }
 
-    fn substitute(&mut self, output: BorrowedFd<'_>) -> io::Result<Stdio> {
-        let output = File::from(output.try_clone_to_owned()?);
-        // A file whose status is unknown, as on a stale mount, is no socket, and must not keep the jobs from running.
-        let Some(socket) = output.metadata().ok().filter(|metadata| metadata.file_type().is_socket()) else {
-            return Ok(Stdio::inherit());
-        };
-        let relay = match self.0.entry(socket.ino()) {
-            Entry::Occupied(running) => running.into_mut(),
-            Entry::Vacant(missing) => missing.insert(Relay::start(output)?),
-        };
-        Ok(relay.pipe.try_clone()?.into())
+    /// Starts a relay, and returns its pipe. The process keeps the blocked signals of this one, so it survives a `TERM`
+    /// for the whole service.
+    fn start(&mut self, socket: Socket) -> Option<PipeWriter> {
+        if self.0.len() >= MAX_STALLED_RELAYS && !socket.file.is_ready() {
+            return None;
+        }
+        let (reader, pipe) = io::pipe().ok()?;
+        let mut command = Runners::own_program().ok()?;
+        command.arg(ARGUMENT).stdin(reader).stdout(socket.file).process_group(0);
+        // The URL may contain a password.
+        command.env_remove(pilotman::BACKEND_VARIABLE);
+        let process = command.spawn().ok()?;
+
+        let large_pipes = self.0.iter().filter(|relay| relay.has_large_pipe).count();
+        let has_large_pipe = if large_pipes < MAX_LARGE_PIPES { enlarge(&pipe) } else { false };
+        self.0.push(Relay { process, has_large_pipe });
+        Some(pipe)
     }
 
-    /// Notes that a child was reaped. If it was a relay, the next run starts another.
+    /// Notes that a child was reaped, which may have been a relay.
     pub(super) fn forget(&mut self, reaped: Pid) {
-        self.0.retain(|_, relay| relay.process.id().cast_signed() != reaped.as_raw());
+        self.0.retain(|relay| relay.process.id().cast_signed() != reaped.as_raw());
     }
 }
 
@@ -66,45 +107,97 @@ impl Drop for Relays {
     /// Lets the relays pass on the jobs' last words, because systemd kills them as soon as this process exits.
     fn drop(&mut self) {
         let deadline = Instant::now() + EXIT_TIMEOUT;
-        for (_, Relay { pipe, mut process }) in self.0.drain() {
-            drop(pipe);
-            while matches!(process.try_wait(), Ok(None)) && Instant::now() < deadline {
+        for relay in &mut self.0 {
+            while matches!(relay.process.try_wait(), Ok(None)) && Instant::now() < deadline {
                 thread::sleep(RECHECK_INTERVAL);
             }
         }
     }
 }
 
-#[derive(Debug)]
-struct Relay {
-    pipe: PipeWriter,
-    process: Child,
+struct Socket {
+    file: File,
+    inode: u64,
 }
 
-impl Relay {
-    /// The process keeps the blocked signals of this one, so it survives a `TERM` for the whole service.
-    fn start(socket: File) -> io::Result<Self> {
-        let (reader, pipe) = io::pipe()?;
-        let mut command = Runners::own_program()?;
-        command.arg(ARGUMENT).stdin(reader).stdout(socket).process_group(0);
-        Ok(Self { pipe, process: command.spawn()? })
+impl Socket {
+    /// Duplicates `output` if it is a socket. A file whose status is unknown, as on a stale mount, is none.
+    fn of(output: BorrowedFd<'_>) -> Option<Self> {
+        let file = File::from(output.try_clone_to_owned().ok()?);
+        let metadata = file.metadata().ok()?;
+        metadata.file_type().is_socket().then_some(Self { file, inode: metadata.ino() })
     }
+}
+
+/// Returns whether the system has enlarged the pipe. At its exit, Node.js drops the output that doesn't fit in.
+#[cfg(target_os = "linux")]
+fn enlarge(pipe: &PipeWriter) -> bool {
+    use nix::fcntl::{FcntlArg, fcntl};
+
+    /// The default limit for an ordinary user.
+    const LARGE_PIPE_BYTES: i32 = 1024 * 1024;
+    fcntl(pipe, FcntlArg::F_SETPIPE_SZ(LARGE_PIPE_BYTES)).is_ok()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn enlarge(_: &PipeWriter) -> bool {
+    false
 }
 
 /// Copies the standard input to the standard output.
 pub(crate) fn run() -> Result<Ending, Failure> {
-    let failed = |error| Failure::system("can't pass on the output of the jobs", error);
-    let mut input = io::stdin().lock();
+    copy_lines().map_err(|error| Failure::system("can't pass on the output of a job", error))?;
+    Ok(Ending::Success)
+}
+
+/// Ends each write with a line if it can, because other relays and the daemon write to the same socket.
+fn copy_lines() -> Result<(), Errno> {
+    let mut buffer = [0; MAX_WRITE_BYTES];
+    // Between two reads, the buffer has only the start of a line. That is due at the deadline.
+    let mut filled = 0;
+    let mut deadline = Instant::now();
     loop {
-        let bytes = input.fill_buf().map_err(failed)?;
-        if bytes.is_empty() {
-            return Ok(Ending::Success);
+        if filled == buffer.len() || filled > 0 && !has_input_by(deadline) {
+            write_all(&buffer[..filled])?;
+            filled = 0;
         }
-        match rustix::io::write(io::stdout(), bytes) {
-            Ok(written) => input.consume(written),
-            // Another process may have made the shared socket non-blocking.
-            Err(Errno::AGAIN | Errno::INTR) => thread::sleep(RECHECK_INTERVAL),
-            Err(errno) => return Err(failed(errno.into())),
+
+        let start = filled;
+        filled += retry_on_intr(|| rustix::io::read(io::stdin(), &mut buffer[start..]))?;
+        if filled == start {
+            return write_all(&buffer[..filled]);
+        }
+
+        let last_line_feed = buffer[start..filled].iter().rposition(|byte| *byte == b'\n');
+        if let Some(offset) = last_line_feed {
+            let end = start + offset + 1;
+            write_all(&buffer[..end])?;
+            buffer.copy_within(end..filled, 0);
+            filled -= end;
+        }
+        let is_new_line = start == 0 || last_line_feed.is_some();
+        if is_new_line {
+            deadline = Instant::now() + PARTIAL_LINE_TIMEOUT;
         }
     }
+}
+
+/// Waits until a read wouldn't block. Waiting input counts even after `deadline`, so a late relay splits no line.
+fn has_input_by(deadline: Instant) -> bool {
+    let left = deadline.saturating_duration_since(Instant::now());
+    let timeout = PollTimeout::try_from(left).unwrap_or(PollTimeout::ZERO);
+    let input = io::stdin();
+    poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], timeout) == Ok(1)
+}
+
+fn write_all(mut bytes: &[u8]) -> Result<(), Errno> {
+    while !bytes.is_empty() {
+        match rustix::io::write(io::stdout(), bytes) {
+            Ok(written) => bytes = &bytes[written..],
+            // Another process may have made the shared socket non-blocking.
+            Err(Errno::AGAIN | Errno::INTR) => thread::sleep(RECHECK_INTERVAL),
+            Err(errno) => return Err(errno),
+        }
+    }
+    Ok(())
 }

@@ -18,6 +18,7 @@ use tokio::sync::oneshot;
 
 use super::host::Host;
 use super::relay::Relays;
+use super::signals;
 use crate::exit::{Code, Ending, Failure};
 
 /// The children that have not been reaped. Their ids thus can't be reused.
@@ -54,14 +55,20 @@ impl<'a> Runners<'a> {
     /// Starts a child in a session of its own, so that Ctrl-C or a signal for this process's group spares it.
     ///
     /// The child and its job inherit a file's `lock`, which thus outlasts them even if this process is killed.
+    ///
+    /// If `SIGHUP` asks this process for a reload, the child ignores it, because `pkill -HUP pilotman` reaches both.
     pub(crate) fn start(&self, mut command: Command, lock: Option<Arc<OwnedFd>>) -> io::Result<Runner> {
-        self.relays.borrow_mut().redirect(&mut command)?;
+        self.relays.borrow_mut().redirect(&mut command);
 
         let blocked = self.host.blocked;
+        let ignores_hangup = self.host.reloads_on_hangup();
         let prepare = move || {
             setsid()?;
             if let Some(lock) = &lock {
                 fcntl(lock, FcntlArg::F_SETFD(FdFlag::empty()))?;
+            }
+            if ignores_hangup {
+                signals::ignore(Signal::SIGHUP)?;
             }
             Ok(blocked.restore()?)
         };

@@ -36,6 +36,8 @@ pub(super) struct BlockedSignals {
     original: SigSet,
     watched: SigSet,
     sigchld_was_ignored: bool,
+    /// Whether the child gets the default action for `SIGHUP`, even if this process ignores it.
+    pub(super) resets_hangup: bool,
 }
 
 impl BlockedSignals {
@@ -58,7 +60,7 @@ impl BlockedSignals {
                 [Signal::SIGCHLD, Signal::SIGWINCH].into_iter().filter(|signal| watched.contains(*signal));
             at_risk.try_for_each(keep_pending).map_err(failed)?;
         }
-        Ok(Self { original, watched, sigchld_was_ignored })
+        Ok(Self { original, watched, sigchld_was_ignored, resets_hangup: false })
     }
 
     /// Blocks and watches `signals` too, unless they are ignored.
@@ -112,6 +114,9 @@ impl BlockedSignals {
     pub(super) fn restore(&self) -> Result<(), Errno> {
         if self.sigchld_was_ignored {
             set_disposition(Signal::SIGCHLD, SigHandler::SigIgn)?;
+        }
+        if self.resets_hangup {
+            set_disposition(Signal::SIGHUP, SigHandler::SigDfl)?;
         }
         // The Rust runtime sets SIGPIPE to be ignored, which the child would inherit.
         set_disposition(Signal::SIGPIPE, SigHandler::SigDfl)?;
@@ -238,8 +243,9 @@ pub(super) fn failed(error: Errno) -> Failure {
     Failure::system("can't handle signals", error)
 }
 
-pub(super) fn ignore(signal: Signal) -> Result<(), Failure> {
-    set_disposition(signal, SigHandler::SigIgn).map_err(failed)
+/// Ignores `signal`, also after an `exec`. Async-signal-safe.
+pub(super) fn ignore(signal: Signal) -> Result<(), Errno> {
+    set_disposition(signal, SigHandler::SigIgn)
 }
 
 #[expect(unsafe_code, reason = "a system call without a safe wrapper")]

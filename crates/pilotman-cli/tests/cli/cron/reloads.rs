@@ -156,6 +156,45 @@ fn hangup_is_neither_a_first_nor_a_second_signal() {
     assert_eq!(instance.wait_for("ended")["code"], 0);
 }
 
+fn parent_of(pid: i32) -> i32 {
+    let found = Command::new("ps").args(["-o", "ppid=", "-p", &pid.to_string()]).output().unwrap();
+    out(&found).trim().parse().unwrap()
+}
+
+#[test]
+fn hangup_for_all_processes_of_pilotman_only_reloads() {
+    let (scratch, mut instance) = start(&[("job", EVERY_SECOND, UNTIL_END)]);
+    let guardian = parent_of(written_pid(&scratch).parse().unwrap());
+    let wrapper = parent_of(guardian);
+    assert_eq!(parent_of(wrapper), instance.0.id().cast_signed());
+    signal(wrapper, Signal::SIGHUP);
+    signal(guardian, Signal::SIGHUP);
+    hang_up(&instance, "reloaded");
+    sleep(Duration::from_millis(500));
+    scratch.write("end", "");
+    assert_eq!(instance.wait_for("ended")["code"], 0);
+    instance.stop();
+}
+
+#[test]
+fn job_of_a_reloading_instance_dies_of_its_own_hangup_and_that_of_a_loss() {
+    let limited = "job --at-most 2s --grace 1s --on-lost signal:HUP";
+    for (heading, command, status) in [("job", "kill -HUP $$", 129), (limited, "exec sleep 100", 76)] {
+        let (_scratch, instance) = start(&[(heading, EVERY_SECOND, command)]);
+        assert_eq!(instance.wait_for("ended")["code"], status);
+    }
+}
+
+#[test]
+fn second_hangup_reaches_the_jobs_of_an_instance_without_the_option() {
+    let scratch = super::with_job("", UNTIL_END);
+    let mut instance = Instance::start(&scratch, &scratch.url());
+    written_pid(&scratch);
+    hang_up(&instance, "stopping");
+    assert_eq!(hang_up(&instance, "ended")["code"], 129);
+    instance.expect_exit(0);
+}
+
 #[test]
 fn hangup_reloads_under_nohup_and_stops_an_instance_without_the_option() {
     let scratch = Scratch::new();

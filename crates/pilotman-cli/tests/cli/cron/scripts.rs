@@ -1,16 +1,18 @@
 //! Tests that scripts find what they are used to from a system's cron.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command};
+use std::thread::sleep;
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use pilotman_testkit::unique;
 use pilotman_testkit::wait::eventually;
 use serde_json::json;
 
-use super::{Instance, cron, with_job, written_pid};
+use super::{EVERY_SECOND, Instance, UNTIL_END, cron, with_crontab, with_job, written_pid};
 use crate::common::*;
 
 #[test]
@@ -43,10 +45,14 @@ struct Service {
 
 impl Service {
     fn start(scratch: &Scratch) -> Self {
+        Self::with_options(scratch, &["-q"])
+    }
+
+    fn with_options(scratch: &Scratch, options: &[&str]) -> Self {
         let (journal, output) = UnixStream::pair().unwrap();
         journal.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         let output = OwnedFd::from(output);
-        let process = cron(scratch, &["-q"]).stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap();
+        let process = cron(scratch, options).stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap();
         Self { process, journal: BufReader::new(journal) }
     }
 
@@ -55,10 +61,16 @@ impl Service {
         (&mut self.journal).lines().map(Result::unwrap).filter(|line| !line.starts_with("pilotman:"))
     }
 
+    fn relays(&self) -> Vec<i32> {
+        let found = Command::new("pgrep").args(["-P", &self.process.id().to_string(), "-f", "cron-relay"]).output();
+        out(&found.unwrap()).lines().map(|pid| pid.parse().unwrap()).collect()
+    }
+
     /// Fails unless there is exactly one.
     fn relay(&self) -> i32 {
-        let found = Command::new("pgrep").args(["-P", &self.process.id().to_string(), "-f", "cron-relay"]).output();
-        out(&found.unwrap()).trim().parse().unwrap()
+        let relays = self.relays();
+        assert_eq!(relays.len(), 1);
+        relays[0]
     }
 
     fn stop(&mut self) {
@@ -77,8 +89,9 @@ impl Drop for Service {
 }
 
 #[test]
-fn jobs_open_their_outputs_by_path_through_one_relay() {
-    let scratch = with_job("", "echo a >/dev/stdout; echo b >/dev/stderr; echo c");
+fn run_opens_its_outputs_by_path_through_one_relay() {
+    let print = "echo a >/dev/stdout; echo b >/dev/stderr; echo c";
+    let scratch = with_job("", &format!("until [ -e end ]; do {print}; sleep 0.2; done"));
     let mut service = Service::start(&scratch);
     assert_eq!(Vec::from_iter(service.lines().take(3)), ["a", "b", "c"]);
 
@@ -87,19 +100,21 @@ fn jobs_open_their_outputs_by_path_through_one_relay() {
     assert_eq!(service.lines().take(6).collect::<String>(), "abcabc");
     assert_eq!(service.relay(), relay);
 
+    scratch.write("end", "");
     service.stop();
     assert!(!super::is_running(&relay.to_string()), "the exit waits for the relay");
 }
 
 #[test]
 fn killed_relay_is_replaced() {
-    let scratch = with_job("", "cat word >/dev/stderr");
+    let scratch = with_job("", &format!("cat word >/dev/stderr; {UNTIL_END}"));
     scratch.write("word", "before\n");
     let mut service = Service::start(&scratch);
     assert_eq!(service.lines().next().unwrap(), "before");
 
     signal(service.relay(), Signal::SIGKILL);
     scratch.write("word", "after\n");
+    scratch.write("end", "");
     let mut log = (&mut service.journal).lines().take(30);
     assert!(log.any(|line| line.unwrap() == "after"));
     service.stop();
@@ -113,4 +128,95 @@ fn leftover_loses_no_output_to_a_stalled_log_or_the_exit() {
     eventually("further runs, while nobody reads", || scratch.read("runs").len() >= 3);
     service.stop();
     assert!(service.lines().eq((1..=200_000).map(|number| number.to_string())));
+}
+
+/// Returns a directory with a crontab whose jobs are due each second.
+fn with_jobs(commands: &[&str]) -> Scratch {
+    let mut crontab = "CRON_TZ=UTC\n".to_owned();
+    for (index, command) in commands.iter().enumerate() {
+        crontab += &format!("# pilotman: job-{index}\n{EVERY_SECOND} {command}\n");
+    }
+    with_crontab(&crontab)
+}
+
+#[test]
+fn job_that_makes_its_output_non_blocking_disturbs_no_other() {
+    let scratch = with_jobs(&[
+        "dd oflag=nonblock status=none && touch flagged",
+        "[ -e flagged ] && [ ! -e pid ] || exit 0; echo $$ >pid; seq 300000; echo status $?",
+    ]);
+    let mut service = Service::start(&scratch);
+    written_pid(&scratch);
+    // Let the pipe fill up.
+    sleep(Duration::from_millis(500));
+    let expected = (1..=300_000).map(|number| number.to_string()).chain(["status 0".to_owned()]);
+    assert!(service.lines().take(300_001).eq(expected));
+    service.stop();
+}
+
+/// Like Node.js at its exit, this `dd` drops what doesn't fit into its output.
+#[test]
+fn long_report_of_a_job_that_never_waits_arrives_whole() {
+    let scratch = with_job("", "[ -e pid ] || { dd if=report bs=1M oflag=nonblock status=none; echo $$ >pid; }");
+    let report = "a line of the report\n".repeat(20_000) + "the error, without a line feed";
+    scratch.write("report", &report);
+    let mut service = Service::start(&scratch);
+    written_pid(&scratch);
+    service.stop();
+    assert!(service.lines().eq(report.lines()));
+}
+
+#[test]
+fn events_and_other_jobs_land_between_the_lines_of_a_job() {
+    let long_line = "x".repeat(1_000);
+    let scratch = with_jobs(&[&format!("while echo {long_line}; do :; done"), "echo other"]);
+    let mut service = Service::with_options(&scratch, &[]);
+    let mut events = 0;
+    for line in (&mut service.journal).lines().map(Result::unwrap).take(60_000) {
+        if line.starts_with("pilotman:") {
+            events += 1;
+        } else {
+            assert!(line == long_line || line == "other", "{line}");
+        }
+        if events == 10 {
+            return;
+        }
+        // A slow reader keeps the pipe full, so the relay's reads end inside lines.
+        sleep(Duration::from_millis(1));
+    }
+    panic!("only {events} events have arrived");
+}
+
+#[test]
+fn partial_line_arrives_while_its_job_runs() {
+    let scratch = with_job("", &format!("cat line; {UNTIL_END}"));
+    let line = "longer than one write ".repeat(2_000);
+    scratch.write("line", &line);
+    let mut service = Service::start(&scratch);
+    let mut arrived = vec![0; line.len()];
+    service.journal.read_exact(&mut arrived).unwrap();
+    assert!(arrived == line.as_bytes());
+}
+
+#[test]
+fn relay_lacks_the_url_and_is_reaped_after_its_run() {
+    let scratch = with_job("", &format!("echo started; {UNTIL_END}"));
+    let mut service = Service::start(&scratch);
+    assert_eq!(service.lines().next().unwrap(), "started");
+    let relay = std::path::PathBuf::from(format!("/proc/{}", service.relay()));
+    let variables = std::fs::read(relay.join("environ")).unwrap();
+    assert!(!String::from_utf8_lossy(&variables).contains(&scratch.url()));
+
+    scratch.write("end", "");
+    eventually("the relay is reaped", || !relay.exists());
+    service.stop();
+}
+
+#[test]
+fn stalled_log_keeps_a_limited_number_of_relays_under_load() {
+    let scratch = with_jobs(&["seq 5000"; 64]);
+    let service = Service::start(&scratch);
+    eventually("the limit", || service.relays().len() >= 256);
+    sleep(Duration::from_secs(2));
+    assert_eq!(service.relays().len(), 256);
 }
