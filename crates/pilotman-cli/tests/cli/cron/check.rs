@@ -99,3 +99,20 @@ fn missing_credentials_are_warnings_and_hide_no_mistake() {
     }
     assert_eq!(server.accept().unwrap_err().kind(), ErrorKind::WouldBlock);
 }
+
+#[test]
+fn check_of_the_units_reload_prints_errors_but_no_command() {
+    let unit = concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/pilotman-cron.service");
+    let unit = std::fs::read_to_string(unit).unwrap();
+    let line = unit.lines().find_map(|line| line.strip_prefix("ExecReload=")).unwrap();
+    let line = line.replace("/etc/pilotman/", "").replace("/usr/bin/pilotman", "\"$ME\"");
+    for (options, status) in [("", 0), ("--unknown", 78)] {
+        let scratch = super::with_job(options, "echo hunter2");
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", &line]).current_dir(scratch.path(""));
+        shell.env("ME", env!("CARGO_BIN_EXE_pilotman")).env("PILOTMAN_BACKEND", scratch.url());
+        let output = shell.output().unwrap();
+        assert_eq!((code(&output), err(&output).contains("has errors")), (status, status != 0), "{output:?}");
+        assert!(!out(&output).contains("hunter2") && !err(&output).contains("hunter2"), "{output:?}");
+    }
+}
