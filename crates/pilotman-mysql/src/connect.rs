@@ -11,7 +11,7 @@ use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, Host, Tokens, connect_any};
 
-use crate::control::shared::SharedControl;
+use crate::control::shared::{self, SharedControl};
 use crate::failure::{self, catch_panic};
 use crate::login::{Transport, log_out};
 use crate::options::MySql;
@@ -117,6 +117,7 @@ impl Connector {
     }
 
     pub(crate) async fn open_session(self: Arc<Self>, server: Server) -> Result<(Server, Conn, Identity)> {
+        Box::pin(shared::reserve(&self, &server)).await?;
         let login = self.log_in(&server).await;
         self.control.note_login(&login);
         let mut conn = login?;

@@ -118,7 +118,7 @@ pub(crate) async fn until_wait_is_broken(connector: &Arc<Connector>, server: &Se
     let mut failed_checks = 0;
     while failed_checks < MAX_FAILED_CHECKS {
         Sleep::new(clock.clone(), pause).await;
-        if connector.control.standing_refusal(Purpose::Check, clock.now()).is_some() {
+        if !connector.control.has_connection() && shared::standing_refusal(connector, Purpose::Check).is_some() {
             continue;
         }
         let lookup = to_completion(recent_command(connector.clone(), server.clone(), identity.clone(), max_age)).await;

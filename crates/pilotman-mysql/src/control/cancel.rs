@@ -40,6 +40,7 @@ pub(crate) async fn run_until_stopped<T>(
     statement: impl Future<Output = T>,
     stop: &mut Stop,
 ) -> Result<Ended<T>> {
+    let _wait = connector.control.waits.clone();
     let mut statement = pin!(statement);
     let mut was_killed = false;
     loop {

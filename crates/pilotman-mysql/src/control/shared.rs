@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use pilotman_core::backend::within;
 use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::{Error, Result};
 use pilotman_session::ConnectionLimit;
@@ -16,6 +17,11 @@ use crate::connect::{Connector, Identity, Server};
 
 /// How long the connection waits for the next turn. Rarer turns log in about as often as the checks of a wait do.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an unwanted wait queues for the kept connection before it logs in. Many can end at once, as at a shutdown,
+/// and on a distant server one connection would take too long for them all.
+const QUEUE_TIMEOUT: Duration = Duration::from_millis(20);
+/// A full server's last connection goes to a session, unless this many sessions are left to wait on.
+const MIN_WAITS: usize = 2;
 /// The first pause after a refused password. It doubles without a limit, because the server may lock the account.
 const FIRST_PASSWORD_PAUSE: Duration = Duration::from_secs(30);
 /// The longest pause after a full server has refused a check, in heartbeats. By default, that is 20 s.
@@ -37,6 +43,8 @@ pub(crate) struct SharedControl {
     /// Whether the server was full during turns, and the connection hasn't been idle since.
     is_scarce: AtomicBool,
     refusal: Mutex<Option<Refusal>>,
+    /// Each wait on the server has a clone.
+    pub(super) waits: Arc<()>,
 }
 
 struct Kept {
@@ -46,10 +54,13 @@ struct Kept {
 }
 
 /// The latest control login, if the server refused its password or was full.
+#[derive(Clone)]
 struct Refusal {
     error: Error,
     time: Time,
     pause: Duration,
+    /// The password that was refused. Another one, as from an updated file, can be tried at once.
+    password: Option<String>,
 }
 
 /// A control connection in use. Call [`Self::finish`] after a success; dropping it closes the connection.
@@ -64,19 +75,6 @@ pub(super) struct Borrowed<'a> {
 }
 
 impl SharedControl {
-    /// Returns the latest refusal, if it is too early to log in for this purpose.
-    pub(super) fn standing_refusal(&self, purpose: Purpose, now: Time) -> Option<Error> {
-        let refusal = self.refusal();
-        let refusal = refusal.as_ref().filter(|refusal| now < refusal.time.after(refusal.pause))?;
-        // A login is worth trying if the only other way is to close a session.
-        let stands = match purpose {
-            Purpose::Check => true,
-            Purpose::EndTurn => !ConnectionLimit::is_cause_of(&refusal.error),
-            Purpose::EndUnwantedWait => false,
-        };
-        stands.then(|| refusal.error.clone())
-    }
-
     /// Records the result of a session's login.
     pub(crate) fn note_login<T>(&self, login: &Result<T>) {
         match login {
@@ -90,7 +88,7 @@ impl SharedControl {
         }
     }
 
-    fn has_connection(&self) -> bool {
+    pub(super) fn has_connection(&self) -> bool {
         !self.kept.try_lock().is_ok_and(|kept| kept.is_none())
     }
 
@@ -107,6 +105,26 @@ impl SharedControl {
     }
 }
 
+/// Returns the latest refusal, if it is too early to log in for this purpose.
+pub(super) fn standing_refusal(connector: &Connector, purpose: Purpose) -> Option<Error> {
+    let refusal = connector.control.refusal().clone()?;
+    if connector.environment.now() >= refusal.time.after(refusal.pause) {
+        return None;
+    }
+    // A login is worth trying if the only other way is to close a session.
+    let stands = if ConnectionLimit::is_cause_of(&refusal.error) {
+        purpose == Purpose::Check
+    } else {
+        purpose != Purpose::EndUnwantedWait && refusal.password == current_password(connector)
+    };
+    stands.then_some(refusal.error)
+}
+
+/// Returns `None` also if the password can't be read. The next login reports that.
+fn current_password(connector: &Connector) -> Option<String> {
+    connector.mysql.password.as_ref()?.read().ok()
+}
+
 /// Returns a connection to the server of the session `identity`: the kept one, or a new one.
 pub(super) async fn borrow<'a>(
     connector: &'a Arc<Connector>,
@@ -114,13 +132,19 @@ pub(super) async fn borrow<'a>(
     identity: &Identity,
     purpose: Purpose,
 ) -> Result<Borrowed<'a>> {
-    let mut slot = connector.control.kept.lock().await;
-    let keep_for = if connector.control.is_scarce.load(Ordering::Relaxed) {
-        // That spans the pause between two checks.
-        Some(connector.mysql.sessions.heartbeat.saturating_mul(2))
-    } else {
-        (purpose == Purpose::EndTurn).then_some(IDLE_TIMEOUT)
+    let has_choice = purpose == Purpose::EndUnwantedWait && !connector.control.is_scarce.load(Ordering::Relaxed);
+    let patience = if has_choice { QUEUE_TIMEOUT } else { Duration::MAX };
+    let mut slot = match within(&connector.environment.get()?.clock, patience, connector.control.kept.lock()).await {
+        Some(slot) => slot,
+        None => match log_in(connector, server, purpose).await {
+            Ok(connection) => {
+                return Ok(Borrowed { connection, has_found_session: false, connector, server, keep: None });
+            }
+            // The kept connection still works if the server is full, or the password has changed.
+            Err(_) => connector.control.kept.lock().await,
+        },
     };
+    let keep_for = keep_time(connector, purpose);
     let keep_until = || connector.environment.now().after(keep_for.unwrap_or_default());
 
     if let Some(Kept { mut connection, until, .. }) = slot.take().filter(|kept| kept.server == *server) {
@@ -131,16 +155,42 @@ pub(super) async fn borrow<'a>(
         }
     }
 
-    // Logins for a single use run side by side, so that many waits can end at once.
+    // Logins for a single use run side by side.
     let slot = keep_for.is_some().then_some(slot);
     let connection = log_in(connector, server, purpose).await?;
     let keep = slot.map(|slot| (slot, keep_until()));
     Ok(Borrowed { connection, has_found_session: false, connector, server, keep })
 }
 
+/// Returns for how long a use for this purpose keeps the connection, if at all.
+fn keep_time(connector: &Connector, purpose: Purpose) -> Option<Duration> {
+    if connector.control.is_scarce.load(Ordering::Relaxed) {
+        // That spans the pause between two checks.
+        Some(connector.mysql.sessions.heartbeat.saturating_mul(2))
+    } else {
+        (purpose == Purpose::EndTurn).then_some(IDLE_TIMEOUT)
+    }
+}
+
+/// Opens the kept connection ahead of a new session, if turns have lacked it on a full server. Otherwise a session
+/// would take each connection that a turn frees, and every turn would cost a session.
+pub(crate) async fn reserve(connector: &Arc<Connector>, server: &Server) -> Result<()> {
+    let control = &connector.control;
+    let waits = Arc::strong_count(&control.waits) - 1;
+    if !control.is_scarce.load(Ordering::Relaxed) || waits < MIN_WAITS {
+        return Ok(());
+    }
+    let Some(slot) = control.kept.try_lock().ok().filter(|slot| slot.is_none()) else { return Ok(()) };
+    let connection = ControlConnection::open(connector, server).await?;
+    *control.refusal() = None;
+    let until = connector.environment.now().after(keep_time(connector, Purpose::EndTurn).unwrap_or_default());
+    Borrowed { connection, has_found_session: false, connector, server, keep: Some((slot, until)) }.finish().await;
+    Ok(())
+}
+
 async fn log_in(connector: &Connector, server: &Server, purpose: Purpose) -> Result<ControlConnection> {
     let control = &connector.control;
-    if let Some(refusal) = control.standing_refusal(purpose, connector.environment.now()) {
+    if let Some(refusal) = standing_refusal(connector, purpose) {
         return Err(refusal);
     }
     let error = match ControlConnection::open(connector, server).await {
@@ -152,9 +202,8 @@ async fn log_in(connector: &Connector, server: &Server, purpose: Purpose) -> Res
     };
 
     let time = connector.environment.now();
-    let mut refusal = control.refusal();
     // Several waits can be refused together. Only a login after the pause makes the next one longer.
-    let pause = match &*refusal {
+    let pause = match &*control.refusal() {
         Some(last) if time >= last.time.after(last.pause) => last.pause.saturating_mul(2),
         Some(last) => last.pause,
         None => Duration::ZERO,
@@ -163,9 +212,11 @@ async fn log_in(connector: &Connector, server: &Server, purpose: Purpose) -> Res
         control.is_scarce.fetch_or(purpose == Purpose::EndTurn, Ordering::Relaxed);
         let heartbeat = connector.mysql.sessions.heartbeat;
         let pause = pause.clamp(heartbeat, heartbeat.saturating_mul(MAX_FULL_PAUSE_HEARTBEATS));
-        *refusal = Some(Refusal { error: error.clone(), time, pause });
+        *control.refusal() = Some(Refusal { error: error.clone(), time, pause, password: None });
     } else if is_final(connector, &error) {
-        *refusal = Some(Refusal { error: error.clone(), time, pause: pause.max(FIRST_PASSWORD_PAUSE) });
+        let password = current_password(connector);
+        let pause = pause.max(FIRST_PASSWORD_PAUSE);
+        *control.refusal() = Some(Refusal { error: error.clone(), time, pause, password });
     }
     Err(error)
 }

@@ -24,5 +24,6 @@ mod suite;
 mod switchover;
 mod tls;
 mod tokens;
+mod turns;
 mod versions;
 mod waits;

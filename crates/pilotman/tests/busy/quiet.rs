@@ -92,8 +92,8 @@ async fn each_replica_of_a_service_gets_its_turns_under_load_in_real_time(databa
 
     let (turns, activity) = database.observe(crate::turns::each_replica_gets_a_quarter(&database.url())).await;
     activity.assert_quiet(turns);
-    // The replicas have up to 50 sessions at once. The leader's, and on MariaDB the checks of waits, add to that.
-    assert!(activity.logins <= 80, "{} logins", activity.logins);
+    // The replicas have up to 50 sessions. On MariaDB, each of the 36 waits that they drop may log in too.
+    assert!(activity.logins <= 100, "{} logins", activity.logins);
 }
 
 /// Three replicas share twelve names. Without turns, that takes 25 logins.
