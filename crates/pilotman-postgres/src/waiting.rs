@@ -55,6 +55,10 @@ const PAUSED_SETTING: &str = "pilotman.paused";
 /// Begins [`PAUSED_SETTING`] if the wait was cancelled. The server's message follows.
 const CANCELLED_MARKER: &str = "cancelled:";
 
+/// The inner handler of a cancelled slice. The server signals a session twice for each cancel request: once alone, and
+/// once with its process group. The second signal should arrive here, and not in [`cancel_handler`] or after it.
+const AWAIT_SECOND_SIGNAL: &str = "when query_canceled then perform pg_catalog.pg_sleep(0.002);raise;";
+
 /// Ends the transaction that [`wait`] leaves open.
 pub(crate) const CLAIM: &str = "commit";
 
@@ -289,10 +293,11 @@ fn wait_block(check: &str, mode: Mode) -> String {
     let on_cancel = cancel_handler();
     format!(
         "do $pilotman$ declare has bool; begin {check}{before}\
-           begin \
+           begin begin \
              execute pg_catalog.current_setting('{FIRST_SLICE_SETTING}') into has;{after}\
              if has then return;end if;\
-           exception when lock_not_available then null;{on_cancel}end;\
+           exception when lock_not_available then null;{AWAIT_SECOND_SIGNAL}end;\
+           exception {on_cancel}end;\
            {};\
          end $pilotman$",
         long_wait_block(mode, false)
@@ -346,7 +351,7 @@ fn long_wait_block(mode: Mode, is_resumed: bool) -> String {
          begin \
            {start}\
            loop \
-             begin \
+             begin begin \
                {bar_readers}if late then execute texts[4] into has,others;exit when has;end if;\
                slices:=slices+1;\
                if slices>{MAX_SLICES} then \
@@ -363,7 +368,8 @@ fn long_wait_block(mode: Mode, is_resumed: bool) -> String {
                if ahead is null then execute texts[5];exit;end if;\
                perform pg_catalog.pg_advisory_xact_lock_shared(places|ahead);\
                late:=false;\
-             exception when lock_not_available then late:=true;{on_cancel}end;\
+             exception when lock_not_available then late:=true;{AWAIT_SECOND_SIGNAL}end;\
+             exception {on_cancel}end;\
              commit;\
            end loop;\
            begin \
