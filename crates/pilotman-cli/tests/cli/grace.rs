@@ -240,6 +240,16 @@ fn ctrl_c_ends_the_grace_period_of_leftovers() {
 }
 
 #[test]
+fn slow_cleanup_of_a_leftover_can_use_the_terminal() {
+    let scratch = Scratch::new();
+    let cleanup = "sleep 2; stty echo </dev/tty && echo cleaned >log; exit";
+    scratch.write_script("x.sh", &format!("#!/bin/sh\ntrap '{cleanup}' TERM\nsleep 100 &\nwait"));
+    let mut session = Session::start(&scratch);
+    session.send(&format!("$P run --at-most 90s --grace 87s x sh -c '{CHAIN}'\n"));
+    until("the cleanup's end", || scratch.read("log").contains("cleaned"));
+}
+
+#[test]
 fn killing_pilotman_ends_the_grace_period() {
     for_each(&SUBCOMMANDS, |subcommand| {
         let locks = Scratch::new();

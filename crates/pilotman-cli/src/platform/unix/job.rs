@@ -12,6 +12,7 @@ use pilotman::clock::Time;
 
 use super::child::{Change, Child};
 use super::host::{Host, Notice, RESUME_INTERVAL};
+use super::procfs;
 use super::terminal::{self, ACCESS_SIGNALS, Terminal};
 use super::wrapper::Scope;
 use super::{signals, tree};
@@ -21,7 +22,7 @@ use crate::platform::common::{Demand, Launch, StartError, now};
 /// How often to check whether a process other than the child is waiting for the terminal.
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long the leftovers of a terminated job keep the terminal. An editor needs it to restore the settings.
+/// How long the leftovers of a terminated job keep the terminal at a time.
 const TERMINAL_GRACE: Duration = Duration::from_secs(1);
 
 /// Whether the job's orphans become children of this process. If not, only the child's group can be found.
@@ -137,12 +138,8 @@ impl<'a> ProcessTree<'a> {
                 self.host.signal_wrapper(SIGCONT);
                 return Ok(now().after(RESUME_INTERVAL));
             }
-            None if self.state.is_terminated && self.state.ending.is_some() && self.terminal.is_lent() => {
-                let deadline = *self.state.terminal_deadline.get_or_insert(now().after(TERMINAL_GRACE));
-                if now() >= deadline {
-                    // Ctrl-C must reach the wrapper, so that the user can end the grace period.
-                    self.terminal.take_back(self.child.pid);
-                }
+            None if self.shares_terminal_with_leftovers() => {
+                self.pass_terminal()?;
                 return Ok(now().after(Self::KILL_INTERVAL));
             }
             // Nothing announces the end of the group's last member.
@@ -162,6 +159,29 @@ impl<'a> ProcessTree<'a> {
             self.handle_stop(signal as i32)?;
         }
         Ok(self.terminal_check)
+    }
+
+    /// Returns whether the leftovers of a terminated job have had the terminal. Without `/proc`, they just keep it,
+    /// because nothing would show that they need it again.
+    fn shares_terminal_with_leftovers(&self) -> bool {
+        let are_leftovers_in_grace = self.state.is_terminated && self.state.ending.is_some();
+        let have_had_terminal = || self.state.terminal_deadline.is_some() || self.terminal.is_lent();
+        are_leftovers_in_grace && have_had_terminal() && ADOPTS_ORPHANS && procfs::has_own_proc()
+    }
+
+    /// Takes the terminal from the leftovers, so that Ctrl-C can end their grace period. Lends it again if they use it.
+    fn pass_terminal(&mut self) -> Result<(), Failure> {
+        let group = self.child.pid;
+        let is_wanted = ACCESS_SIGNALS.into_iter().any(|signal| tree::has_stopped_member(group, signal));
+        if is_wanted && self.terminal.lend(group) {
+            self.state.terminal_deadline = Some(now().after(TERMINAL_GRACE));
+            return self.resume();
+        }
+        let deadline = *self.state.terminal_deadline.get_or_insert(now().after(TERMINAL_GRACE));
+        if now() >= deadline {
+            self.terminal.take_back(group);
+        }
+        Ok(())
     }
 
     /// Passes a notice on, and returns what it asks of the job.

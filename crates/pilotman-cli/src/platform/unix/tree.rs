@@ -79,15 +79,17 @@ pub(super) fn hidden_stop(child: Pid, signals: [Signal; 2]) -> Option<Signal> {
         let mask = status.lines().find_map(|line| u128::from_str_radix(line.strip_prefix(set)?.trim(), 16).ok());
         mask.is_some_and(|mask| mask & (1 << (signal as u32 - 1)) != 0)
     };
-    let has_stopped_member = |signal: Signal| {
-        let mut stopped = descendants(&[]).into_iter().filter(|process| process.stat.stopped_by == Some(signal as u64));
-        stopped.any(|process| getpgid(Some(process.pid)) == Ok(child))
-    };
     signals.into_iter().find(|&signal| {
         // A blocked signal stays pending until the group is continued.
         has("SigBlk:", signal) && has("ShdPnd:", signal)
-            || (has("SigIgn:", signal) || has("SigCgt:", signal)) && has_stopped_member(signal)
+            || (has("SigIgn:", signal) || has("SigCgt:", signal)) && has_stopped_member(child, signal)
     })
+}
+
+/// Returns whether `signal` has stopped a descendant in this group.
+pub(super) fn has_stopped_member(group: Pid, signal: Signal) -> bool {
+    let mut stopped = descendants(&[]).into_iter().filter(|process| process.stat.stopped_by == Some(signal as u64));
+    stopped.any(|process| getpgid(Some(process.pid)) == Ok(group))
 }
 
 /// A `SIGTERM` whose receivers have been found.
