@@ -100,9 +100,11 @@ pub(crate) fn choose(need: Need, pool: &Snapshot) -> Choice {
 
 fn for_attempt(pool: &Snapshot) -> Choice {
     let suitable = pool.indexed().filter(|(_, session)| session.placement.is_some() && !session.is_tried);
-    // A session that has won a lock just now will probably be free for the next wait soon, unless it gets more holds.
     let order = |session: &SessionSnapshot| {
-        (session.may_be_hung, session.placement, session.won_at, session.unfinished_commands)
+        // Waits need the sessions without holds. If polls spread over those, none of them would ever be idle.
+        let load = if session.has_holds { session.unfinished_commands } else { 0 };
+        // One that has won a lock just now will probably be free for the next wait soon, unless it gets more holds.
+        (session.may_be_hung, session.placement, !session.has_holds, session.won_at, load)
     };
     let best = suitable.min_by_key(|(_, session)| order(session));
     match best {

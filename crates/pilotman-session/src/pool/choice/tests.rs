@@ -34,6 +34,14 @@ fn attempt_takes_the_least_busy_session_with_holds() {
 }
 
 #[test]
+fn polls_gather_on_one_session_so_that_the_others_become_free_for_waits() {
+    let polling = |unfinished_commands| SessionSnapshot { has_holds: false, unfinished_commands, ..holding() };
+    let busy_winner = SessionSnapshot { unfinished_commands: 9, won_at: Some(Time::ZERO), ..holding() };
+    assert_eq!(choose(Need::Attempt, &pool(&[polling(1), busy_winner])), Choice::Share(1));
+    assert_eq!(choose(Need::Attempt, &pool(&[idle(), polling(9), polling(1)])), Choice::Share(1));
+}
+
+#[test]
 fn attempt_takes_a_hung_session_last_and_a_tried_one_never() {
     let hung = SessionSnapshot { may_be_hung: true, ..holding() };
     let tried = SessionSnapshot { is_tried: true, ..holding() };
