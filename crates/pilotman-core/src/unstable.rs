@@ -16,4 +16,4 @@ pub use crate::primitives::{
     is_job_record_needed,
 };
 #[cfg(feature = "schedule")]
-pub use crate::primitives::{NoRun, Scheduler, SchedulerStep};
+pub use crate::primitives::{NoRun, OverrunWarning, Scheduler, SchedulerStep};

@@ -28,7 +28,7 @@ pub(crate) async fn acquire(
     client: &Client<'_>,
     request: &LockRequest,
     wait: WaitPlan,
-    claim: Option<&mut JobClaim>,
+    mut claim: Option<&mut JobClaim>,
 ) -> Result<Hold, Stop> {
     // A job that holds the lock may itself be waiting for this process.
     let nested = OuterHolds::from_env().wait_limit(request, &client.locks, &client.backend)?;
@@ -50,7 +50,7 @@ pub(crate) async fn acquire(
     let report = |error: &Error| client.reporter.report(&Event::Unreachable(&error.clone().into()));
     let mut acquisition =
         Acquisition::new(&client.locks, wait.retries_end(), wait.limit.is_some(), request.only_waits_until_free);
-    let acquired = acquisition.run(async |limit| acquire.attempt(limit).await, claim, announce, report);
+    let acquired = acquisition.run(async |limit| acquire.attempt(limit).await, claim.as_deref_mut(), announce, report);
 
     client.report_warnings();
     let answer = interruptible(client.main_loop, client.main_loop.within(deadline, acquired)).await?;
@@ -60,7 +60,9 @@ pub(crate) async fn acquire(
         return Ok(hold);
     }
 
-    let holders = acquire.current_holders(holders, wait.end()).await.map(Box::new);
+    // The message of a skip names the run instead.
+    let is_skipped = claim.is_some_and(|claim| claim.is_skipped());
+    let holders = if is_skipped { None } else { acquire.current_holders(holders, wait.end()).await.map(Box::new) };
     if let Some(nested) = nested {
         client.reporter.warn(nested.warning);
     }

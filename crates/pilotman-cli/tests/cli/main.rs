@@ -51,6 +51,8 @@ mod job_list;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
 mod job_outages;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
+mod job_stalls;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod job_steps;
 #[cfg(unix)]
 mod jobs;

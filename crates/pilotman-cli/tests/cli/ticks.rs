@@ -109,6 +109,7 @@ fn tick_is_missed_if_the_lock_stays_held() {
     for options in ["--tick a -w 50ms", "--tick a -n -E 0", "--tick a --skip-if-held -w 50ms", "--once-per 200ms"] {
         let output = job(&scratch, &format!("{options} -q --status-fd=1"), "true").output().unwrap();
         assert!(code(&output) == 75 && err(&output).contains("missed the tick"), "{output:?}");
+        assert!(err(&output).contains("the holder may still start the tick"), "{output:?}");
         assert!(kinds(&events(&out(&output))).ends_with(&["missed", "exit"]), "{output:?}");
     }
 }

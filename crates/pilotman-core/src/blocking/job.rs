@@ -78,13 +78,21 @@ impl Job {
         mut work: impl FnMut(crate::ScheduledRun, CancelToken) -> R,
         mut report: impl FnMut(std::time::SystemTime, Result<JobOutcome<R::Value>>),
     ) -> Result<()> {
-        use crate::primitives::{Scheduler, SchedulerStep, catch_panic};
+        use crate::primitives::{OverrunWarning, Scheduler, SchedulerStep, catch_panic};
 
         struct CancelOnWake(CancelToken);
 
         impl Wake for CancelOnWake {
             fn wake(self: Arc<Self>) {
                 self.0.cancel();
+            }
+        }
+
+        struct WarnOnWake(OverrunWarning);
+
+        impl Wake for WarnOnWake {
+            fn wake(self: Arc<Self>) {
+                self.0.warn();
             }
         }
 
@@ -95,13 +103,17 @@ impl Job {
             match block_on(scheduler.next())? {
                 SchedulerStep::Shutdown => return Ok(()),
                 SchedulerStep::Run(guard, run, handle) => {
-                    let (result, end) = self.do_work(guard, run, |_, cancel| {
+                    let (result, end) = self.do_work(guard, run, |held, cancel| {
                         let waker = Waker::from(Arc::new(CancelOnWake(cancel.clone())));
                         let mut signal = pin!(shutdown.cancelled());
                         if signal.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
                             cancel.cancel();
                         }
-                        catch_panic(|| work(handle, cancel).into_result()).flatten()
+                        let overrun = scheduler.overrun_warning(&handle);
+                        let alarm = held.clock().arm(overrun.deadline, Arc::new(WarnOnWake(overrun)).into());
+                        let result = catch_panic(|| work(handle, cancel).into_result()).flatten();
+                        held.clock().disarm(alarm);
+                        result
                     });
                     report(scheduler.conclude_and_log(&result, end), result);
                 }

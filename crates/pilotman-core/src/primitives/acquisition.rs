@@ -55,7 +55,7 @@ impl Acquisition {
     pub async fn run<T>(
         &mut self,
         acquire: impl AsyncFn(Duration) -> Result<Option<T>>,
-        claim: Option<&mut JobClaim>,
+        mut claim: Option<&mut JobClaim>,
         on_refusal: impl Future<Output = ()>,
         on_outage: impl Fn(&Error),
     ) -> Result<Option<T>> {
@@ -63,7 +63,12 @@ impl Acquisition {
         let awaits_failover = self.waits && claim.is_none();
         let mut failing_since = None;
         loop {
-            let error = match acquire(Duration::ZERO).await {
+            let attempted = match &mut claim {
+                Some(claim) => claim.attempt(acquire(Duration::ZERO)).await,
+                None => acquire(Duration::ZERO).await,
+            };
+            let error = match attempted {
+                Ok(None) if claim.as_ref().is_some_and(|claim| claim.is_skipped()) => return Ok(None),
                 Ok(None) if self.waits => {
                     self.is_refused.set(true);
                     break;

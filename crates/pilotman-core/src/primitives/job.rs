@@ -49,7 +49,7 @@ pub use scheduler::ScheduledRun;
 #[cfg(feature = "schedule")]
 pub(crate) use scheduler::catch_panic;
 #[cfg(feature = "schedule")]
-pub use scheduler::{NoRun, Scheduler, SchedulerStep};
+pub use scheduler::{NoRun, OverrunWarning, Scheduler, SchedulerStep};
 pub use status::{JobState, JobStatus, LastRun};
 
 /// An error returned by a job.
@@ -240,6 +240,8 @@ impl Job {
     /// | has succeeded | `SkippedRecent` | the same |
     /// | has failed or crashed | `SkippedRecent`, or runs with [`retry_failed`](Self::retry_failed) | the same |
     /// | hasn't started | waits for the lock | waits for one lease plus 5 s, then fails with `TimedOut` |
+    ///
+    /// On database sessions, 30 s take the place of that lease, unless another tick looks in progress.
     #[must_use]
     pub fn tick(self, tick: impl Into<String>) -> Self {
         Self {
@@ -438,7 +440,8 @@ impl Job {
     /// # Cost
     ///
     /// One [`Lock::acquire`](crate::Lock::acquire) and one [`Guard::release`]. A tick or an interval adds a
-    /// fencing token, a read and two durable writes.
+    /// fencing token, a read and two durable writes. An interval with `skip_if_held` adds a read before the acquire,
+    /// which is all that a skip for a recent run costs.
     #[allow(clippy::manual_async_fn, reason = "callers can't prove an async fn Send if the work's error is boxed")]
     pub fn run<F, Fut>(
         &self,

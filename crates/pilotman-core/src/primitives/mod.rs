@@ -32,7 +32,7 @@ pub use job::{
     Refusal, RunEnd, StartOutcome, Ticks, WorkEnd, is_job_record_needed,
 };
 #[cfg(feature = "schedule")]
-pub use job::{NoRun, Scheduler, SchedulerStep};
+pub use job::{NoRun, OverrunWarning, Scheduler, SchedulerStep};
 pub use lease::LeaseId;
 pub use lock::{Lock, Mutex, Semaphore};
 pub use observer::{Leader, Observer};

@@ -37,6 +37,14 @@ impl Records {
         Self { queueing: Queueing::urgent(self.queueing.patience), ..self }
     }
 
+    /// Logs in, if that is necessary for a read.
+    pub(super) async fn connect(&self) -> Result<()> {
+        self.engine.check_open().map_err(|error| self.add_context(error))?;
+        let backend = self.engine.backend.clone();
+        let login = async move { if let Some(ready) = backend.ready_to_read() { ready.await } else { Ok(()) } };
+        self.engine.call_backend(login).await.map_err(|error| self.add_context(error).no_effect(true))
+    }
+
     pub(super) async fn read(&self) -> Result<Option<Record>> {
         let engine = self.engine.clone();
         let key = self.key.clone();

@@ -4,6 +4,7 @@
 mod due_times;
 mod ends;
 mod failover;
+mod first_read;
 mod flaky;
 #[cfg(feature = "schedule")]
 mod logs;

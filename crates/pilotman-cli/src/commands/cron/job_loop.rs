@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::{Either, FutureExt, select};
 use pilotman::clock::{Sleep, SystemClock, Time};
 use pilotman::unstable::{NoRun, RunEnd, Scheduler, SchedulerStep, WorkEnd};
-use pilotman::{Error, Guard, JobRun, LossReason, Release};
+use pilotman::{Error, Guard, JobRun, LossReason, Release, ScheduledRun};
 
 use super::daemon::Daemon;
 use super::link::{Assignment, HoldReport, ReportSender};
@@ -63,7 +63,7 @@ impl JobLoop<'_> {
                     }
                 }
                 // Boxed, so that an idle job needs little memory.
-                SchedulerStep::Run(guard, run, due) => Box::pin(self.work(guard, run, &due.tick())).await?,
+                SchedulerStep::Run(guard, run, due) => Box::pin(self.work(guard, run, &due)).await?,
                 SchedulerStep::Report(_, NoRun::Recent(run) | NoRun::Held(_, Some(run))) => {
                     self.report(&Event::Cron(CronEvent::Skipped(&run)));
                 }
@@ -95,7 +95,8 @@ impl JobLoop<'_> {
 
     /// Runs the command of a run whose start is on record, records its end, and releases the lock. A command that
     /// can't start, as at a limit on processes, doesn't use up the tick.
-    async fn work(&mut self, guard: Guard, run: JobRun, tick: &str) -> Result<(), Failure> {
+    async fn work(&mut self, guard: Guard, run: JobRun, due: &ScheduledRun) -> Result<(), Failure> {
+        let tick = &due.tick();
         let acquired = now();
         let mut hold = Hold::One(guard);
         self.await_full_lease(&hold).await;
@@ -112,7 +113,12 @@ impl JobLoop<'_> {
             }
         };
 
-        let status = self.accompany(runner, reports, &mut hold, acquired).await;
+        let status = {
+            let ended = pin!(self.accompany(runner, reports, &mut hold, acquired));
+            let overrun = pin!(self.scheduler.overrun_warning(due).watch(|| self.has_same_schedule()));
+            let Either::Left((status, _)) = select(ended, overrun).await;
+            status
+        };
         let duration = now().since(acquired);
         let (status, end) = self.record_end_and_release(run, hold, status, duration).await;
         self.report(&Event::Cron(CronEvent::Ended { tick, status, duration }));
@@ -122,6 +128,11 @@ impl JobLoop<'_> {
         self.follow_change()?;
         self.scheduler.conclude(end);
         Ok(())
+    }
+
+    /// Returns `false` if a reload during the run has removed or rescheduled the job.
+    fn has_same_schedule(&self) -> bool {
+        self.daemon.slots.borrow().get(self.name()).is_some_and(|job| job.line().schedule == self.job.line().schedule)
     }
 
     async fn await_full_lease(&self, hold: &Hold) {

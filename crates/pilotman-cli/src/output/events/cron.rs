@@ -36,7 +36,7 @@ pub(crate) enum CronEvent<'a> {
     },
     /// The due time already has this run.
     Skipped(&'a LastRun),
-    /// These due times have run nowhere.
+    /// These due times have run nowhere so far.
     Missed {
         ticks: &'a Ticks,
         error: &'a Error,

@@ -195,7 +195,8 @@ impl Reporter {
                 let tick = printable(tick);
                 let waited = format_duration(*waited);
                 Some(format!(
-                    "missed the tick {tick} of '{name}': after {waited}, it is still {}",
+                    "missed the tick {tick} of '{name}': after {waited}, it is still {}; the holder may still \
+                     start the tick",
                     held_by(*inspection)
                 ))
             }

@@ -22,6 +22,22 @@ fn all_due_times_that_a_long_run_outlasts_are_missed_in_one_event() {
 }
 
 #[test]
+fn hung_run_gets_one_plain_warning_before_its_end() {
+    let scratch = with_job("", UNTIL_END);
+    let mut instance = Instance::start(&scratch, &scratch.url());
+    eventually("the warning", || instance.log().contains("still going"));
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    let log = instance.log();
+    scratch.write("end", "");
+    eventually("the report at the end", || instance.log().contains("took too long"));
+    instance.stop();
+
+    let events = events(&log);
+    assert!(kinds(&events).ends_with(&["started", "warning"]), "{log}");
+    assert!(["tick", "last_tick", "count"].iter().all(|field| events.last().unwrap().get(field).is_none()), "{log}");
+}
+
+#[test]
 fn due_time_that_runs_elsewhere_is_logged_as_skipped_with_skip_if_held() {
     let scratch = with_rare_job("--skip-if-held", UNTIL_END);
     let mut winner = Instance::start(&scratch, &scratch.url());

@@ -109,8 +109,24 @@ fn due_times_of_an_old_schedule_count_only_until_the_reload() {
 
     let of_old_jobs = |kind| instance.events(kind).into_iter().filter(|event| event["name"] != "clock");
     assert_eq!(of_old_jobs("started").count(), 2, "{}", instance.log());
-    assert!(of_old_jobs("missed").any(|gap| says(&gap, "the schedule changed")), "{}", instance.log());
+    let reason = "the schedule changed before it could start; a machine with the old schedule may still start it";
+    assert!(of_old_jobs("missed").any(|gap| says(&gap, reason)), "{}", instance.log());
     assert!(of_old_jobs("missed").all(|gap| gap["last_tick"].as_str() <= Some(&reloaded)), "{}", instance.log());
+}
+
+#[test]
+fn hung_run_gets_no_warning_once_its_job_is_removed_or_rescheduled_in_real_time() {
+    let times = "*/2 * * * * * *";
+    let (scratch, mut instance) = start(&["removed", "moved", "edited"].map(|name| (name, times, UNTIL_END)));
+    eventually("all jobs run", || scratch.read("pid").lines().count() == 3);
+    write_jobs(&scratch, &[("moved", LEAP_DAY, UNTIL_END), ("edited", times, "true")]);
+    hang_up(&instance, "reloaded");
+    eventually("the warning", || instance.log().contains("still going"));
+    scratch.write("end", "");
+    instance.stop();
+
+    let warnings = instance.events("warning").into_iter().filter(|event| says(event, "still going"));
+    assert_eq!(Vec::from_iter(warnings.map(|mut event| event["name"].take())), ["edited"], "{}", instance.log());
 }
 
 #[test]

@@ -32,6 +32,8 @@ struct Bounds {
 enum Call {
     Run,
     Job,
+    /// A job that also has `--skip-if-held`, and so reads its record before the attempt.
+    JobReadingFirst,
     All,
 }
 
@@ -60,9 +62,12 @@ impl Servers {
     #[track_caller]
     fn assert_round_trips(&self, used: Bounds, new: Bounds) {
         let mut excess = Vec::new();
-        for (call, bounds) in
-            [(Call::Run, [used.run, new.run]), (Call::Job, [used.job, new.job]), (Call::All, [used.all, new.all])]
-        {
+        for (call, bounds) in [
+            (Call::Run, [used.run, new.run]),
+            (Call::Job, [used.job, new.job]),
+            (Call::JobReadingFirst, [used.job + 1, new.job + 1]),
+            (Call::All, [used.all, new.all]),
+        ] {
             self.run(call, "used", None);
             for (names, bound) in ["used", "new"].into_iter().zip(bounds) {
                 let mut count = usize::MAX;
@@ -102,6 +107,7 @@ impl Servers {
         let options = match call {
             Call::Run => &[name.as_str()][..],
             Call::Job => &["--at-least", "1ms", &name],
+            Call::JobReadingFirst => &["--at-least", "1ms", "--skip-if-held", &name],
             Call::All => &["--all", &all.join(",")],
         };
         let mut command = pilotman_command(&[&["run"], options, &["--", "echo", "ran"]].concat());

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Job, JobClaim, JobOutcome, JobRun, JobState, LastRun, MissCause, Refusal, StartOutcome};
+use super::{Job, JobClaim, JobOutcome, JobRun, LastRun, MissCause, Refusal, StartOutcome};
 use crate::backend::{Holder, RecordKind};
 use crate::clock::{Sleep, Time};
 use crate::engine::closed_during_wait;
@@ -75,7 +75,7 @@ impl Job {
         }
 
         loop {
-            match lock.attempt_in_turn().await {
+            match claim.attempt(lock.attempt_in_turn()).await {
                 // The scheduler goes on waiting with its next due time.
                 Err(error) if error.is_quarantine() && self.is_past_its_turn() => {
                     claim.give_up();
@@ -161,9 +161,7 @@ impl Job {
     async fn decide_after_refusal(&self, claim: &mut JobClaim) -> Result<Decision> {
         Ok(match claim.confirm_refusal(Time::ZERO).await? {
             Refusal::Missed(cause) => Decision::Miss(cause),
-            Refusal::Recent(last) if !matches!(last.state, JobState::Running | JobState::Unfinished) => {
-                Decision::SkipRecent(last)
-            }
+            Refusal::Recent(last) if !last.is_in_progress() => Decision::SkipRecent(last),
             Refusal::Recent(_) | Refusal::Held => {
                 let holders = mutex_holders(&self.mutex, RecordKind::Job).await;
                 Decision::SkipHeld(holders.ok().and_then(|all| all.into_iter().next()))

@@ -14,6 +14,7 @@ use crate::primitives::election::newer_record_error;
 use crate::primitives::records::Records;
 use crate::{Error, ErrorKind, Guard, LossReason, Result};
 
+mod first_read;
 mod memory;
 mod wait;
 
@@ -28,7 +29,7 @@ const WINNER_TIMEOUT: Duration = Duration::from_millis(500);
 ///
 /// The library and the command acquire the lock in their own ways, and leave each decision to this type. A grant goes
 /// to `start`, a refusal to `confirm_refusal`, and any error to `pause_after`. A caller that gives up calls `withdraw`.
-/// A wait that follows a refused attempt goes through `wait`. A job with a tick has these states:
+/// An attempt goes through `attempt`, and a wait after its refusal through `wait`. A job with a tick has these states:
 ///
 /// ```text
 ///            an error that may pass: pause_after
@@ -53,7 +54,12 @@ pub struct JobClaim {
     arrival: Time,
     /// Whether the caller limits the wait, in place of `skip_if_held`.
     has_own_limit: bool,
-    /// The run for which the last wait was given up.
+    /// Whether a scheduler has a gap to report, which must not wait for a slow winner.
+    pub(super) is_brief: bool,
+    needs_first_read: bool,
+    /// The record whose run the first read has found outside the interval.
+    old_record: Option<Record>,
+    /// The run for which the job is skipped without the lock.
     skipped_for: Option<LastRun>,
     retries: StartRetries,
     /// Why the last hold was lost.
@@ -120,10 +126,14 @@ impl JobClaim {
     pub fn new(job: Job) -> Self {
         let retries = StartRetries::new(&job);
         let arrival = job.mutex.engine().clock.now();
+        let needs_first_read = job.skip_if_held && job.at_least.is_some() && job.tick.is_none();
         Self {
             job,
             arrival,
             has_own_limit: false,
+            is_brief: false,
+            needs_first_read,
+            old_record: None,
             skipped_for: None,
             retries,
             loss: None,
@@ -160,23 +170,22 @@ impl JobClaim {
         }
     }
 
-    /// Returns whether the last wait was given up for a run on record.
-    pub(crate) fn is_skipped(&self) -> bool {
+    /// Returns whether the last attempt or wait was given up for a run on record.
+    pub fn is_skipped(&self) -> bool {
         self.skipped_for.is_some()
     }
 
     fn waits_for(&self, run: &LastRun) -> bool {
-        !self.job.skip_if_held && matches!(run.state, JobState::Running | JobState::Unfinished)
+        !self.job.skip_if_held && run.is_in_progress()
     }
 
     async fn read_without_lock(&mut self) -> Result<Reading> {
         let waited = self.waited();
         let (record, history) = read_history(&self.job.mutex).await?;
 
-        let last_state = history.last.as_ref().map(|last| last.state);
         let mut reading = Reading {
             version: record.as_ref().map(|record| record.version),
-            has_run_in_progress: matches!(last_state, Some(JobState::Running | JobState::Unfinished)),
+            has_run_in_progress: history.last.as_ref().is_some_and(LastRun::is_in_progress),
             ..Reading::default()
         };
         if record.as_ref().is_some_and(|record| self.own_start(record).is_some()) {
@@ -192,6 +201,11 @@ impl JobClaim {
 
     fn waited(&self) -> Duration {
         self.job.mutex.engine().clock.now().since(self.arrival)
+    }
+
+    fn is_within_interval(&self, run: &LastRun, waited: Duration) -> bool {
+        // Counting from the grant would repeat a job that takes longer than its interval, once for each waiter.
+        self.job.at_least.is_some_and(|interval| run.ago < interval.saturating_add(waited))
     }
 
     fn judge(&mut self, record: Option<&Record>, history: &History, waited: Duration) -> Result<Verdict> {
@@ -225,10 +239,8 @@ impl JobClaim {
             }
         }
 
-        let at_least = self.job.at_least;
-        // Counting from the grant would repeat a job that takes longer than its interval, once for each waiter.
-        let is_recent = |run: &&LastRun| at_least.is_some_and(|interval| run.ago < interval.saturating_add(waited));
-        let recent = history.last.as_ref().filter(is_recent);
+        let is_old = record.is_some_and(|record| self.is_known_as_old(record));
+        let recent = history.last.as_ref().filter(|last| !is_old && self.is_within_interval(last, waited));
         let Some(run) = of_tick.iter().chain(recent).find(|run| !self.job.may_repeat(run)) else {
             let repeated = if self.job.tick.is_some() { of_tick.as_ref() } else { recent };
             let attempts = repeated.map(|run| run.attempts.saturating_add(1)).or(carried_attempts);

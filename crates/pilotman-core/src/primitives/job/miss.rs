@@ -10,7 +10,7 @@ use crate::{Error, ErrorKind};
 /// Why a tick has not run.
 #[derive(Debug, Clone)]
 pub enum MissCause {
-    /// Others held the lock until the wait ended, and none of them ran the tick.
+    /// Others held the lock until the wait ended, and none of them had started the tick by then.
     LockHeld,
     /// The start would have come later than this after the due time.
     TooLate(Duration),
@@ -29,6 +29,15 @@ pub enum MissCause {
 }
 
 impl MissCause {
+    /// Returns who may start the tick after this machine has given it up.
+    fn late_starter(&self) -> Option<&'static str> {
+        match self {
+            Self::LockHeld => Some("the holder"),
+            Self::Rescheduled => Some("a machine with the old schedule"),
+            _ => None,
+        }
+    }
+
     /// Returns the words after "because".
     pub(super) fn explain(&self, ticks: &Ticks) -> String {
         match self {
@@ -76,7 +85,14 @@ impl Job {
     /// Returns the error that a caller gets for missed ticks.
     pub(super) fn missed(&self, ticks: &Ticks, cause: &MissCause) -> Error {
         let verb = if ticks.count == 1 { "was" } else { "were" };
-        let message = format!("{ticks} {verb} missed, because {}", cause.explain(ticks));
+        let reason = cause.explain(ticks);
+        let message = match cause.late_starter() {
+            Some(other) => {
+                let pronoun = if ticks.count == 1 { "it" } else { "one" };
+                format!("{ticks} {verb} missed here, because {reason}; {other} may still start {pronoun}")
+            }
+            None => format!("{ticks} {verb} missed, because {reason}"),
+        };
         let error = Error::new(ErrorKind::TimedOut, message).with_lock(self.mutex.name());
         match cause {
             MissCause::LockHeld => error.with_advice("check whether an earlier run hangs"),

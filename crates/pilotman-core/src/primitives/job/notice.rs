@@ -9,7 +9,7 @@ use crate::error::{spell_duration, with_causes};
 use crate::outage_log::OutageLog;
 
 /// Something that the library logs about a job. `pilotman cron` has a log of its own, and gets these values.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub enum JobNotice {
     /// The job can't start, and will try again.
     StartFails(Error),
@@ -29,6 +29,13 @@ pub enum JobNotice {
     Forgotten(Ticks),
     /// A scheduler has not served these ticks, and stops before it could read the record again.
     Unchecked(Ticks, MissCause),
+    /// A run has not ended in time for a later due time.
+    Overrun {
+        /// The due time of the run.
+        tick: String,
+        /// The one that can no longer start.
+        next_tick: String,
+    },
     /// A scheduler doesn't catch up on a due time from before its start.
     PassedOver {
         /// That due time.
@@ -88,6 +95,11 @@ impl fmt::Display for JobNotice {
                 f,
                 "{ticks} did not run here, because {}; the scheduler stops, and can't tell what ran elsewhere",
                 cause.explain(ticks)
+            ),
+            Self::Overrun { tick, next_tick } => write!(
+                f,
+                "the run of {tick} is still going, so the tick {next_tick} can no longer start; if the run hangs, end \
+                 it, and give the job a time limit"
             ),
             Self::PassedOver { tick, schedule, next_tick } => write!(
                 f,

@@ -12,7 +12,7 @@ use crate::{Error, ErrorKind, LossReason, Result, Vote};
 const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// Takes the place of the lease where holds don't expire, as on database sessions.
-const LIMIT_WITHOUT_LEASE: Duration = Duration::from_secs(30);
+pub(super) const LIMIT_WITHOUT_LEASE: Duration = Duration::from_secs(30);
 /// How much longer a job tries while the server answers, but its own request may hold the lock.
 const SETTLE_TIME: Duration = Duration::from_secs(30);
 /// The least number of operation timeouts that the end of a run gets. The first may be spent on a silent connection.

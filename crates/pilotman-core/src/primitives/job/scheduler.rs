@@ -24,11 +24,13 @@ use crate::{Error, ErrorKind, Guard, Result, Schedule};
 
 mod change;
 mod gaps;
+mod overrun;
 mod service;
 mod startup;
 mod wait;
 
 use gaps::Gaps;
+pub use overrun::OverrunWarning;
 pub use service::ScheduledRun;
 pub(crate) use service::catch_panic;
 use startup::CatchUp;
@@ -54,7 +56,7 @@ pub enum NoRun {
     Recent(LastRun),
     /// The job is skipped for this holder and its run.
     Held(Option<Box<Holder>>, Option<LastRun>),
-    /// These ticks, of which it is the first, have run nowhere.
+    /// These ticks, of which it is the first, have run nowhere so far.
     Missed(Ticks, Error),
     /// The scheduler will try again.
     Failed(Error),
@@ -231,6 +233,7 @@ impl Scheduler {
         let is_brief = !self.gaps.is_empty() && !job.skip_if_held;
         job.skip_if_held |= is_brief;
         let mut claim = JobClaim::new(job.clone());
+        claim.is_brief = is_brief;
         claim.memory = self.current.memory.clone();
         let decided = job.decide(&mut claim).await;
         self.learn_from(&claim, &decided);

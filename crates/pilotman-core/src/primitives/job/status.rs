@@ -68,6 +68,11 @@ impl LastRun {
         let tick = tick.map(str::to_owned);
         Self { owner, ago, succeeded, state, tick, duration: None, exit_status: None, attempts: 1 }
     }
+
+    /// Returns whether the run may still hold its lock.
+    pub(super) fn is_in_progress(&self) -> bool {
+        matches!(self.state, JobState::Running | JobState::Unfinished)
+    }
 }
 
 impl fmt::Display for LastRun {

@@ -175,6 +175,33 @@ async fn scheduler_that_others_may_have_skipped_for_outwaits_a_held_lock() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn miss_behind_a_long_run_says_that_the_holder_may_still_start_the_tick() {
+    let [slow, fast] = machines(|_, _| Some(Fault::Delayed(SECOND / 50)));
+    let job = |locks| job(locks).schedule("5 * * * * *".parse().unwrap()).skip_if_held();
+    let fleet = Fleet::default();
+    let (missed, _) = tokio::join!(fleet.serve(job(&slow), 100, 1), fleet.serve(job(&fast), 100, 80));
+    assert_eq!(fleet.runs(), [5, 65]);
+    let expected = "the tick 01:05Z was missed here, because others kept the lock; the holder may still start it";
+    assert!(matches!(&missed[..], [message] if message.starts_with(expected)), "{missed:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn plain_holder_delays_the_report_of_an_outage_by_only_five_seconds() {
+    let began = tokio::time::Instant::now();
+    let [flaky, healthy] = with_outage(30..130, Fault::Rejected);
+    let _guard = healthy.mutex("a").acquire().await.unwrap();
+    let mut reported_at = Vec::new();
+    let report = |due, outcome: Result<JobOutcome<()>>| {
+        if seconds(due) == 60 && outcome.is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
+            reported_at.push(began.elapsed().as_secs());
+        }
+    };
+    let job = job(&flaky).schedule("1,2 * * * *".parse().unwrap());
+    job.run_on_schedule(sleep(200 * SECOND), async |_| (), report).await.unwrap();
+    assert_eq!(reported_at, [135]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn failed_tick_is_not_missed_when_its_retry_would_be_late() {
     let [locks, _] = machines(|_, _| None);
     let job = job(&locks).retry_failed().start_within(SECOND / 2);

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use pilotman_core::{Job, Locks};
+use pilotman_core::blocking::{self, CancelToken};
+use pilotman_core::testing::TestLocks;
+use pilotman_core::{Job, Locks, Primitive};
 use tokio::time::{sleep, timeout};
 
 use super::flaky::{Fault, machines};
@@ -93,4 +95,41 @@ async fn failure_is_logged_with_its_causes() {
     let work = async |_| Err::<(), _>(NoReport(std::io::Error::other("disk full")));
     let service = job.run_on_schedule(sleep(MINUTE * 2), work, |_, _| ());
     assert_eq!(logged("no report: disk full", service).await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_run_is_logged_once_when_the_next_due_time_can_no_longer_start() {
+    let warning =
+        "the run of 1970-01-01T00:01:00Z is still going, so the tick 1970-01-01T01:01:00Z can no longer start";
+    for (start_within, minutes, warnings) in [(999, 120, 0), (999, 122, 1), (999, 600, 1), (10, 70, 0), (10, 72, 1)] {
+        let [locks, _] = machines(|_, _| None);
+        let job = job(&locks, "a").start_within(MINUTE * start_within);
+        let hang = async |_| std::future::pending::<()>().await;
+        let service = job.run_on_schedule(std::future::pending(), hang, |_, outcome| panic!("{outcome:?}"));
+        let lines = logged("still going", timeout(MINUTE * minutes, service)).await;
+        assert_eq!(lines.len(), warnings, "after {minutes} minutes");
+        assert!(lines.iter().all(|line| line.starts_with(warning)), "{lines:?}");
+    }
+}
+
+#[test]
+fn hung_blocking_run_is_logged_unless_it_has_lost_its_lock() {
+    for (minutes, is_lost, warnings) in [(119, false, 0), (121, false, 1), (121, true, 0)] {
+        let (test, shutdown, events) = (TestLocks::new(), CancelToken::new(), Events::new());
+        let locks = blocking::Locks::from(test.locks());
+        let job = locks.mutex("a").with_cancel(&shutdown).job().schedule("@hourly".parse().unwrap());
+        assert!(!job.run(|_, _| ()).unwrap().is_skipped());
+        test.advance(MINUTE * 60);
+
+        let work = |_, _| {
+            if is_lost {
+                locks.force_release("a", Primitive::Mutex).unwrap();
+            }
+            test.advance(MINUTE * minutes);
+            shutdown.cancel();
+        };
+        tracing::subscriber::with_default(events.clone(), || job.run_on_schedule(work, |_, _| ())).unwrap();
+        let lines = events.messages();
+        assert_eq!(lines.iter().filter(|line| line.contains("still going")).count(), warnings, "{lines:?}");
+    }
 }

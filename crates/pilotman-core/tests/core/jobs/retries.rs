@@ -21,6 +21,15 @@ fn break_one(request: usize, fault: Fault) -> [Locks; 2] {
     machines(move |number, _| (number == request).then_some(fault))
 }
 
+/// Like [`machines`], but doesn't count the read that [`job`] makes before its attempt.
+fn after_first_read(plan: impl Fn(usize, Duration) -> Option<Fault> + Send + Sync + 'static) -> [Locks; 2] {
+    machines(move |number, time| plan(number.checked_sub(1)?, time))
+}
+
+fn break_one_of_job(request: usize, fault: Fault) -> [Locks; 2] {
+    after_first_read(move |number, _| (number == request).then_some(fault))
+}
+
 fn job(locks: &Locks) -> Job {
     locks.mutex("a").job().skip_if_held().at_least(INTERVAL)
 }
@@ -37,7 +46,7 @@ async fn job_succeeds_whichever_request_fails() {
     for request in [ATTEMPT, READ, START, END] {
         for fault in FAULTS {
             let case = format!("{fault:?} in request {request}");
-            let [flaky, healthy] = break_one(request, fault);
+            let [flaky, healthy] = break_one_of_job(request, fault);
             assert_runs(job(&flaky), &healthy, &case).await;
             let [flaky, healthy] = break_one(request, fault);
             assert_runs(flaky.mutex("a").job().at_least(INTERVAL), &healthy, &case).await;
@@ -54,7 +63,7 @@ async fn job_without_a_record_repeats_its_attempt() {
 #[tokio::test(start_paused = true)]
 async fn request_is_repeated_once_even_if_its_timeout_exceeds_five_seconds() {
     for request in [ATTEMPT, READ, START, END] {
-        let [flaky, healthy] = break_one(request, Fault::ReplyLost);
+        let [flaky, healthy] = break_one_of_job(request, Fault::ReplyLost);
         let flaky = flaky.with_options(LockOptions::default().operation_timeout(8 * SECOND));
         assert_runs(job(&flaky), &healthy, &format!("request {request}")).await;
     }
@@ -64,7 +73,7 @@ async fn request_is_repeated_once_even_if_its_timeout_exceeds_five_seconds() {
 async fn job_without_a_lease_tries_for_thirty_seconds_from_its_first_error() {
     for request in [ATTEMPT, READ, START] {
         let outage =
-            |length| machines(move |number, time| (number >= request && time < length).then_some(Fault::Reset));
+            |length| after_first_read(move |number, time| (number >= request && time < length).then_some(Fault::Reset));
         let [flaky, healthy] = outage(Duration::from_millis(29_900));
         assert_runs(job(&flaky), &healthy, &format!("request {request}")).await;
         let [flaky, healthy] = outage(Duration::from_millis(31_300));
@@ -83,14 +92,14 @@ async fn job_fails_at_once_if_the_server_is_down_from_the_start() {
 #[tokio::test(start_paused = true)]
 async fn job_acquires_again_after_a_loss_and_ignores_its_own_start() {
     for (request, taken) in [(READ, Duration::ZERO), (START, Duration::ZERO), (START, SECOND)] {
-        let [flaky, healthy] = break_one(request, Fault::SessionEnded(taken));
+        let [flaky, healthy] = break_one_of_job(request, Fault::SessionEnded(taken));
         assert_runs(job(&flaky), &healthy, &format!("request {request}")).await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn job_runs_if_its_own_request_keeps_the_lock_for_more_than_a_lease() {
-    let [flaky, healthy] = break_one(ATTEMPT, Fault::SessionEnded(10 * SECOND));
+    let [flaky, healthy] = break_one_of_job(ATTEMPT, Fault::SessionEnded(10 * SECOND));
     let job = flaky.mutex("a").lease(3 * SECOND).job().skip_if_held().at_least(INTERVAL);
     assert_runs(job, &healthy, "the late request").await;
 }
@@ -100,7 +109,7 @@ async fn job_runs_once_if_a_rival_arrives_after_the_loss() {
     for (request, retries_failed, expected) in
         [(READ, false, [false, true]), (START, false, [true, false]), (START, true, [false, true])]
     {
-        let [flaky, healthy] = break_one(request, Fault::SessionEnded(SECOND));
+        let [flaky, healthy] = break_one_of_job(request, Fault::SessionEnded(SECOND));
         let runs = async |job: Job, delay| {
             sleep(delay).await;
             let job = if retries_failed { job.retry_failed() } else { job };
@@ -134,8 +143,8 @@ async fn start_that_a_later_tick_takes_for_a_crash_still_runs_once() {
 
 #[tokio::test(start_paused = true)]
 async fn interval_that_was_skipped_for_an_unused_start_ends_with_an_error() {
-    for configure in [Job::skip_if_held, std::convert::identity] {
-        let [flaky, healthy] = break_one(START, Fault::SessionEnded(12 * SECOND));
+    for (configure, first_reads) in [Job::skip_if_held, std::convert::identity].into_iter().zip([1, 0]) {
+        let [flaky, healthy] = break_one(first_reads + START, Fault::SessionEnded(12 * SECOND));
         let job = |locks: &Locks| configure(locks.mutex("a").job().at_least(6 * SECOND));
         let rival = async {
             for (pause, skips) in [(1, true), (9, false)] {
@@ -151,7 +160,7 @@ async fn interval_that_was_skipped_for_an_unused_start_ends_with_an_error() {
 
 #[tokio::test(start_paused = true)]
 async fn job_that_cannot_get_its_lock_back_fails_and_withdraws_its_start() {
-    let [flaky, healthy] = break_one(START, Fault::SessionEnded(60 * SECOND));
+    let [flaky, healthy] = break_one_of_job(START, Fault::SessionEnded(60 * SECOND));
     assert_eq!(job(&flaky).run(async |_| ()).await.unwrap_err().kind(), ErrorKind::Lost);
     assert_runs(job(&healthy), &healthy, "the next run").await;
 }
@@ -188,7 +197,8 @@ async fn end_gets_a_lease_and_at_least_two_operation_timeouts() {
 #[tokio::test(start_paused = true)]
 async fn success_is_recorded_after_an_outage_that_the_lock_survives() {
     for fault in [Fault::RequestLost, Fault::Rejected, Fault::ReadOnly] {
-        let [flaky, healthy] = machines(move |number, time| (number >= END && time < 30 * SECOND).then_some(fault));
+        let [flaky, healthy] =
+            after_first_read(move |number, time| (number >= END && time < 30 * SECOND).then_some(fault));
         assert_runs(job(&flaky), &healthy, &format!("{fault:?}")).await;
         let last = job(&healthy).last_run().await.unwrap().unwrap();
         assert_eq!(last.duration, Some(Duration::ZERO), "the outage is no part of the run");
@@ -197,7 +207,7 @@ async fn success_is_recorded_after_an_outage_that_the_lock_survives() {
 
 #[tokio::test(start_paused = true)]
 async fn stored_start_outlasts_a_read_only_server() {
-    let [flaky, healthy] = machines(|number, time| match number {
+    let [flaky, healthy] = after_first_read(|number, time| match number {
         START => Some(Fault::Reset),
         _ => (number > START && time < 10 * SECOND).then_some(Fault::ReadOnly),
     });
@@ -206,7 +216,7 @@ async fn stored_start_outlasts_a_read_only_server() {
 
 #[tokio::test(start_paused = true)]
 async fn close_leaves_the_end_only_two_operation_timeouts() {
-    let [flaky, _] = machines(|number, _| (number >= END).then_some(Fault::RequestLost));
+    let [flaky, _] = after_first_read(|number, _| (number >= END).then_some(Fault::RequestLost));
     let began = Instant::now();
     assert!(!job(&flaky).run(async |_| flaky.close().await).await.unwrap().is_skipped());
     assert_eq!(began.elapsed().as_secs(), 4);

@@ -6,6 +6,7 @@ use pilotman_core::testing::TestLocks;
 use pilotman_core::{ErrorKind, Job, JobOutcome, JobStart, JobState, Locks, blocking};
 use tokio::time::{Instant, sleep};
 
+use super::flaky::machines;
 use crate::budget::PausedClock;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -63,6 +64,24 @@ async fn skip_if_held_waits_for_a_recorded_start_for_a_lease_and_five_seconds() 
     drop(guard);
     let (_, has_run) = tokio::join!(mutex.run(async |_| sleep(SECOND).await), runs(&job, SECOND));
     assert!(has_run);
+}
+
+#[tokio::test(start_paused = true)]
+async fn skip_if_held_without_a_lease_outwaits_the_retries_of_a_winner_but_not_a_run() {
+    let [on_server, _] = machines(|_, _| None);
+    for (locks, behind_winner) in [(on_server, 35), (locks(), 5)] {
+        let mutex = locks.mutex("a");
+        let seconds_to_miss = async || {
+            let began = Instant::now();
+            let error = mutex.job().tick("t").skip_if_held().run(async |_| ()).await.unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::TimedOut);
+            began.elapsed().as_secs()
+        };
+        let guard = mutex.fenced().unwrap().acquire().await.unwrap();
+        assert_eq!(seconds_to_miss().await, behind_winner);
+        mutex.job().tick("earlier").start(&guard).await.unwrap();
+        assert_eq!(seconds_to_miss().await, 5);
+    }
 }
 
 #[tokio::test(start_paused = true)]

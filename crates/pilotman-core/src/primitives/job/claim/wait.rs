@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::{JobClaim, Reading};
 use crate::backend::SHORT_OUTAGE;
 use crate::clock::{Clock, Sleep, Time};
+use crate::primitives::job::retries::LIMIT_WITHOUT_LEASE;
 use crate::select::{Either, either, within};
 use crate::{Error, JobState, Result};
 
@@ -49,7 +50,7 @@ impl JobClaim {
         }
 
         let clock = self.clock();
-        let limit = self.wait_limit();
+        let limit = self.wait_limit(&first);
         self.is_late = self.job.is_past_its_turn();
         let end = end.min(clock.now().after(limit));
 
@@ -70,7 +71,7 @@ impl JobClaim {
         within(&clock, limit, wait).await.unwrap_or(Ok(None))
     }
 
-    fn wait_limit(&self) -> Duration {
+    fn wait_limit(&self, first: &Reading) -> Duration {
         if self.has_own_limit {
             return Duration::MAX;
         }
@@ -81,8 +82,15 @@ impl JobClaim {
         if !self.job.skip_if_held || is_relied_on {
             return until_next_due;
         }
-        // A winner that has died before its start keeps the lock for one lease.
-        until_next_due.min(self.job.lease().unwrap_or_default().saturating_add(SHORT_OUTAGE))
+        let has_server = self.job.mutex.engine().adapter.has_outages;
+        let time_of_winner = match self.job.lease() {
+            // A winner that has died before its start keeps the lock for this long.
+            Some(lease) => lease,
+            // One whose network hangs keeps trying to start. A run in progress is no such winner.
+            None if has_server && !first.has_run_in_progress && !self.is_brief => LIMIT_WITHOUT_LEASE,
+            None => Duration::ZERO,
+        };
+        until_next_due.min(time_of_winner.saturating_add(SHORT_OUTAGE))
     }
 
     /// Gives the holder a moment to record its start. Replicas that are due together are refused before it has.

@@ -12,7 +12,7 @@ use std::time::SystemTime;
 use super::{Scheduler, SchedulerStep};
 use crate::primitives::job::JobError;
 use crate::primitives::shutdown::Shutdown;
-use crate::select::either;
+use crate::select::{Either, either};
 use crate::{Fence, Held, Job, JobOutcome, JobReturn, Result, Schedule};
 
 /// What the work of [`Job::run_on_schedule`] knows about its run. Dereferences to [`Held`].
@@ -86,7 +86,7 @@ impl Job {
     /// `report` gets the due time and the result of each attempt, as [`run`](Self::run) would return it. A failed run,
     /// a missed tick and an outage are also logged, and don't end the scheduler. A panic in the work counts as a failed
     /// run. Due times that were missed in a row get one `TimedOut`, with the first of them. Its message has their
-    /// number.
+    /// number. A run that is still going when the next due time can no longer start gets one warning in the log.
     ///
     /// If due times have passed while all replicas were down or the backend was away, the scheduler catches up on the
     /// latest one. [`start_within`](Self::start_within) limits how late that may be. A job that has never run waits for
@@ -131,13 +131,16 @@ impl Job {
                 match Box::pin(scheduler.next()).await? {
                     SchedulerStep::Shutdown => return Ok(()),
                     SchedulerStep::Run(guard, run, handle) => {
+                        let overrun = scheduler.overrun_warning(&handle);
                         let work = async |_| {
                             let mut running = pin!(async { work(handle).await.into_result() });
                             let poll = poll_fn(|cx| {
                                 catch_panic(|| running.as_mut().poll(cx))
                                     .unwrap_or_else(|error| Poll::Ready(Err(error)))
                             });
-                            poll.await
+                            let Either::First(result) =
+                                either(pin!(poll), Box::pin(overrun.watch(|| true)).as_mut()).await;
+                            result
                         };
                         let (result, end) = self.do_work(guard, run, work).await;
                         report(scheduler.conclude_and_log(&result, end), result);
