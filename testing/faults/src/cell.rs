@@ -40,6 +40,7 @@ fn guarantees(backend: &Backend, fault: Fault) -> Guarantees {
     let pause = if fault == Fault::ReadOnly { 4 * SECOND } else { SECOND };
     Guarantees {
         lease,
+        heartbeat: if let Holds::Heartbeat(heartbeat) = backend.holds { heartbeat } else { Duration::ZERO },
         loss_notice: loss_notice + reaction,
         linger,
         cleanup,

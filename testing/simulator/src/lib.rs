@@ -18,7 +18,6 @@
 //! | `crowd` | many processes on one lock of a store |
 //! | `standbys` | processes that wait for many names on a database, and want busy locks |
 //! | `defects` | deliberate defects, which test the checkers |
-//! | `known` | the seeds that are known to fail |
 //!
 //! The engine takes its clock, randomness and runtime as arguments, and a backend needs no socket. So the simulator
 //! doesn't use turmoil, which simulates Tokio's timers and sockets, and advances all hosts in fixed ticks of one clock.
@@ -28,7 +27,6 @@
 mod crowd;
 mod defects;
 pub mod history;
-mod known;
 mod network;
 mod plan;
 mod process;
@@ -47,7 +45,6 @@ use std::sync::Once;
 
 pub use defects::Defect;
 use history::{History, Violation};
-pub use known::{KNOWN_FAILURES, KnownFailure};
 use simulation::Simulation;
 use world::World;
 
@@ -80,6 +77,12 @@ pub fn is_burst(seed: u64) -> bool {
 /// Returns whether the processes of this seed stand by for many names on a database, and want busy locks too.
 pub fn has_standbys(seed: u64) -> bool {
     !is_store(seed) && seed % 50 == 19
+}
+
+/// Returns whether this seed runs a job whose interval ends as its next run is due. Stores date their records too
+/// coarsely for that.
+pub fn has_tight_interval(seed: u64) -> bool {
+    !is_store(seed) && seed % 100 == 42
 }
 
 thread_local! {
@@ -143,11 +146,6 @@ fn watch_panics() {
 }
 
 impl Report {
-    /// Returns the entry of [`KNOWN_FAILURES`] that covers this run.
-    pub fn known_failure(&self) -> Option<&'static KnownFailure> {
-        KNOWN_FAILURES.iter().find(|known| known.covers(self))
-    }
-
     /// Returns whether the run kept all guarantees.
     pub fn is_clean(&self) -> bool {
         self.violations.is_empty() && self.breakdown.is_none()
@@ -161,7 +159,6 @@ impl fmt::Display for Report {
         // Later violations are usually consequences of the first ones.
         self.violations.iter().take(3).try_for_each(|violation| writeln!(f, "  {violation}"))?;
         self.breakdown.iter().try_for_each(|breakdown| writeln!(f, "  {breakdown}"))?;
-        self.known_failure().iter().try_for_each(|known| writeln!(f, "  known failure: {}", known.cause))?;
         write!(f, "  repeat it with: cargo xtask simulate --seed {seed}")?;
         defect.iter().try_for_each(|defect| write!(f, " --defect {defect:?}"))
     }

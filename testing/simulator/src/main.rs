@@ -6,7 +6,9 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
 
-use pilotman_simulator::{DEFAULT_SEEDS, Defect, Run, has_long_outages, has_standbys, is_burst, is_crowd, is_store};
+use pilotman_simulator::{
+    DEFAULT_SEEDS, Defect, Run, has_long_outages, has_standbys, has_tight_interval, is_burst, is_crowd, is_store,
+};
 
 const USAGE: &str = "\
 Usage: cargo xtask simulate [OPTIONS]
@@ -15,7 +17,7 @@ Usage: cargo xtask simulate [OPTIONS]
   --seeds COUNT   run this many seeds (default: those of the tests)
   --minutes M     run seeds for this long, from one that the time of day chooses
   --from N        begin with this seed
-  --only KIND     run only the seeds with `stores` but no crowd, or with `crowds`, long `outages`, `bursts` or `standbys`
+  --only KIND     run only one kind of seed: stores, crowds, outages, bursts, standbys or intervals
   --defect NAME   inject a deliberate defect";
 
 #[derive(Default)]
@@ -43,11 +45,8 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--only" if value == "outages" => options.only = Some(has_long_outages),
             "--only" if value == "bursts" => options.only = Some(is_burst),
             "--only" if value == "standbys" => options.only = Some(has_standbys),
-            "--only" => {
-                return Err(format!(
-                    "--only needs `stores`, `crowds`, `outages`, `bursts` or `standbys`, not {value:?}"
-                ));
-            }
+            "--only" if value == "intervals" => options.only = Some(has_tight_interval),
+            "--only" => return Err(format!("unknown kind {value:?}")),
             "--defect" => {
                 let known: Vec<_> = Defect::ALL.iter().map(|(defect, _)| *defect).chain([Defect::None]).collect();
                 let defect = known.iter().find(|defect| format!("{defect:?}") == value);
@@ -59,7 +58,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
     Ok(options)
 }
 
-/// Returns whether all seeds passed. A search only counts the known failures.
+/// Returns whether all seeds passed.
 fn run(options: &Options, output: &mut impl Write) -> io::Result<bool> {
     if let Some(seed) = options.seed {
         let report = Run { seed, defect: options.defect, is_traced: true }.simulate();
@@ -69,25 +68,19 @@ fn run(options: &Options, output: &mut impl Write) -> io::Result<bool> {
     let time_of_day = || SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
     let first = options.from.or_else(|| options.time.map(|_| time_of_day())).unwrap_or(0);
     let count = options.seeds.unwrap_or(if options.time.is_some() { u64::MAX } else { DEFAULT_SEEDS });
-    let (started, mut ran, mut failed, mut known) = (Instant::now(), 0, 0, 0);
+    let (started, mut ran, mut failed) = (Instant::now(), 0, 0);
     for seed in (first..=u64::MAX).filter(|seed| options.only.is_none_or(|is_chosen| is_chosen(*seed))) {
         if ran == count || options.time.is_some_and(|time| started.elapsed() >= time) {
             break;
         }
         let report = Run { defect: options.defect, ..Run::new(seed) }.simulate();
         ran += 1;
-        if report.known_failure().is_some() {
-            known += 1;
-        } else if !report.is_clean() {
+        if !report.is_clean() {
             failed += 1;
             writeln!(output, "{report}")?;
         }
     }
-    writeln!(
-        output,
-        "ran {ran} seeds from {first} in {:.1?}: {failed} failed, apart from {known} known failures",
-        started.elapsed()
-    )?;
+    writeln!(output, "ran {ran} seeds from {first} in {:.1?}: {failed} failed", started.elapsed())?;
     Ok(failed == 0)
 }
 

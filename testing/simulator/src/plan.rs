@@ -22,6 +22,8 @@ pub(crate) const BURST_SIZE: usize = 80;
 const MAX_FAULT_LENGTH: Duration = ms(4000);
 /// The time between two ticks of a job. Even a start that faults delay leaves time for its interval to end.
 const TICK_PERIOD: Duration = ms(24_000);
+/// The usual interval of a job. It covers the spread of the start times, even after a pause.
+const AT_LEAST: Duration = ms(6000);
 /// The processes begin a tick within this time.
 pub(crate) const TICK_SPREAD: Duration = ms(300);
 
@@ -100,6 +102,8 @@ pub(crate) struct Plan {
     /// The ticks of each job before the last round.
     pub(crate) ticks: u32,
     pub(crate) tick_period: Duration,
+    /// The interval of a job that doesn't name its ticks.
+    pub(crate) at_least: Duration,
     /// Pauses, crashes and outages begin before this time.
     pub(crate) faults_end: Duration,
     pub(crate) disruptions: Vec<(Duration, Disruption)>,
@@ -112,6 +116,7 @@ impl Plan {
             _ if crate::is_burst(seed) => Self::burst(world),
             _ if crate::has_standbys(seed) => Self::standbys(world),
             _ if crate::has_long_outages(seed) => Self::long_outages(world, 4),
+            _ if crate::has_tight_interval(seed) => Self::tight_interval(world),
             1..=6 | 8 => Self::quiet(world),
             11..=12 => Self::restarts(world),
             13..=14 => Self::many_ticks(world),
@@ -142,6 +147,7 @@ impl Plan {
             jobs: Vec::new(),
             ticks: 0,
             tick_period: TICK_PERIOD,
+            at_least: AT_LEAST,
             faults_end: FAULTS_END,
             // The effects of each fault have time to show before the next one begins.
             disruptions: vec![
@@ -195,6 +201,24 @@ impl Plan {
             faults_end: TICK_PERIOD * TICKS,
             disruptions: mixed.disruptions.iter().map(|(_, kind)| (during_a_tick(), *kind)).collect(),
             ..mixed
+        }
+    }
+
+    /// Some processes arrive just within the last run's interval, and must not keep the later ones from running.
+    fn tight_interval(world: &World) -> Self {
+        let Self { latency, ticks, faults_end, .. } = Self::many_ticks(world);
+        Self {
+            is_quiet: false,
+            processes: world.pick(&[2, 3, 4]),
+            workloads: vec![Workload::Jobs],
+            latency,
+            jobs: vec![(ms(100), true)],
+            ticks,
+            // A run starts a few messages after it is due.
+            at_least: TICK_PERIOD - world.up_to(latency * 4),
+            faults_end,
+            disruptions: Vec::new(),
+            ..Self::quiet(world)
         }
     }
 
@@ -296,6 +320,7 @@ impl Plan {
             jobs: (0..4).map(|_| (world.up_to(FAULTS_END), world.chance(75))).collect(),
             ticks: 1,
             tick_period: TICK_PERIOD,
+            at_least: AT_LEAST,
             faults_end: FAULTS_END,
             disruptions: (0..world.below(6)).map(|_| (world.up_to(FAULTS_END), world.pick(&kinds))).collect(),
         }

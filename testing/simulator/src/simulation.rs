@@ -264,6 +264,11 @@ impl Simulation {
         for (lock, process) in self.service.holders() {
             self.world.record(Some(process), Event::Found(lock));
         }
+        for process in 0..self.members.len() {
+            if !self.plan.is_rival(process) && self.service.has_no_session_to_spare(process) {
+                self.world.record(Some(process), Event::NoSessionToSpare);
+            }
+        }
 
         let latest_finish = self.latest_finish();
         let is_served = |member: &Member| member.has_ended || self.finish.is_served(member.program.process);

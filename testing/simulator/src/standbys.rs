@@ -253,6 +253,11 @@ impl Program {
     }
 }
 
+/// Returns whether a standby that wins this lock keeps it until the finish.
+pub(crate) fn is_kept(name: &str) -> bool {
+    name.starts_with("standing-") || name.starts_with("shard-")
+}
+
 /// Returns the name of a shard, and when the standbys begin to wait for it.
 fn shard(index: usize) -> (String, Duration) {
     (format!("shard-{index}"), HEAD_START + SHARD_INTERVAL * index as u32)

@@ -20,8 +20,6 @@ use crate::world::{Timer, World, lock, ms};
 
 const PERMITS: u32 = 2;
 const SHORT_LEASE: Duration = ms(2000);
-/// The interval of a job. It covers the spread of the start times, even after a pause.
-const AT_LEAST: Duration = ms(6000);
 /// The longest hold. It outlasts a lease, and the time in which a loss must be reported.
 const LONG_HOLD: Duration = ms(6000);
 
@@ -419,7 +417,7 @@ impl Program {
             self.sleep_until(due + self.world.any_up_to(TICK_SPREAD)).await;
             let (job, at_least) = match workload {
                 Workload::NamedTicks => (job.clone().tick(tick.to_string()), Duration::ZERO),
-                _ => (job.clone().at_least(AT_LEAST), AT_LEAST),
+                _ => (job.clone().at_least(self.plan.at_least), self.plan.at_least),
             };
             match (workload == Workload::NamedTicks && due < self.last_round).then(|| self.world.below(6)) {
                 // To the others, this is a winner that dies before its start.

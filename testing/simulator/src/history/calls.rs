@@ -110,6 +110,8 @@ pub(super) struct Calls<'a> {
     /// In the order in which they began.
     pub(super) faults: Vec<FaultSpan>,
     refusals: Vec<RefusedLogin>,
+    /// When each process was found without a session to spare.
+    pub(super) without_spare: BTreeMap<Option<usize>, Vec<Duration>>,
     pub(super) server: ServerView<'a>,
     round_trips: BTreeMap<usize, Duration>,
     /// When each process crashed or had closed its locks.
@@ -126,6 +128,7 @@ impl<'a> Calls<'a> {
             positions,
             faults,
             refusals,
+            without_spare: BTreeMap::new(),
             server,
             round_trips,
             exits,
@@ -173,6 +176,7 @@ impl<'a> Calls<'a> {
             Event::Claims(lock, claims) => self.server.add(at, lock, claims),
             Event::RoundTrip(time) => self.round_trips.extend(process.map(|process| (process, *time))),
             &Event::LoginRefused { has_session } => self.refusals.push(RefusedLogin { process, at, has_session }),
+            Event::NoSessionToSpare => self.without_spare.entry(process).or_default().push(at),
             Event::Closed(_) => self.exits.extend(process.map(|process| (process, at))),
             Event::Answered(id, answer) => {
                 let call = self.get_mut(*id);
@@ -222,6 +226,11 @@ impl<'a> Calls<'a> {
         let calls = self.by_lock.get(lock).map_or(&[][..], Vec::as_slice);
         let begun = &calls[..calls.partition_point(|call| call.begun <= to)];
         begun.iter().rev().filter(move |call| call.occupies_until >= from)
+    }
+
+    /// Returns the other calls of the same process on the same lock.
+    pub(super) fn neighbours(&self, call: &Call<'_>) -> impl Iterator<Item = &Call<'a>> {
+        self.by_lock[call.lock].iter().filter(|other| other.process == call.process && other.id != call.id)
     }
 
     fn faults_of(&self, process: usize) -> impl Iterator<Item = &FaultSpan> {

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::Mode;
 use super::calls::{Call, Calls};
+use super::{Answer, Event, Mode};
 
 /// A waiter checks its lock at least this often, unless the server notifies it.
 const LONGEST_POLL: Duration = Duration::from_secs(1);
@@ -14,7 +14,12 @@ pub(super) fn contention(calls: &Calls<'_>) -> Vec<String> {
         !calls.occupying(call.lock, from, call.answered).any(|other| is_rival(calls, call, other, from))
     };
     let contended = calls.all().filter(|call| call.is_contended() && !call.is_job());
-    contended.filter(has_no_rival).map(|call| format!("{call} found the lock taken, but had no rival")).collect()
+    let has_no_excuse = |call: &&Call<'_>| !meets_earlier_wait(calls, call) && !meets_untaken_grant(calls, call);
+    contended
+        .filter(has_no_rival)
+        .filter(has_no_excuse)
+        .map(|call| format!("{call} found the lock taken, but had no rival"))
+        .collect()
 }
 
 /// A rival that left long before the end of a wait is no reason for `None`, unless a fault hid that from the waiter.
@@ -45,4 +50,31 @@ fn is_rival(calls: &Calls<'_>, call: &Call<'_>, other: &Call<'_>, from: Duration
             other.waits() || !other.is_contended() || has_fault
         }
     }
+}
+
+/// A wait can be refused because an earlier one of its process has not left the server yet. A real rival causes the
+/// same refusal, so to doubt it would fail each wait that is too short for another request.
+fn meets_earlier_wait(calls: &Calls<'_>, call: &Call<'_>) -> bool {
+    let Call { lock, process, begun, .. } = *call;
+    let was_on_server = |earlier: &Call<'_>| {
+        let from = earlier.begun.max(begun.saturating_sub(calls.repair(call)));
+        let to = earlier.occupies_until.min(begun);
+        let was_queued = calls.server.claims(lock, process, from, to).into_iter().flatten().any(|claim| !claim.is_hold);
+        let was_rejected = calls.events(process, from, to).any(|event| matches!(event, Event::WaitRejected(_)));
+        from <= to && (was_queued || was_rejected)
+    };
+    call.waits()
+        && calls.server.had_claim(lock, process, begun, begun) == Some(true)
+        && calls.neighbours(call).filter(|other| other.waits()).any(was_on_server)
+}
+
+/// A grant is a rival, even if its caller is dropped after the refusal, and so never takes it.
+fn meets_untaken_grant(calls: &Calls<'_>, call: &Call<'_>) -> bool {
+    calls.neighbours(call).any(|other| {
+        let is_dropped_later =
+            other.answer == Some(&Answer::Cancelled) && (other.begun..=other.answered).contains(&call.answered);
+        let conflicts = (other.mode, call.mode) != (Mode::Read, Mode::Read);
+        let claims = calls.server.claims(call.lock, call.process, call.answered, call.answered);
+        is_dropped_later && conflicts && claims.into_iter().flatten().any(|claim| claim.is_hold)
+    })
 }

@@ -31,6 +31,8 @@ pub struct History {
 pub struct Guarantees {
     /// The longest lease, or `None` if holds belong to sessions.
     pub lease: Option<Duration>,
+    /// The heartbeat of a database session. It is zero on other backends.
+    pub heartbeat: Duration,
     /// How long a holder may take to learn that the server has ended its hold: a third of the lease, or two heartbeats.
     pub loss_notice: Duration,
     /// How long the effects of a fault may last, such as the hold of a crashed process.
@@ -107,6 +109,8 @@ pub enum Event {
     WaitRejected(&'static str),
     /// Whether the process now has as many sessions as it may open.
     PoolFull(bool),
+    /// An inspection shows that the pool is full, and that each session has a lock that the process keeps for good.
+    NoSessionToSpare,
     /// The server has refused a login of the process, because it has no connection to spare.
     LoginRefused {
         /// Whether the process has another session.
@@ -203,7 +207,7 @@ pub enum Checker {
     Tokens,
     /// A fence refuses stale writes, and only those.
     Fence,
-    /// A wait ends neither before its timeout nor more than 50 ms after it, and `close` takes at most 4 s.
+    /// A wait ends neither before its timeout nor more than 50 ms after it, and `close` keeps its limit.
     Timeouts,
     /// `None` comes only after real contention.
     Contention,

@@ -78,6 +78,27 @@ fn may_fail(calls: &Calls<'_>, call: &Call<'_>, error: &str) -> bool {
         || lacks_connection
         || events(call.begun).any(|event| matches!(event, Event::WaitRejected(message) if error.contains(message)))
         || calls.faults_during(call.process, affected_from, call.answered).next().is_some()
+        || is_behind_own_calls(calls, call, error)
+        || is_kept_in_doubt(calls, call, error)
+}
+
+/// A call runs out of time if the calls ahead of it in its process need that long.
+fn is_behind_own_calls(calls: &Calls<'_>, call: &Call<'_>, error: &str) -> bool {
+    let is_ahead = |other: &&Call<'_>| {
+        other.process == call.process
+            && other.begun < call.begun
+            && (call.begun..call.answered).contains(&other.answered)
+    };
+    let ahead = calls.all().filter(is_ahead).count() as u32;
+    // Each needs an attempt and a release.
+    let needed = calls.round_trip(call.process) * 2 * ahead;
+    error.contains("behind this process's own") && call.waits() && call.limit.is_some_and(|limit| limit <= needed)
+}
+
+/// Each call that ends beside an attempt may be what has refused it, so the attempt asks again. It has time for one.
+fn is_kept_in_doubt(calls: &Calls<'_>, call: &Call<'_>, error: &str) -> bool {
+    let ended = calls.neighbours(call).filter(|other| (call.begun..=call.answered).contains(&other.ended));
+    error.contains("may be what holds the lock") && !call.waits() && ended.count() >= 2
 }
 
 pub(super) fn leader(calls: &Calls<'_>) -> Vec<String> {

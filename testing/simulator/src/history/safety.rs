@@ -8,7 +8,7 @@ use super::{Answer, Event, Fault, Mode};
 
 /// How long after its timeout an acquire may return.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
-/// The longest time that `close` may take.
+/// The longest time that `close` may take, apart from a heartbeat on sessions.
 const CLOSE_LIMIT: Duration = Duration::from_secs(4);
 
 /// Returns the most by which a process's clock may be wrong over this time.
@@ -106,7 +106,8 @@ pub(super) fn timeouts(calls: &Calls<'_>) -> Vec<String> {
             found.push(format!("{call} had a timeout of {limit:?}, and returned after {took:?}"));
         }
     }
-    let allowed = CLOSE_LIMIT + drift(CLOSE_LIMIT) + TIMEOUT_MARGIN;
+    let close_limit = CLOSE_LIMIT + calls.guarantees.heartbeat;
+    let allowed = close_limit + drift(close_limit) + TIMEOUT_MARGIN;
     // `close` goes on while a server answers some of its requests, if only with a lost race.
     let mut last_races = BTreeMap::new();
     for entry in &calls.history.entries {

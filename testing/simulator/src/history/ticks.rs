@@ -32,7 +32,20 @@ pub(super) fn ticks(calls: &Calls<'_>) -> Vec<String> {
 pub(super) fn retries(calls: &Calls<'_>) -> Vec<String> {
     let describe = |call: &Call<'_>| call.error().map(|error| format!("the tick of {call} ran nowhere: {error}"));
     let missed = calls.by_lock.values().flat_map(|job| missed_ticks(calls, job));
-    missed.filter_map(|attempts| attempts.into_iter().find_map(describe)).collect()
+    let unexcused = missed.filter(|attempts| !attempts.iter().any(|attempt| is_overtaken_winner(calls, attempt)));
+    unexcused.filter_map(|attempts| attempts.into_iter().find_map(describe)).collect()
+}
+
+/// A winner whose faults last until the next run has begun must fail, because it would start within that interval.
+fn is_overtaken_winner(calls: &Calls<'_>, call: &Call<'_>) -> bool {
+    let healed = calls.deadline(call.process, call.begun, calls.repair(call), |_| true);
+    let is_next_run = |other: &Call<'_>| {
+        other.is_acquired() && other.begun > call.begun && other.answered <= healed.min(call.answered)
+    };
+    call.error().is_some()
+        && named_tick(call).is_none()
+        && has_won(calls, call) == Some(true)
+        && calls.by_lock[call.lock].iter().any(is_next_run)
 }
 
 /// A process that comes later than the interval may run the job again, and so may any process after a lost record. Two

@@ -25,10 +25,12 @@ fn overtakers<'a>(calls: &'a Calls<'a>, waiter: &'a Call<'a>) -> impl Iterator<I
     during_wait.filter(|other| other.is_acquired() && other.answered < waiter.answered)
 }
 
-/// Returns the time from which neither a fault nor a full server kept the waiter out of the queue, up to `until`.
+/// Returns the time from which neither a fault nor a lack of sessions kept the waiter out of the queue, up to `until`.
 fn unhindered_from(calls: &Calls<'_>, waiter: &Call<'_>, until: Duration) -> Duration {
     let faults = calls.faults_during(waiter.process, Duration::ZERO, until);
     let recoveries = faults.map(|fault| fault.to + calls.guarantees.linger);
     let refusals = calls.refused_logins(waiter.process, waiter.begun, until).map(|refusal| refusal.at);
-    recoveries.chain(refusals).fold(waiter.begun, Ord::max)
+    let times = calls.without_spare.get(&Some(waiter.process)).map_or(&[][..], Vec::as_slice);
+    let last_without_spare = times[..times.partition_point(|at| *at <= until)].last().copied();
+    recoveries.chain(refusals).chain(last_without_spare).fold(waiter.begun, Ord::max)
 }

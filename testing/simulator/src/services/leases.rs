@@ -139,6 +139,7 @@ impl Service for LeaseService {
         let linger = lease + SHORT_LEASE;
         Guarantees {
             lease: Some(lease),
+            heartbeat: Duration::ZERO,
             loss_notice: lease / 3 + ms(20) + self.cleanup / 4,
             linger,
             cleanup: self.cleanup,

@@ -33,6 +33,11 @@ pub(crate) trait Service {
     /// Returns the name of the lock and the process of each hold that the server has.
     fn holders(&self) -> Vec<(String, usize)>;
 
+    /// Returns whether the pool of this process is full, and each of its sessions has a lock that a standby keeps.
+    fn has_no_session_to_spare(&self, _process: usize) -> bool {
+        false
+    }
+
     /// Ends a hold or a session of this process, if it has one, and records the fault.
     fn revoke(&self, process: usize);
 

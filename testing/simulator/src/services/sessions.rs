@@ -1,5 +1,6 @@
 //! A driver and a backend for the simulated database, on the real session pool.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
@@ -19,7 +20,7 @@ use super::table::{Claim, Table};
 use crate::history::{Event, Fault, Guarantees};
 use crate::network::{Link, MAX_RESET_DELAY};
 use crate::plan::Plan;
-use crate::standbys::Shortage;
+use crate::standbys::{Shortage, is_kept};
 use crate::world::{Mailbox, World, lock, ms};
 
 const CONNECT_TIMEOUT: Duration = ms(1500);
@@ -101,6 +102,7 @@ impl Service for SessionService {
         let linger = options.heartbeat * (KEEPALIVE_HEARTBEATS + 1) + cleanup;
         Guarantees {
             lease: None,
+            heartbeat: options.heartbeat,
             loss_notice: options.heartbeat * 2,
             linger,
             cleanup,
@@ -130,6 +132,13 @@ impl Service for SessionService {
 
     fn holders(&self) -> Vec<(String, usize)> {
         lock(&self.database).table.holders(self.world.now())
+    }
+
+    fn has_no_session_to_spare(&self, process: usize) -> bool {
+        let database = lock(&self.database);
+        let kept = database.table.holds_of(process).filter(|hold| is_kept(hold.target.name.as_str()));
+        let sessions: BTreeSet<_> = kept.map(|hold| hold.id >> 64).collect();
+        sessions.len() >= self.settings.options.max_sessions
     }
 
     fn revoke(&self, process: usize) {

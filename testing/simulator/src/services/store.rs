@@ -195,6 +195,7 @@ impl Service for StoreService {
         let linger = self.lease + self.lease / 8 + lock(&self.server).resolution * 2 + ms(2000);
         Guarantees {
             lease: Some(self.lease),
+            heartbeat: Duration::ZERO,
             loss_notice: self.lease / 3 + ms(20) + self.cleanup / 2,
             linger,
             cleanup: self.cleanup,

@@ -65,6 +65,10 @@ impl Table {
         self.claims.iter().filter(move |claim| claim.is_hold() && claim.target.name == target.name)
     }
 
+    pub(super) fn holds_of(&self, process: usize) -> impl Iterator<Item = &Claim> {
+        self.claims.iter().filter(move |claim| claim.is_hold() && claim.process == process)
+    }
+
     /// Returns whether the lock has room for this claim, and no waiter is ahead of it.
     fn fits(&self, id: u128, target: &Target) -> bool {
         use Primitive::{Permit, Read, UpgradeableRead};

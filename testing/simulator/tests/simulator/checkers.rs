@@ -1,5 +1,7 @@
 //! The checkers on small histories: each exception applies only within its guarantee.
 
+mod conditions;
+
 use std::time::Duration;
 
 use pilotman_simulator::history::{Answer, Checker, Claim, Entry, Event, Fault, Guarantees, History, Mode};
@@ -10,6 +12,7 @@ const fn ms(millis: u64) -> Duration {
 
 const GUARANTEES: Guarantees = Guarantees {
     lease: Some(ms(3000)),
+    heartbeat: ms(0),
     loss_notice: ms(1000),
     linger: ms(3000),
     cleanup: ms(100),
@@ -19,7 +22,7 @@ const GUARANTEES: Guarantees = Guarantees {
     overtaking: None,
     is_overloaded: false,
 };
-const SESSIONS: Guarantees = Guarantees { lease: None, loss_notice: ms(2000), ..GUARANTEES };
+const SESSIONS: Guarantees = Guarantees { lease: None, heartbeat: ms(1000), loss_notice: ms(2000), ..GUARANTEES };
 const JOB: Mode = Mode::Job { tick: 0, at_least: ms(5000) };
 
 /// Events with their time and process. Each process makes one call, which has the process's number.

@@ -1,12 +1,10 @@
 //! The product keeps its guarantees in every run.
 
-use pilotman_simulator::history::{Checker, Violation};
-use pilotman_simulator::{DEFAULT_SEEDS, KNOWN_FAILURES, KnownFailure, Report, Run};
+use pilotman_simulator::{DEFAULT_SEEDS, Run, has_tight_interval};
 
 #[track_caller]
 pub(crate) fn assert_clean(runs: impl IntoIterator<Item = Run>) {
-    let failures =
-        runs.into_iter().map(Run::simulate).filter(|report| !report.is_clean() && report.known_failure().is_none());
+    let failures = runs.into_iter().map(Run::simulate).filter(|report| !report.is_clean());
     let failures: Vec<_> = failures.take(5).map(|report| report.to_string()).collect();
     assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }
@@ -29,29 +27,26 @@ fn seeds_with_named_ticks_pass() {
 }
 
 #[test]
-fn known_failures_fail_as_listed() {
-    for known in KNOWN_FAILURES {
-        for report in known.seeds.iter().map(|seed| Run::new(*seed).simulate()) {
-            assert!(known.covers(&report), "{report}\nupdate its entry in known.rs: {}", known.cause);
-        }
-    }
+fn seeds_with_a_tight_interval_pass() {
+    assert_clean((0..).filter(|seed| has_tight_interval(*seed)).take(200).map(Run::new));
 }
 
 #[test]
-fn known_failure_covers_neither_two_holders_nor_a_silent_skip() {
-    let covers = |checker, seed, found: &[Checker]| {
-        let violations = found.iter().map(|&checker| Violation { checker, message: String::new() }).collect();
-        KnownFailure { cause: "", checker, seeds: &[1] }.covers(&Report { violations, ..Run::new(seed).simulate() })
-    };
-    assert!(covers(Checker::Served, 1, &[Checker::Served]));
-    assert!(!covers(Checker::Served, 2, &[Checker::Served]));
-    assert!(!covers(Checker::Served, 1, &[]));
-    assert!(!covers(Checker::Served, 1, &[Checker::Served, Checker::Losses]));
-    for checker in
-        [Checker::Overlap, Checker::Tokens, Checker::Fence, Checker::Ticks, Checker::Repeats, Checker::DueTimes]
-    {
-        assert!(!covers(checker, 1, &[checker]));
-    }
+fn seeds_at_the_limits_of_the_guarantees_pass() {
+    // Sessions fall silent one after another during `close`.
+    assert_clean([240_160, 286_318, 1_798_717_199_450].map(Run::new));
+    // A winner's sessions keep breaking until the next run has begun.
+    assert_clean([Run::new(1_798_717_202_793)]);
+    // A call runs out of time behind a burst of its own process.
+    assert_clean([Run::new(4_058_986)]);
+    // The failed waits of its own process keep a distant attempt in doubt.
+    assert_clean([Run::new(547_256)]);
+    // An attempt is refused because of a grant that its caller never takes.
+    assert_clean([Run::new(400_800)]);
+    // A wait is refused because the one before it is still leaving the server.
+    assert_clean([163_450, 171_678, 191_538, 2_002_910, 1_798_708_704_449].map(Run::new));
+    // Each session of a full pool keeps a lock.
+    assert_clean([Run::new(1_798_717_202_469)]);
 }
 
 #[test]
@@ -116,4 +111,11 @@ fn seeds_that_found_faults_pass() {
     assert_clean([Run::new(258_291)]);
     // The others skipped for a start whose reply was lost, and its caller skipped for the next run.
     assert_clean([Run::new(1_798_708_715_454)]);
+    // A machine held the lock only to find that it must skip, and a later one skipped for it.
+    assert_clean([Run::new(4_018_791)]);
+    // On sessions, the others gave a stalled winner only 5 s, and then reported its tick as missed.
+    assert_clean([18_577, 19_087, 24_147, 4_088_986].map(Run::new));
+    assert_clean([1_798_708_712_507, 1_798_708_719_137, 1_798_708_719_447, 1_798_803_627_407].map(Run::new));
+    // Polls kept all sessions of a small pool busy, so a waiter got none.
+    assert_clean([Run::new(4_004_619)]);
 }

@@ -1,0 +1,86 @@
+//! What no lock can promise: each condition from both sides.
+
+use super::*;
+
+fn failed(message: &str) -> Answer {
+    Answer::Failed(message.to_owned())
+}
+
+#[test]
+fn close_gets_a_heartbeat_more_on_sessions() {
+    let closed = |took| [event(0, 6000, Event::Closed(ms(took)))];
+    expect_with(SESSIONS, None, &closed(5100));
+    expect_with(SESSIONS, Some(Checker::Timeouts), &closed(5101));
+    expect(Some(Checker::Timeouts), &closed(4091));
+}
+
+#[test]
+fn winner_may_fail_but_not_skip_if_its_faults_last_until_the_next_run() {
+    let next_run = hold(2, Mode::Job { tick: 1, at_least: ms(5000) }, None, 9000, 9010);
+    let check = |expected, answer, outage| {
+        let outage = fault(1, Fault::Unreachable, 1005, outage);
+        expect_with(SESSIONS, expected, &[skipped_for_winner(9500, answer), outage, next_run.clone()]);
+    };
+    check(None, down(), 6000);
+    check(Some(Checker::Retries), down(), 5000);
+    check(Some(Checker::Ticks), Answer::Contended, 6000);
+}
+
+#[test]
+fn call_runs_out_of_time_only_behind_enough_calls_of_its_process() {
+    let check = |expected, ahead, answer| {
+        let other = |id| in_process_0(call(id, Mode::Read, None, (0, 100), Answer::Acquired(None)));
+        let last = call(0, Mode::Read, Some(200), (1, 201), answer);
+        expect(expected, &[event(0, 0, Event::RoundTrip(ms(10))), (1..=ahead).flat_map(other).collect(), last]);
+    };
+    let behind = failed("behind this process's own lock requests");
+    check(None, 10, behind.clone());
+    check(Some(Checker::Served), 9, behind);
+    check(Some(Checker::Served), 10, down());
+}
+
+#[test]
+fn attempt_ends_in_doubt_only_after_two_calls_of_its_process() {
+    let check = |expected, limit, others: Events| {
+        expect(expected, &[call(0, Mode::Exclusive, limit, (0, 500), failed("may be what holds the lock")), others]);
+    };
+    let two = [mutex(1, 0, 100), mutex(2, 100, 200)].concat();
+    check(None, Some(0), in_process_0(two.clone()));
+    check(Some(Checker::Served), None, in_process_0(two.clone()));
+    check(Some(Checker::Served), Some(0), two);
+    check(Some(Checker::Served), Some(0), in_process_0(mutex(1, 0, 100)));
+}
+
+#[test]
+fn untaken_grant_is_a_rival_only_until_its_caller_is_dropped() {
+    let check = |expected, dropped, granted| {
+        let other = in_process_0(call(1, Mode::Exclusive, None, (101, dropped), Answer::Cancelled));
+        expect(expected, &[refused(0, 100), other, claim(0, true, granted, 120)]);
+    };
+    check(None, 111, 105);
+    check(Some(Checker::Contention), 109, 105);
+    check(Some(Checker::Contention), 111, 111);
+}
+
+#[test]
+fn earlier_wait_refuses_only_a_wait_and_only_while_it_leaves_the_server() {
+    let check = |expected, limit, begun, left| {
+        let earlier = in_process_0(call(1, Mode::Exclusive, None, (0, 100), Answer::Cancelled));
+        let later = call(0, Mode::Exclusive, Some(limit), (begun, begun + 10), Answer::Contended);
+        expect(expected, &[earlier, claim(0, false, 5, 100), claim(0, true, 100, left), later]);
+    };
+    check(None, 10, 1100, 2000);
+    check(Some(Checker::Contention), 10, 1101, 2000);
+    check(Some(Checker::Contention), 10, 500, 499);
+    check(Some(Checker::Contention), 0, 500, 2000);
+}
+
+#[test]
+fn kept_locks_keep_a_waiter_out_only_while_they_have_all_sessions() {
+    let waiter = call(0, Mode::Exclusive, None, (0, 9000), Answer::Cancelled);
+    for (process, last_moment) in [(0, 3000), (2, 1000)] {
+        let full = event(process, 2000, Event::NoSessionToSpare);
+        expect_with(ORDERED, None, &[waiter.clone(), full.clone(), mutex(1, last_moment, 9000)]);
+        expect_with(ORDERED, Some(Checker::Turns), &[waiter.clone(), full, mutex(1, last_moment + 1, 9000)]);
+    }
+}
