@@ -40,7 +40,7 @@ pub(crate) struct Lock<S: Store> {
     pub(crate) writers: Mutex<BTreeMap<AttemptId, bool>>,
     /// The holds whose release has no answer yet.
     pub(crate) releasing: Mutex<BTreeSet<AttemptId>>,
-    /// The last token that a read has shown on a hold of those two sets.
+    /// The last token that a read has shown on a hold of those two sets, or that a failed write may have issued.
     own_token: AtomicU64,
     /// The attempts that are running.
     pub(crate) claims: Mutex<BTreeMap<AttemptId, (Arc<Spec>, Claim)>>,
@@ -289,6 +289,7 @@ impl<S: Store> Lock<S> {
                 Decision::Write(result) => result,
             };
             draft.record.round = Some(traffic.after_write(draft.is_renewal && races == 0));
+            let token = draft.record.token;
             match self.write(&mut slot, &view, draft.record, &nonce).await {
                 Ok(true) => return Ok(result),
                 Ok(false) if false_conflicts == MAX_FALSE_CONFLICTS => break always_conflicts(),
@@ -307,6 +308,9 @@ impl<S: Store> Lock<S> {
                 Ok(false) => Budget::current().allow_pause(Duration::ZERO),
                 Err(error) => {
                     follows_failure |= !error.has_no_effect();
+                    if token > view.record.token && !error.has_no_effect() {
+                        self.own_token.store(token, Ordering::Relaxed);
+                    }
                     if error.retry_after().is_some() && self.is_newly_throttled(&view.record) {
                         backoff = Backoff::default();
                         Budget::current().allow_pause(Duration::ZERO);

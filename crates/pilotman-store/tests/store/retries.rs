@@ -59,6 +59,22 @@ async fn a_requested_pause_never_delays_a_renewal_past_its_deadline() {
 }
 
 #[tokio::test]
+async fn an_own_grant_that_was_never_seen_is_no_rival_after_a_force_release() {
+    let store = Memory::default();
+    store.server().loses_next_reply = true;
+    let mutex = store.locks_at(Duration::from_millis(20)).mutex("x");
+    let stall = async {
+        until(|| !store.server().loses_next_reply).await;
+        let record: serde_json::Value = store.server().objects["mutex/x"].body.parse().unwrap();
+        let freed = format!(r#"{{"pilotman":1,"nonce":"forced","token":{}}}"#, record["token"]);
+        store.server().write("mutex/x", &freed, None);
+        store.server().loses_next_put = true;
+    };
+    let (outcome, ()) = tokio::join!(mutex.try_acquire_for(Duration::from_secs(1)), stall);
+    assert!(!matches!(outcome, Ok(None)), "nobody else has had the lock");
+}
+
+#[tokio::test]
 async fn only_another_clients_hold_is_a_rival_while_a_release_keeps_failing() {
     let store = Memory::default();
     let mutex = store.locks().mutex("x").lease(HOUR);
