@@ -250,7 +250,7 @@ impl JobClaim {
         // Without its token, a crash that a later holder has recorded may still be this claim's own start. Running
         // could repeat another machine's work, and skipping could hide that the work never began.
         let may_be_own = run.succeeded.is_none() && (history.is_withdrawn || history.earlier.contains(run));
-        if !self.starts.is_empty() && may_be_own || self.is_of_next_interval(run) {
+        if !self.starts.is_empty() && may_be_own || self.is_of_next_interval(run.ago) {
             self.give_up();
             let gone = || Error::lost(LossReason::Gone).with_lock(self.job.mutex.name());
             return Err(self.loss.clone().unwrap_or_else(gone));
@@ -266,12 +266,16 @@ impl JobClaim {
         self.starts.iter().find(|own| is_carried && history.is_started_with(tick, own.token))?.start.as_deref()
     }
 
-    /// Returns whether `run` began a whole interval after this claim's first start. The others have then skipped that
-    /// interval for a start whose work never began, so this claim must not skip in silence too.
-    fn is_of_next_interval(&self, run: &LastRun) -> bool {
+    /// Returns whether a run that began this long `ago` is a whole interval later than what the others have skipped
+    /// for. The work of that interval never began, so this claim must not skip in silence too.
+    fn is_of_next_interval(&self, ago: Duration) -> bool {
         let Some(interval) = self.job.at_least.filter(|_| self.job.tick.is_none()) else { return false };
-        let Some(own) = self.starts.first().and_then(|own| own.start.as_ref()) else { return false };
-        self.job.mutex.engine().clock.now().since(own.time) >= run.ago.saturating_add(interval)
+        let first_start = self.starts.first().and_then(|own| own.start.as_ref()).map(|own| own.time);
+        let relied_on_since = if self.job.skip_if_held { self.retries.first_hold } else { first_start };
+        let now = self.job.mutex.engine().clock.now();
+        // Without an error, this is the first hold, and any run on record is older.
+        self.last_error.is_some()
+            && relied_on_since.is_some_and(|since| now.since(since) >= ago.saturating_add(interval))
     }
 
     /// Makes the next error final.
@@ -281,7 +285,7 @@ impl JobClaim {
 
     /// Records the start, unless the job must be skipped. Repeats its requests only while `guard` is held.
     pub async fn start(&mut self, guard: &Guard) -> Result<StartOutcome> {
-        self.retries.note_grant();
+        self.retries.note_grant(self.job.mutex.engine().clock.now());
         loop {
             let error = match self.try_start(guard).await {
                 Err(error) if self.may_pass(&error) => error,
@@ -383,7 +387,8 @@ impl JobClaim {
             // The server may have granted a request after this process gave up on it. That grant looks like another
             // machine's, but no work runs under it. Only the record shows that the job has run.
             let is_in_doubt = self.job.has_record() && (self.had_unsettled || self.has_unsettled());
-            if is_in_doubt && self.read_without_lock().await?.in_the_way.is_none() {
+            let may_be_next_run = self.is_of_next_interval(Duration::ZERO);
+            if (is_in_doubt || may_be_next_run) && self.read_without_lock().await?.in_the_way.is_none() {
                 return Err(Error::unsettled().with_lock(self.job.mutex.name()));
             }
             return Ok(Refusal::Held);
@@ -391,7 +396,9 @@ impl JobClaim {
 
         let is_run = |record: &Record| {
             let History { last, is_withdrawn, .. } = History::of(Some(record));
-            !is_withdrawn && self.own_start(record).is_none() && !last.is_some_and(|run| self.is_of_next_interval(&run))
+            !is_withdrawn
+                && self.own_start(record).is_none()
+                && !last.is_some_and(|run| self.is_of_next_interval(run.ago))
         };
 
         match Records::new(&self.job.mutex, RecordKind::Job)?.read().await? {

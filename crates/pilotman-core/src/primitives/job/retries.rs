@@ -37,6 +37,8 @@ impl Job {
 pub(super) struct StartRetries {
     /// The time of the first error that may have cost a grant.
     first_error: Option<Time>,
+    /// When the job first held the lock, or may have.
+    pub(super) first_hold: Option<Time>,
     /// When the job first lost the lock.
     first_loss: Option<Time>,
     /// The engine's count before the first attempt. An error tells only of the last request of its call.
@@ -52,6 +54,7 @@ impl StartRetries {
     pub(super) fn new(job: &Job) -> Self {
         Self {
             first_error: None,
+            first_hold: None,
             first_loss: None,
             unanswered: job.mutex.engine().unanswered(),
             failing_since: None,
@@ -61,7 +64,8 @@ impl StartRetries {
         }
     }
 
-    pub(super) fn note_grant(&mut self) {
+    pub(super) fn note_grant(&mut self, now: Time) {
+        self.first_hold.get_or_insert(now);
         if !self.has_won {
             self.has_won = true;
             // An error before the grant must not use up the time for recording the start.
@@ -114,6 +118,7 @@ impl StartRetries {
             return (is_first && engine.backend.ready_to_read().is_none()).then(|| requested_pause(error));
         }
 
+        self.first_hold.get_or_insert(now);
         let first_error = *self.first_error.get_or_insert(now);
         let mut deadline = first_error.after(job.retry_limit(SHORT_OUTAGE, job.is_interrupted()));
         if let Some(loss) = self.first_loss {

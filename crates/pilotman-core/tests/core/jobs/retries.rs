@@ -159,6 +159,30 @@ async fn interval_that_was_skipped_for_an_unused_start_ends_with_an_error() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn winner_that_never_started_does_not_skip_for_the_run_of_a_later_interval() {
+    for request in [ATTEMPT, READ] {
+        for (rival_arrives, work, is_error) in [(1, 0, false), (1, 20, false), (10, 0, true), (10, 20, true)] {
+            let [flaky, healthy] = after_first_read(move |number, time| match number {
+                _ if number == request => Some(Fault::SessionEnded(Duration::ZERO)),
+                _ => (number > request && time < 12 * SECOND).then_some(Fault::Rejected),
+            });
+            let [winner, rival] = [&flaky, &healthy].map(|locks| job(locks).at_least(6 * SECOND));
+            let rival = async {
+                sleep(rival_arrives * SECOND).await;
+                assert!(!rival.run(async |_| sleep(work * SECOND).await).await.unwrap().is_skipped());
+            };
+            let (outcome, ()) = tokio::join!(winner.run(async |_| ()), rival);
+            let expected = if is_error { Err(ErrorKind::Lost) } else { Ok(true) };
+            assert_eq!(
+                outcome.map(|outcome| outcome.is_skipped()).map_err(|error| error.kind()),
+                expected,
+                "{request}"
+            );
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn job_that_cannot_get_its_lock_back_fails_and_withdraws_its_start() {
     let [flaky, healthy] = break_one_of_job(START, Fault::SessionEnded(60 * SECOND));
     assert_eq!(job(&flaky).run(async |_| ()).await.unwrap_err().kind(), ErrorKind::Lost);
