@@ -96,6 +96,7 @@ impl Simulation {
     /// Runs until the last inspection. Fails if the processes never come to rest.
     pub(crate) fn run(&mut self) -> Result<(), String> {
         let (mut ready, mut steps) = (Vec::new(), 0);
+        let max_steps = self.max_steps();
         while let Some((&(next_chore, _), _)) = self.chores.first_key_value() {
             self.fire_timers();
             let now = self.world.now();
@@ -117,12 +118,20 @@ impl Simulation {
             let (index, parts) = self.world.pick(&ready);
             self.step(index, parts);
             steps += 1;
-            if steps == MAX_STEPS * if self.plan.crowd.is_some() || self.plan.standbys.is_some() { 10 } else { 1 } {
+            if steps == max_steps {
                 return Err(format!("the processes are still busy after {steps} steps"));
             }
         }
         self.world.record(None, Event::Note(format!("the run ends after {steps} steps")));
         self.finished_at.map(drop).ok_or_else(|| "a task never finished".to_owned())
+    }
+
+    fn max_steps(&self) -> u32 {
+        if self.plan.standbys.is_some() {
+            // They may have to poll for hours before the history shows whether one starves.
+            return MAX_STEPS * 40;
+        }
+        if self.plan.crowd.is_some() { MAX_STEPS * 10 } else { MAX_STEPS }
     }
 
     fn fire_timers(&mut self) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::calls::{Call, Calls};
-use super::{Answer, Event, Mode};
+use super::{Answer, Event, Fault, Mode};
 
 /// A waiter checks its lock at least this often, unless the server notifies it.
 const LONGEST_POLL: Duration = Duration::from_secs(1);
@@ -71,10 +71,16 @@ fn meets_earlier_wait(calls: &Calls<'_>, call: &Call<'_>) -> bool {
 /// A grant is a rival, even if its caller is dropped after the refusal, and so never takes it.
 fn meets_untaken_grant(calls: &Calls<'_>, call: &Call<'_>) -> bool {
     calls.neighbours(call).any(|other| {
-        let is_dropped_later =
-            other.answer == Some(&Answer::Cancelled) && (other.begun..=other.answered).contains(&call.answered);
+        if other.answer != Some(&Answer::Cancelled) {
+            return false;
+        }
+        // The refusal reaches its caller a moment after the engine has judged it.
+        let latest =
+            calls.deadline(call.process, other.answered, calls.guarantees.reaction, |kind| kind == Fault::Paused);
+        let is_dropped_later = other.answered > call.begun && (other.begun..=latest).contains(&call.answered);
+        let refused = call.answered.min(other.answered);
         let conflicts = (other.mode, call.mode) != (Mode::Read, Mode::Read);
-        let claims = calls.server.claims(call.lock, call.process, call.answered, call.answered);
+        let claims = calls.server.claims(call.lock, call.process, refused, refused);
         is_dropped_later && conflicts && claims.into_iter().flatten().any(|claim| claim.is_hold)
     })
 }

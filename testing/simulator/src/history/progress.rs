@@ -25,9 +25,10 @@ fn may_be_lost(calls: &Calls<'_>, call: &Call<'_>) -> bool {
         None => ((loss_notice - reaction) / 2, Duration::ZERO),
     };
     let faults = || calls.faults_during(call.process, from, call.ended);
-    let races = if calls.guarantees.is_overloaded { calls.lost_races(call, from) } else { 0 };
+    // On a store, each lost race costs a read and another write.
+    let races = calls.lost_races(call, from);
     let delay: Duration = faults().map(|fault| fault.to - fault.from + retry_time).sum();
-    races >= 3
+    (calls.guarantees.is_overloaded && races >= 3)
         || faults().any(|fault| matches!(fault.kind, Fault::Revoked | Fault::Paused))
         || (!delay.is_zero() && delay + round_trip * (2 * races + 1) >= spare_time)
 }
@@ -95,10 +96,18 @@ fn is_behind_own_calls(calls: &Calls<'_>, call: &Call<'_>, error: &str) -> bool 
     error.contains("behind this process's own") && call.waits() && call.limit.is_some_and(|limit| limit <= needed)
 }
 
-/// Each call that ends beside an attempt may be what has refused it, so the attempt asks again. It has time for one.
+/// A call that ends beside an attempt may be what has refused it, so the attempt asks again after that call's release.
+/// It has the time for one such release, unless that loses a race on a store.
 fn is_kept_in_doubt(calls: &Calls<'_>, call: &Call<'_>, error: &str) -> bool {
     let ended = calls.neighbours(call).filter(|other| (call.begun..=call.answered).contains(&other.ended));
-    error.contains("may be what holds the lock") && !call.waits() && ended.count() >= 2
+    let is_releasing = |other: &Call<'_>| {
+        other.ended <= call.answered
+            && other.occupies_until >= call.begun
+            && calls.lost_races(call, other.ended.max(call.begun)) > 0
+    };
+    error.contains("may be what holds the lock")
+        && !call.waits()
+        && (ended.count() >= 2 || calls.neighbours(call).any(is_releasing))
 }
 
 pub(super) fn leader(calls: &Calls<'_>) -> Vec<String> {

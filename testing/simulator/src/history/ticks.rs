@@ -38,9 +38,11 @@ pub(super) fn retries(calls: &Calls<'_>) -> Vec<String> {
 
 /// A winner whose faults last until the next run has begun must fail, because it would start within that interval.
 fn is_overtaken_winner(calls: &Calls<'_>, call: &Call<'_>) -> bool {
-    let healed = calls.deadline(call.process, call.begun, calls.repair(call), |_| true);
     let is_next_run = |other: &Call<'_>| {
-        other.is_acquired() && other.begun > call.begun && other.answered <= healed.min(call.answered)
+        let from = other.begun.saturating_sub(calls.repair(call));
+        other.is_acquired()
+            && (call.begun..call.answered).contains(&other.begun)
+            && calls.faults_during(call.process, from, other.answered).next().is_some()
     };
     call.error().is_some()
         && named_tick(call).is_none()

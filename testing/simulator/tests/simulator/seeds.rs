@@ -39,10 +39,12 @@ fn seeds_at_the_limits_of_the_guarantees_pass() {
     assert_clean([Run::new(1_798_717_202_793)]);
     // A call runs out of time behind a burst of its own process.
     assert_clean([Run::new(4_058_986)]);
-    // The failed waits of its own process keep a distant attempt in doubt.
-    assert_clean([Run::new(547_256)]);
+    // The failed waits or a slow release of its own process keep a distant attempt in doubt.
+    assert_clean([547_256, 20_073_869].map(Run::new));
+    // Two lost messages and two lost races use up a lease on a distant store.
+    assert_clean([Run::new(20_073_470)]);
     // An attempt is refused because of a grant that its caller never takes.
-    assert_clean([Run::new(400_800)]);
+    assert_clean([400_800, 20_039_039].map(Run::new));
     // A wait is refused because the one before it is still leaving the server.
     assert_clean([163_450, 171_678, 191_538, 2_002_910, 1_798_708_704_449].map(Run::new));
     // Each session of a full pool keeps a lock.
@@ -118,4 +120,8 @@ fn seeds_that_found_faults_pass() {
     assert_clean([1_798_708_712_507, 1_798_708_719_137, 1_798_708_719_447, 1_798_803_627_407].map(Run::new));
     // Polls kept all sessions of a small pool busy, so a waiter got none.
     assert_clean([Run::new(4_004_619)]);
+    // The others skipped for a winner that never got to its start, and that winner skipped for the next run.
+    assert_clean([Run::new(20_091_953)]);
+    // A wait on a store took the token of its own grant, whose reply was lost, for a rival's.
+    assert_clean([Run::new(20_017_490)]);
 }

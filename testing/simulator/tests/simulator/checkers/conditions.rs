@@ -6,6 +6,10 @@ fn failed(message: &str) -> Answer {
     Answer::Failed(message.to_owned())
 }
 
+fn race(at: u64) -> Events {
+    event(0, at, Event::LostRace("x".to_owned()))
+}
+
 #[test]
 fn close_gets_a_heartbeat_more_on_sessions() {
     let closed = |took| [event(0, 6000, Event::Closed(ms(took)))];
@@ -40,7 +44,7 @@ fn call_runs_out_of_time_only_behind_enough_calls_of_its_process() {
 }
 
 #[test]
-fn attempt_ends_in_doubt_only_after_two_calls_of_its_process() {
+fn attempt_ends_in_doubt_only_after_two_releases_of_its_process_or_a_slow_one() {
     let check = |expected, limit, others: Events| {
         expect(expected, &[call(0, Mode::Exclusive, limit, (0, 500), failed("may be what holds the lock")), others]);
     };
@@ -49,17 +53,33 @@ fn attempt_ends_in_doubt_only_after_two_calls_of_its_process() {
     check(Some(Checker::Served), None, in_process_0(two.clone()));
     check(Some(Checker::Served), Some(0), two);
     check(Some(Checker::Served), Some(0), in_process_0(mutex(1, 0, 100)));
+    check(None, Some(0), [in_process_0(mutex(1, 0, 100)), race(101)].concat());
+    check(Some(Checker::Served), Some(0), [in_process_0(mutex(1, 0, 100)), race(99)].concat());
+}
+
+#[test]
+fn lost_race_costs_a_renewal_two_round_trips() {
+    let check = |expected, round_trip, races| {
+        let distance = event(0, 0, Event::RoundTrip(ms(round_trip)));
+        expect(expected, &[distance, lost(5000), message(0, 3000), message(0, 4000), races]);
+    };
+    check(None, 64, race(4800));
+    check(Some(Checker::Losses), 63, race(4800));
+    check(Some(Checker::Losses), 64, Vec::new());
 }
 
 #[test]
 fn untaken_grant_is_a_rival_only_until_its_caller_is_dropped() {
     let check = |expected, dropped, granted| {
         let other = in_process_0(call(1, Mode::Exclusive, None, (101, dropped), Answer::Cancelled));
-        expect(expected, &[refused(0, 100), other, claim(0, true, granted, 120)]);
+        expect(
+            expected,
+            &[call(0, Mode::Exclusive, Some(0), (100, 120), Answer::Contended), other, claim(0, true, granted, 130)],
+        );
     };
-    check(None, 111, 105);
+    check(None, 110, 105);
     check(Some(Checker::Contention), 109, 105);
-    check(Some(Checker::Contention), 111, 111);
+    check(Some(Checker::Contention), 125, 121);
 }
 
 #[test]
