@@ -370,7 +370,7 @@ impl fmt::Debug for Election {
 }
 
 /// Returns the error for a stored record whose token is later than `token`, although this process holds the lock.
-pub(super) fn newer_record_error(token: u64) -> Error {
+pub(crate) fn newer_record_error(token: u64) -> Error {
     Error::unavailable(format!(
         "this process holds the lock with token {token}, but the stored record has a later fencing token"
     ))

@@ -29,7 +29,7 @@ use crate::{Fence, Release, Result};
 /// ```
 #[derive(Debug, Clone)]
 #[doc(alias = "FencedLock")]
-pub struct Fenced(pub(super) Lock);
+pub struct Fenced(pub(crate) Lock);
 
 impl Fenced {
     /// The lock's name.
@@ -87,7 +87,7 @@ impl Fenced {
 /// A [`Guard`] that has a fencing token.
 #[derive(Debug)]
 #[must_use = "the lock is released as soon as the guard is dropped"]
-pub struct FencedGuard(pub(super) Guard);
+pub struct FencedGuard(pub(crate) Guard);
 
 impl FencedGuard {
     /// The fencing token.

@@ -213,7 +213,7 @@ impl Held {
         self.token.map(|token| self.fence_with_token(token))
     }
 
-    pub(super) fn fence_with_token(&self, token: u64) -> Fence {
+    pub(crate) fn fence_with_token(&self, token: u64) -> Fence {
         let target = &self.hold.lock_queue().spec.target;
         Fence::for_hold(&target.name, self.hold.engine().kind, target.primitive, token)
     }
@@ -264,7 +264,7 @@ impl Held {
         self.hold.lock_queue().spec.lease
     }
 
-    pub(super) fn has_lapsed_unnoticed(&self) -> bool {
+    pub(crate) fn has_lapsed_unnoticed(&self) -> bool {
         self.hold.has_lapsed_unnoticed()
     }
 

@@ -117,13 +117,13 @@ impl Lock {
     }
 
     /// Returns the time limit for reading or writing a record of this lock. It doesn't depend on the lease.
-    pub(super) fn record_timeout(&self) -> Duration {
+    pub(crate) fn record_timeout(&self) -> Duration {
         let setting = self.options.operation_timeout.unwrap_or_else(|| self.engine.operation_timeout());
         crate::backend::operation_timeout(Some(setting), None)
     }
 
     /// Returns how long a call without a deadline waits for the program's pool.
-    pub(super) fn patience(&self) -> Duration {
+    pub(crate) fn patience(&self) -> Duration {
         self.engine.patience(self.options.lease)
     }
 
@@ -132,16 +132,16 @@ impl Lock {
         self.lock_queue().map_or_else(|_| self.engine.operation_timeout(), |queue| queue.spec.operation_timeout())
     }
 
-    pub(super) fn engine(&self) -> &Arc<Engine> {
+    pub(crate) fn engine(&self) -> &Arc<Engine> {
         &self.engine
     }
 
-    pub(super) fn target(&self) -> Result<&Target> {
+    pub(crate) fn target(&self) -> Result<&Target> {
         self.target.as_ref().map_err(Error::clone)
     }
 
     /// Fails if `guard` belongs to a different lock.
-    pub(super) fn check_guard(&self, guard: &Guard) -> Result<()> {
+    pub(crate) fn check_guard(&self, guard: &Guard) -> Result<()> {
         let lock_queue = guard.0.hold().lock_queue();
         if Arc::ptr_eq(guard.0.hold().engine(), &self.engine) && lock_queue.spec.target == *self.target()? {
             Ok(())
@@ -155,7 +155,7 @@ impl Lock {
         }
     }
 
-    pub(super) fn lock_queue(&self) -> Result<&Arc<LockQueue>> {
+    pub(crate) fn lock_queue(&self) -> Result<&Arc<LockQueue>> {
         let lock_queue = self.lock_queue.get_or_init(|| {
             let target = self.target.clone()?;
             self.engine.lock_queue(target, self.options.clone())
@@ -180,7 +180,7 @@ impl Lock {
     }
 
     /// Returns whether the options ask a waiting caller to retry after this error.
-    pub(super) fn should_retry(&self, error: &Error) -> bool {
+    pub(crate) fn should_retry(&self, error: &Error) -> bool {
         self.lock_queue().is_ok_and(|lock_queue| lock_queue.should_retry(error))
     }
 
@@ -198,7 +198,7 @@ impl Lock {
     }
 
     /// Makes one attempt. Unlike [`Self::try_acquire`], it waits its turn behind the other work of this process.
-    pub(super) async fn attempt_in_turn(&self) -> Result<Option<Guard>> {
+    pub(crate) async fn attempt_in_turn(&self) -> Result<Option<Guard>> {
         let arrival = Arrival { is_brief: false, follows_another_lock: false };
         Ok(self.lock_queue()?.acquire(Wait::No, arrival, None).await?.map(Guard))
     }

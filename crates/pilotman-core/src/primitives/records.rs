@@ -14,15 +14,15 @@ use crate::{Error, Primitive, Result};
 
 /// Reads and writes one record, with a timeout on each request.
 #[derive(Clone)]
-pub(super) struct Records {
-    pub(super) engine: Arc<Engine>,
-    pub(super) key: Arc<RecordKey>,
-    pub(super) timeout: Duration,
-    pub(super) queueing: Queueing,
+pub(crate) struct Records {
+    pub(crate) engine: Arc<Engine>,
+    pub(crate) key: Arc<RecordKey>,
+    pub(crate) timeout: Duration,
+    pub(crate) queueing: Queueing,
 }
 
 impl Records {
-    pub(super) fn new(mutex: &Lock, kind: RecordKind) -> Result<Self> {
+    pub(crate) fn new(mutex: &Lock, kind: RecordKind) -> Result<Self> {
         let engine = mutex.engine().clone();
         let name = mutex.target()?.name.clone();
         let timeout = mutex.record_timeout();
@@ -33,19 +33,19 @@ impl Records {
     }
 
     /// Makes the requests go before new attempts, because their caller holds the lock.
-    pub(super) fn of_holder(self) -> Self {
+    pub(crate) fn of_holder(self) -> Self {
         Self { queueing: Queueing::urgent(self.queueing.patience), ..self }
     }
 
     /// Logs in, if that is necessary for a read.
-    pub(super) async fn connect(&self) -> Result<()> {
+    pub(crate) async fn connect(&self) -> Result<()> {
         self.engine.check_open().map_err(|error| self.add_context(error))?;
         let backend = self.engine.backend.clone();
         let login = async move { if let Some(ready) = backend.ready_to_read() { ready.await } else { Ok(()) } };
         self.engine.call_backend(login).await.map_err(|error| self.add_context(error).no_effect(true))
     }
 
-    pub(super) async fn read(&self) -> Result<Option<Record>> {
+    pub(crate) async fn read(&self) -> Result<Option<Record>> {
         let engine = self.engine.clone();
         let key = self.key.clone();
         let record = self.call_backend(async move { record_store(&engine)?.read(&key).await }).await?;
@@ -53,7 +53,7 @@ impl Records {
     }
 
     /// Writes the record. Returns `false` if a later holder has already written it.
-    pub(super) async fn write(&self, record: NewRecord) -> Result<bool> {
+    pub(crate) async fn write(&self, record: NewRecord) -> Result<bool> {
         self.engine.check_not_forked().map_err(|error| self.add_context(error))?;
         let engine = self.engine.clone();
         let key = self.key.clone();
@@ -61,7 +61,7 @@ impl Records {
     }
 
     /// Waits until the backend reports a later record than `seen`, or until `deadline`.
-    pub(super) async fn changed(&self, seen: Option<RecordVersion>, deadline: Time) {
+    pub(crate) async fn changed(&self, seen: Option<RecordVersion>, deadline: Time) {
         let engine = self.engine.clone();
         let key = self.key.clone();
         let limit = deadline.since(engine.clock.now());
@@ -85,7 +85,7 @@ impl Records {
             .map_err(|error| self.add_context(error))
     }
 
-    pub(super) fn add_context(&self, error: Error) -> Error {
+    pub(crate) fn add_context(&self, error: Error) -> Error {
         error.with_lock(self.key.name.as_str()).with_backend(self.engine.kind)
     }
 }
@@ -96,7 +96,7 @@ impl std::fmt::Debug for Records {
     }
 }
 
-pub(super) fn record_store(engine: &Engine) -> Result<&dyn RecordStore> {
+pub(crate) fn record_store(engine: &Engine) -> Result<&dyn RecordStore> {
     engine.backend.records().ok_or_else(|| {
         Error::unsupported("this backend can't store records, which elections, ticks and 'at least' intervals need")
             .with_advice("use a backend with the 'records' capability, such as file, redis or postgres")
@@ -104,7 +104,7 @@ pub(super) fn record_store(engine: &Engine) -> Result<&dyn RecordStore> {
 }
 
 /// Returns the holders of a mutex, without those of other primitives that have the same name.
-pub(super) async fn mutex_holders(mutex: &Lock, kind: RecordKind) -> Result<Vec<Holder>> {
+pub(crate) async fn mutex_holders(mutex: &Lock, kind: RecordKind) -> Result<Vec<Holder>> {
     let engine = mutex.engine().clone();
     let target = mutex.target()?.clone();
     let inspect = async move {

@@ -11,7 +11,7 @@ use crate::backend::BoxFuture;
 use crate::sync::lock;
 
 /// Lets many tasks await one future. Any of them may poll it, so a task that is busy doesn't hide it from the others.
-pub(super) struct Shutdown {
+pub(crate) struct Shutdown {
     /// `None` once the future has completed.
     signal: Mutex<Option<BoxFuture<'static, ()>>>,
     waiters: Arc<Waiters>,
@@ -32,13 +32,13 @@ impl Wake for Waiters {
 }
 
 impl Shutdown {
-    pub(super) fn new(signal: impl Future<Output = ()> + Send + 'static) -> Self {
+    pub(crate) fn new(signal: impl Future<Output = ()> + Send + 'static) -> Self {
         // Poll outside tokio's budget. To a task that has used that up, even a signal that has arrived looks pending.
         let signal: BoxFuture<'static, ()> = Box::pin(tokio::task::coop::unconstrained(signal));
         Self { signal: Mutex::new(Some(signal)), waiters: Arc::new(Waiters(Notify::new())) }
     }
 
-    pub(super) fn is_requested(&self) -> bool {
+    pub(crate) fn is_requested(&self) -> bool {
         let mut signal = lock(&self.signal);
         let waker = Waker::from(self.waiters.clone());
         let completed = signal.take_if(|signal| signal.as_mut().poll(&mut Context::from_waker(&waker)).is_ready());
@@ -51,7 +51,7 @@ impl Shutdown {
         is_requested
     }
 
-    pub(super) async fn requested(&self) {
+    pub(crate) async fn requested(&self) {
         let mut woken = pin!(self.waiters.0.notified());
         poll_fn(|cx| {
             // Register before polling the signal, so that no wake-up is missed.
