@@ -29,6 +29,7 @@
 //! With the feature `metrics`:
 #![doc = include_str!("metrics.md")]
 
+mod acquisition;
 #[cfg(feature = "url")]
 pub mod address;
 mod attempt_id;
@@ -37,13 +38,16 @@ pub mod blocking;
 mod calls;
 mod capabilities;
 pub mod clock;
+mod election;
 mod engine;
 mod error;
 mod fence;
 mod fork;
 mod hold_state;
+mod job;
 mod labels;
 mod locks;
+mod loop_retries;
 mod loss;
 pub mod memory;
 mod metrics;
@@ -52,10 +56,12 @@ mod outage_log;
 mod primitives;
 mod provider;
 pub mod random;
+mod records;
 mod redact;
 #[cfg(feature = "schedule")]
 mod schedule;
 mod select;
+mod shutdown;
 mod sync;
 mod target;
 pub mod testing;
@@ -64,19 +70,19 @@ pub mod unstable;
 mod votes;
 
 pub use capabilities::{Capabilities, Fencing, LeaseBounds, Waiting};
+pub use election::{Candidate, Election, Leader, LeaderStatus, Leadership, Observer, Term};
 pub use error::{Error, ErrorKind, Result};
 pub use fence::{Fence, FenceGate};
 pub use hold_state::{HoldState, Release};
+#[cfg(feature = "schedule")]
+pub use job::ScheduledRun;
+pub use job::{Job, JobOutcome, JobReturn, JobRun, JobStart, JobState, JobStatus, LastRun};
 pub use labels::Labels;
 pub use locks::{Locks, LocksBuilder};
 pub use loss::LossReason;
 pub use name::{Name, NameRule};
-#[cfg(feature = "schedule")]
-pub use primitives::ScheduledRun;
 pub use primitives::{
-    Candidate, Election, Fenced, FencedGuard, Guard, Held, Job, JobOutcome, JobReturn, JobRun, JobStart, JobState,
-    JobStatus, LastRun, Leader, LeaderStatus, Leadership, LeaseId, Lock, Lost, MultiGuard, Mutex, Observer, RwLock,
-    Semaphore, Term, UpgradeableGuard,
+    Fenced, FencedGuard, Guard, Held, LeaseId, Lock, Lost, MultiGuard, Mutex, RwLock, Semaphore, UpgradeableGuard,
 };
 pub use provider::LockProvider;
 #[cfg(feature = "schedule")]

@@ -8,9 +8,10 @@ use tokio::runtime::Handle;
 
 use crate::backend::{Backend, Finding, Holder, Inspection, Leftover, Page};
 use crate::clock::{Clock, SystemClock};
+use crate::election::Election;
 use crate::engine::{Engine, Wait};
 use crate::memory::MemoryBackend;
-use crate::primitives::{Election, Lock, MultiGuard, Mutex, RwLock, Semaphore};
+use crate::primitives::{Lock, MultiGuard, Mutex, RwLock, Semaphore};
 use crate::random::{Random, SystemRandom};
 use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, Name, Primitive, Result, Target};
 

@@ -4,7 +4,8 @@ use std::fmt;
 use std::time::Duration;
 
 use crate::backend::BoxFuture;
-use crate::primitives::{Election, Guard, Mutex, RwLock, Semaphore};
+use crate::election::Election;
+use crate::primitives::{Guard, Mutex, RwLock, Semaphore};
 use crate::{Locks, Result};
 
 /// A source of locks, for applications that keep an `Arc<dyn LockProvider>`. Tests can use [`Locks::memory`],

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 
 use super::*;
-use crate::primitives::{BeginOutcome, JobReturn, RunEnd};
+use crate::job::{BeginOutcome, JobReturn, RunEnd};
 use crate::{JobOutcome, JobStatus, LastRun, Lost};
 
 /// The blocking form of [`crate::Job`].
@@ -78,7 +78,7 @@ impl Job {
         mut work: impl FnMut(crate::ScheduledRun, CancelToken) -> R,
         mut report: impl FnMut(std::time::SystemTime, Result<JobOutcome<R::Value>>),
     ) -> Result<()> {
-        use crate::primitives::{OverrunWarning, Scheduler, SchedulerStep, catch_panic};
+        use crate::job::{OverrunWarning, Scheduler, SchedulerStep, catch_panic};
 
         struct CancelOnWake(CancelToken);
 

@@ -9,7 +9,7 @@ use crate::backend::{
     BoxFuture, Leftover, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
 };
 use crate::clock::Time;
-use crate::primitives::is_job_record_needed;
+use crate::job::is_job_record_needed;
 use crate::sync::lock;
 use crate::{Primitive, Result, Target};
 

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use super::fenced::Fenced;
 use super::guard::{Guard, Held};
-use super::job::Job;
 use super::run;
 use crate::clock::Time;
 use crate::engine::{Arrival, Engine, LockQueue, Ownership, Wait};
@@ -422,11 +421,6 @@ impl Mutex {
     #[must_use]
     pub fn without_token(self) -> Self {
         Self(self.0.without_token())
-    }
-
-    /// Returns a [`Job`] that runs under this mutex, with an optional tick, minimum interval and time limit.
-    pub fn job(&self) -> Job {
-        Job::new(self)
     }
 }
 

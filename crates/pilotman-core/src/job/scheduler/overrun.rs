@@ -5,7 +5,7 @@ use std::future::pending;
 
 use super::{ScheduledRun, Scheduler};
 use crate::clock::{Sleep, Time};
-use crate::primitives::JobNotice;
+use crate::job::JobNotice;
 use crate::{Held, Job, Schedule};
 
 /// The warning for one run. Its owner drops it when the work ends.

@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 use super::Scheduler;
 use crate::backend::{NewRecord, Record};
 use crate::clock::Time;
-use crate::primitives::JobNotice;
-use crate::primitives::job::history::History;
-use crate::primitives::job::status::read_history;
-use crate::primitives::records::Records;
+use crate::job::JobNotice;
+use crate::job::history::History;
+use crate::job::status::read_history;
+use crate::records::Records;
 use crate::schedule::MAX_LEAD;
 use crate::{Job, JobState, Result, Schedule};
 

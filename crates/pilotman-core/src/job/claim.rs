@@ -10,8 +10,7 @@ use super::status::read_history;
 use super::{Job, JobNotice, JobRun, JobState, LastRun, MissCause, Ticks};
 use crate::backend::{Record, RecordKind, RecordVersion};
 use crate::clock::{Sleep, Time};
-use crate::primitives::election::newer_record_error;
-use crate::primitives::records::Records;
+use crate::records::{Records, newer_record_error};
 use crate::{Error, ErrorKind, Guard, LossReason, Result};
 
 mod first_read;

@@ -9,9 +9,9 @@ use super::{Job, JobClaim, JobOutcome, JobRun, LastRun, MissCause, Refusal, Star
 use crate::backend::{Holder, RecordKind};
 use crate::clock::{Sleep, Time};
 use crate::engine::closed_during_wait;
-use crate::primitives::records::{Records, mutex_holders};
-use crate::primitives::shutdown::Shutdown;
+use crate::records::{Records, mutex_holders};
 use crate::select::{Either, either};
+use crate::shutdown::Shutdown;
 use crate::{Error, ErrorKind, Guard, Result};
 
 /// The pause between attempts while too many nodes of a quorum are quarantined.

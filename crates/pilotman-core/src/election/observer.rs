@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::election::Election;
+use super::Election;
 use crate::Result;
 use crate::backend::RecordVersion;
 use crate::clock::{Clock, Sleep, Time};

@@ -4,11 +4,11 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::JobClaim;
 use crate::backend::OPERATION_LIMIT;
 use crate::clock::{Sleep, Time};
 use crate::engine::Engine;
 use crate::error::Cause;
+use crate::job::JobClaim;
 use crate::{Error, ErrorKind, Locks, Result};
 
 /// The pause between attempts on an unreachable backend, and the longest pause of a caller that polls.

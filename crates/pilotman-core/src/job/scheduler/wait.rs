@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use super::{Attempts, Scheduler};
 use crate::clock::{Sleep, Time};
-use crate::primitives::{JobNotice, MissCause};
+use crate::job::{JobNotice, MissCause};
 use crate::{Job, Result, Schedule};
 
 /// Nothing reports a step of the wall clock, so a long wait looks at it this often.

@@ -2,13 +2,13 @@
 
 use crate::backend::Record;
 use crate::clock::Time;
-use crate::primitives::JobNotice;
-use crate::primitives::job::history::History;
+use crate::job::JobNotice;
+use crate::job::history::History;
 use crate::{Job, JobState, LastRun};
 
 /// What the record has shown so far. A scheduler passes it from each claim of a due time to the next.
 #[derive(Debug, Clone, Default)]
-pub(in crate::primitives::job) struct TickMemory {
+pub(in crate::job) struct TickMemory {
     seen: Option<SeenRun>,
     /// The last crash that was logged.
     pub(super) crash: Option<LastRun>,
@@ -56,7 +56,7 @@ impl TickMemory {
 
     /// Returns whether the record has shown a run of the tick.
     #[cfg(feature = "schedule")]
-    pub(in crate::primitives::job) fn has_seen_run(&self) -> bool {
+    pub(in crate::job) fn has_seen_run(&self) -> bool {
         self.seen.is_some()
     }
 

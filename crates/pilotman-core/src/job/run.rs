@@ -8,7 +8,7 @@ use super::retries::EndRetries;
 use super::{Job, JobState, LastRun};
 use crate::backend::{NewRecord, RecordVersion};
 use crate::clock::Time;
-use crate::primitives::records::Records;
+use crate::records::Records;
 use crate::{Error, Result};
 
 /// The least time for which the record of a run is kept, so that an operator can look it up.

@@ -10,9 +10,9 @@ use std::task::Poll;
 use std::time::SystemTime;
 
 use super::{Scheduler, SchedulerStep};
-use crate::primitives::job::JobError;
-use crate::primitives::shutdown::Shutdown;
+use crate::job::JobError;
 use crate::select::{Either, either};
+use crate::shutdown::Shutdown;
 use crate::{Fence, Held, Job, JobOutcome, JobReturn, Result, Schedule};
 
 /// What the work of [`Job::run_on_schedule`] knows about its run. Dereferences to [`Held`].

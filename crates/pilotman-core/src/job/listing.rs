@@ -8,7 +8,7 @@ use super::JobStatus;
 use super::history::History;
 use super::status::read_history;
 use crate::backend::{ListedJob, Record};
-use crate::primitives::records::record_store;
+use crate::records::record_store;
 use crate::{Locks, Mutex, Name, Result};
 
 /// How many records are read at once, unless the backend has a limit.

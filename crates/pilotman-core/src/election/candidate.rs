@@ -8,9 +8,9 @@ use std::time::Duration;
 use super::status::{CurrentTerm, StatusGuard};
 use super::{Election, HEALTH_INTERVAL, LeaderStatus, Leadership};
 use crate::clock::{Sleep, Time};
-use crate::primitives::retries::LoopRetries;
-use crate::primitives::shutdown::Shutdown;
+use crate::loop_retries::LoopRetries;
 use crate::select::{Either, either};
+use crate::shutdown::Shutdown;
 use crate::{Error, Result};
 
 /// Campaigns term after term, until the program shuts down; see [`Election::candidate`].

@@ -4,13 +4,12 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::Lock;
 use crate::backend::{Holder, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
 use crate::calls::budget::{Call, CallKind, Queueing};
 use crate::clock::{Sleep, Time};
 use crate::engine::Engine;
 use crate::select::within;
-use crate::{Error, Primitive, Result};
+use crate::{Error, Lock, Primitive, Result};
 
 /// Reads and writes one record, with a timeout on each request.
 #[derive(Clone)]
@@ -136,4 +135,14 @@ async fn call_with_timeout<T: Send + 'static>(
         Ok(answer)
     };
     engine.call_backend(timed_request).await
+}
+
+/// Returns the error for a stored record whose token is later than `token`, although this process holds the lock.
+pub(crate) fn newer_record_error(token: u64) -> Error {
+    Error::unavailable(format!(
+        "this process holds the lock with token {token}, but the stored record has a later fencing token"
+    ))
+    .with_advice(
+        "if this persists, the lock's token counter went backwards: delete the record (see the docs on stored formats)",
+    )
 }

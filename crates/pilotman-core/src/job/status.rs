@@ -7,7 +7,7 @@ use super::Job;
 use super::history::History;
 use crate::backend::{Holder, Record, RecordKind};
 use crate::error::printable_name;
-use crate::primitives::records::{Records, mutex_holders};
+use crate::records::{Records, mutex_holders};
 use crate::{Mutex, Result};
 
 /// How far a run of a [`Job`] has got.

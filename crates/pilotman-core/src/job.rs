@@ -9,15 +9,14 @@ use std::sync::Arc;
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
-use super::records::Records;
-use super::shutdown::Shutdown;
-use super::{FencedGuard, Guard, Held, Mutex};
 use crate::backend::{Holder, RecordKind};
 use crate::clock::{Sleep, Time};
 use crate::error::with_causes;
 use crate::metrics::JobMetrics;
+use crate::records::Records;
 use crate::select::{Either, either};
-use crate::{Error, Result};
+use crate::shutdown::Shutdown;
+use crate::{Error, FencedGuard, Guard, Held, Mutex, Result};
 
 mod attempts;
 mod begin;
@@ -198,6 +197,13 @@ pub enum JobStart {
     Started(JobRun),
     /// The job ran less than [`at_least`](Job::at_least) ago, or its tick has run. It must be skipped.
     Recent(LastRun),
+}
+
+impl Mutex {
+    /// Returns a [`Job`] that runs under this mutex, with an optional tick, minimum interval and time limit.
+    pub fn job(&self) -> Job {
+        Job::new(self)
+    }
 }
 
 impl Job {

@@ -13,8 +13,8 @@ use super::{NoRun, Scheduler, SchedulerStep};
 use crate::Schedule;
 use crate::clock::Sleep;
 use crate::error::with_causes;
-use crate::primitives::job::history::History;
-use crate::primitives::{JobNotice, MissCause, Ticks};
+use crate::job::history::History;
+use crate::job::{JobNotice, MissCause, Ticks};
 use crate::select::{Either, either};
 
 /// A step of the clock can skip millions of due times. Beyond this many, their number is extrapolated.

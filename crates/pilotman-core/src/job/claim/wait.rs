@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::{JobClaim, Reading};
 use crate::backend::SHORT_OUTAGE;
 use crate::clock::{Clock, Sleep, Time};
-use crate::primitives::job::retries::LIMIT_WITHOUT_LEASE;
+use crate::job::retries::LIMIT_WITHOUT_LEASE;
 use crate::select::{Either, either, within};
 use crate::{Error, JobState, Result};
 

@@ -15,11 +15,11 @@ use super::{Job, JobClaim, JobNotice, JobOutcome, JobRun, LastRun, MissCause, Ru
 use crate::backend::{Holder, RecordKind};
 use crate::clock::{Clock, Time};
 use crate::error::with_causes;
+use crate::loop_retries::LoopRetries;
 use crate::outage_log::OutageLog;
-use crate::primitives::records::Records;
-use crate::primitives::retries::LoopRetries;
-use crate::primitives::shutdown::Shutdown;
+use crate::records::Records;
 use crate::select::{Either, either};
+use crate::shutdown::Shutdown;
 use crate::{Error, ErrorKind, Guard, Result, Schedule};
 
 mod change;

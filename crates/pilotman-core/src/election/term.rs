@@ -11,9 +11,9 @@ use std::time::Duration;
 use super::Election;
 use super::status::StatusGuard;
 use crate::backend::{NewRecord, RecordVersion};
-use crate::primitives::records::Records;
-use crate::primitives::shutdown::Shutdown;
+use crate::records::Records;
 use crate::select::{Either, either};
+use crate::shutdown::Shutdown;
 use crate::sync::lock;
 use crate::{Error, Fence, FencedGuard, Held, LossReason, Release, Result};
 

@@ -5,8 +5,7 @@ use super::history::History;
 use super::run::{State, TICK_LIFETIME};
 use crate::Result;
 use crate::backend::{NewRecord, RecordKind, RecordVersion};
-use crate::primitives::election::newer_record_error;
-use crate::primitives::records::Records;
+use crate::records::{Records, newer_record_error};
 
 impl Job {
     /// Marks the job's record as retired, until its next run. Returns `false` if the job has no record. Fails with

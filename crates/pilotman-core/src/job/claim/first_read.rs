@@ -6,8 +6,8 @@
 use super::{JobClaim, Verdict};
 use crate::Result;
 use crate::backend::{Record, RecordKind};
-use crate::primitives::job::status::read_history;
-use crate::primitives::records::Records;
+use crate::job::status::read_history;
+use crate::records::Records;
 
 impl JobClaim {
     /// Makes `attempt`, unless the record already gives a reason to skip. Then it returns `None`, like a refusal.

@@ -9,9 +9,9 @@ use std::time::SystemTime;
 
 use super::{Attempts, Scheduler};
 use crate::clock::Time;
-use crate::primitives::MissCause;
-use crate::primitives::shutdown::Shutdown;
+use crate::job::MissCause;
 use crate::select::either;
+use crate::shutdown::Shutdown;
 use crate::{Job, Result};
 
 impl Scheduler {

@@ -10,21 +10,21 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::observer::{Leader, Observer};
-use super::records::{Records, mutex_holders};
-use super::shutdown::Shutdown;
-use super::{FencedGuard, Held, Mutex};
 use crate::backend::{NewRecord, RecordKind, RecordVersion};
 use crate::calls::budget::Queueing;
 use crate::clock::{Clock, Sleep};
+use crate::records::{Records, mutex_holders, newer_record_error};
 use crate::select::{Either, either, within};
-use crate::{Error, ErrorKind, Result};
+use crate::shutdown::Shutdown;
+use crate::{Error, ErrorKind, FencedGuard, Held, Mutex, Result};
 
 mod candidate;
+mod observer;
 mod status;
 mod term;
 
 pub use candidate::Candidate;
+pub use observer::{Leader, Observer};
 pub use status::LeaderStatus;
 pub use term::{Leadership, Term};
 
@@ -105,19 +105,19 @@ impl Election {
         Self { health: Some(Arc::new(check)), ..self }
     }
 
-    pub(super) fn clock(&self) -> &Arc<dyn Clock> {
+    fn clock(&self) -> &Arc<dyn Clock> {
         &self.mutex.engine().clock
     }
 
-    pub(super) fn records(&self) -> Result<Records> {
+    fn records(&self) -> Result<Records> {
         Records::new(&self.mutex, RecordKind::Election)
     }
 
-    pub(super) fn check_open(&self) -> Result<()> {
+    fn check_open(&self) -> Result<()> {
         self.mutex.engine().check_open()
     }
 
-    pub(super) fn random(&self) -> u64 {
+    fn random(&self) -> u64 {
         self.mutex.engine().random.next()
     }
 
@@ -343,7 +343,7 @@ impl Election {
     }
 
     /// Returns the leader and the record's version. The record can exist even if there is no leader.
-    pub(super) async fn read(&self) -> Result<(Option<Leader>, Option<RecordVersion>)> {
+    async fn read(&self) -> Result<(Option<Leader>, Option<RecordVersion>)> {
         let records = self.records()?;
         let read_at = self.clock().now();
         let record = records.read().await?;
@@ -367,14 +367,4 @@ impl fmt::Debug for Election {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Election").field("mutex", &self.mutex).field("pause", &self.pause).finish_non_exhaustive()
     }
-}
-
-/// Returns the error for a stored record whose token is later than `token`, although this process holds the lock.
-pub(crate) fn newer_record_error(token: u64) -> Error {
-    Error::unavailable(format!(
-        "this process holds the lock with token {token}, but the stored record has a later fencing token"
-    ))
-    .with_advice(
-        "if this persists, the lock's token counter went backwards: delete the record (see the docs on stored formats)",
-    )
 }
