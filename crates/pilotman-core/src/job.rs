@@ -26,7 +26,7 @@ mod due;
 mod end;
 mod history;
 mod listing;
-mod miss;
+mod no_run;
 mod notice;
 mod retire;
 mod retries;
@@ -35,20 +35,18 @@ mod run;
 mod scheduler;
 mod status;
 
-pub(crate) use begin::BeginOutcome;
-pub use claim::{JobClaim, Refusal, StartOutcome};
+pub use claim::JobClaim;
 pub use end::{RunEnd, WorkEnd};
 pub use history::is_job_record_needed;
 use history::{History, MAX_TICK_BYTES, RecordedSchedule, is_tick};
-pub use miss::{MissCause, Ticks};
+use no_run::Decision;
+pub use no_run::{MissCause, NoRun, Ticks};
 pub use notice::JobNotice;
 pub use run::JobRun;
 #[cfg(feature = "schedule")]
-pub use scheduler::ScheduledRun;
-#[cfg(feature = "schedule")]
 pub(crate) use scheduler::catch_panic;
 #[cfg(feature = "schedule")]
-pub use scheduler::{NoRun, OverrunWarning, Scheduler, SchedulerStep};
+pub use scheduler::{OverrunWarning, ScheduledRun, Scheduler, SchedulerStep};
 pub use status::{JobState, JobStatus, LastRun};
 
 /// An error returned by a job.
@@ -202,14 +200,8 @@ pub enum JobStart {
 impl Mutex {
     /// Returns a [`Job`] that runs under this mutex, with an optional tick, minimum interval and time limit.
     pub fn job(&self) -> Job {
-        Job::new(self)
-    }
-}
-
-impl Job {
-    pub(crate) fn new(mutex: &Mutex) -> Self {
-        Self {
-            mutex: mutex.clone(),
+        Job {
+            mutex: self.clone(),
             skip_if_held: false,
             tick: None,
             #[cfg(feature = "schedule")]
@@ -228,7 +220,9 @@ impl Job {
             listener: None,
         }
     }
+}
 
+impl Job {
     /// Skips the job if it is already running. The default is to wait for that run to finish.
     ///
     /// On a quorum, the job still waits for the end of a [quarantine](Error::is_quarantine).
@@ -412,14 +406,14 @@ impl Job {
     pub async fn start(&self, guard: &FencedGuard) -> Result<JobStart> {
         let mut claim = JobClaim::new(self.for_run()?);
         self.mutex.check_guard(guard)?;
-        let error = match claim.start(guard).await {
-            Ok(StartOutcome::Started(run)) => return Ok(JobStart::Started(run)),
-            Ok(StartOutcome::Recent(last)) => return Ok(JobStart::Recent(last)),
-            Ok(StartOutcome::Missed(cause)) => claim.missed(&cause),
-            Err(error) => error,
-        };
-        claim.withdraw_or_log().await;
-        Err(error)
+        let started = claim.start(guard).await.and_then(|decision| match decision {
+            Ok(run) => Ok(JobStart::Started(run)),
+            Err(no_run) => no_run.into_recent_run().map(JobStart::Recent),
+        });
+        if started.is_err() {
+            claim.withdraw_or_log().await;
+        }
+        started
     }
 
     /// Runs `work` under the lock, unless [`skip_if_held`](Self::skip_if_held), [`tick`](Self::tick) or
@@ -460,8 +454,8 @@ impl Job {
     {
         async move {
             match Box::pin(self.begin()).await? {
-                BeginOutcome::Skipped(outcome) => Ok(outcome),
-                BeginOutcome::Running(guard, run) => self.do_work(guard, run, work).await.0,
+                Err(no_run) => no_run.into_outcome(),
+                Ok((guard, run)) => self.do_work(guard, run, work).await.0,
             }
         }
     }

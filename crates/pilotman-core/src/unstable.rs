@@ -12,9 +12,7 @@ pub use password::explain_refusal;
 pub use crate::acquisition::Acquisition;
 pub use crate::calls::slots::{SlotPermit, Slots};
 pub use crate::error::spell_duration;
-pub use crate::job::{
-    JobClaim, JobNotice, MissCause, Refusal, RunEnd, StartOutcome, Ticks, WorkEnd, is_job_record_needed,
-};
+pub use crate::job::{JobClaim, JobNotice, MissCause, NoRun, RunEnd, Ticks, WorkEnd, is_job_record_needed};
 #[cfg(feature = "schedule")]
-pub use crate::job::{NoRun, OverrunWarning, Scheduler, SchedulerStep};
+pub use crate::job::{OverrunWarning, Scheduler, SchedulerStep};
 pub use crate::loop_retries::LoopRetries;

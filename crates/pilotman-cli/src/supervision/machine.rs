@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pilotman::clock::Time;
 use pilotman::random::{Random, SystemRandom};
-use pilotman::unstable::{JobClaim, LoopRetries, Refusal};
+use pilotman::unstable::{JobClaim, LoopRetries, NoRun};
 use pilotman::{Error, Guard, JobState, LastRun, LossReason, Release, Schedule};
 
 use super::acquire::acquire;
@@ -296,9 +296,9 @@ impl<'a> Round<'a> {
         let confirmed = client.main_loop.within(self.wait.overrun(2).max(least), claim.confirm_refusal(winner));
         let timed_out = || not_started(Code::Unavailable, "timed out reading its last run");
         match interruptible(client.main_loop, confirmed).await?.ok_or_else(timed_out)?? {
-            Refusal::Held => Ok(stop),
-            Refusal::Recent(run) => Ok(skip(self.setup, self.wait, &run)),
-            Refusal::Missed(_) => {
+            NoRun::Held(..) => Ok(stop),
+            NoRun::Recent(run) => Ok(skip(self.setup, self.wait, &run)),
+            NoRun::Missed(..) => {
                 let tick = tick.as_deref().unwrap_or_default();
                 client.reporter.report(&Event::Missed { tick, waited: *waited, inspection: holders.as_deref() });
                 Ok(Stop::Exit(Code::NotAcquired.into()))

@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use pilotman::unstable::{JobClaim, RunEnd, StartOutcome, WorkEnd};
+use pilotman::unstable::{JobClaim, RunEnd, WorkEnd};
 use pilotman::{Job, JobRun, LastRun, Locks, LossReason, Result, Term};
 
 use super::client::Client;
@@ -84,10 +84,9 @@ impl Record {
     ) -> Result<Result<Self, LastRun>> {
         if let Some((claim, guard)) = claim.zip(hold.guards().first()) {
             match claim.start(guard).await? {
-                StartOutcome::Started(run) if plan.args.has_record() => return Ok(Ok(Self::Job(run))),
-                StartOutcome::Started(_) => {}
-                StartOutcome::Recent(last) => return Ok(Err(last)),
-                StartOutcome::Missed(cause) => return Err(claim.missed(&cause)),
+                Ok(run) if plan.args.has_record() => return Ok(Ok(Self::Job(run))),
+                Ok(_) => {}
+                Err(no_run) => return no_run.into_recent_run().map(Err),
             }
         }
         Ok(Ok(match (hold, &plan.leader_value) {

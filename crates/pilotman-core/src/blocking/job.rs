@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Wake, Waker};
 
 use super::*;
-use crate::job::{BeginOutcome, JobReturn, RunEnd};
+use crate::job::{JobReturn, RunEnd};
 use crate::{JobOutcome, JobStatus, LastRun, Lost};
 
 /// The blocking form of [`crate::Job`].
@@ -58,8 +58,8 @@ impl Job {
             None => self.inner.clone(),
         };
         match block_on(job.begin())? {
-            BeginOutcome::Skipped(outcome) => Ok(outcome),
-            BeginOutcome::Running(guard, run) => self.do_work(guard, run, work).0,
+            Err(no_run) => no_run.into_outcome(),
+            Ok((guard, run)) => self.do_work(guard, run, work).0,
         }
     }
 
@@ -78,7 +78,7 @@ impl Job {
         mut work: impl FnMut(crate::ScheduledRun, CancelToken) -> R,
         mut report: impl FnMut(std::time::SystemTime, Result<JobOutcome<R::Value>>),
     ) -> Result<()> {
-        use crate::job::{OverrunWarning, Scheduler, SchedulerStep, catch_panic};
+        use crate::job::{NoRun, OverrunWarning, Scheduler, SchedulerStep, catch_panic};
 
         struct CancelOnWake(CancelToken);
 
@@ -117,7 +117,7 @@ impl Job {
                     });
                     report(scheduler.conclude_and_log(&result, end), result);
                 }
-                SchedulerStep::Report(due, no_run) => report(due, no_run.into_result()),
+                SchedulerStep::Report(due, no_run) => report(due, no_run.and_then(NoRun::into_outcome)),
             }
         }
     }

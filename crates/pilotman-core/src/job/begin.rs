@@ -5,8 +5,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Job, JobClaim, JobOutcome, JobRun, LastRun, MissCause, Refusal, StartOutcome};
-use crate::backend::{Holder, RecordKind};
+use super::{Decision, Job, JobClaim, JobRun, NoRun};
+use crate::backend::RecordKind;
 use crate::clock::{Sleep, Time};
 use crate::engine::closed_during_wait;
 use crate::records::{Records, mutex_holders};
@@ -16,20 +16,6 @@ use crate::{Error, ErrorKind, Guard, Result};
 
 /// The pause between attempts while too many nodes of a quorum are quarantined.
 const QUARANTINE_POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The result of [`Job::begin`].
-pub(crate) enum BeginOutcome<T> {
-    Skipped(JobOutcome<T>),
-    Running(Guard, JobRun),
-}
-
-/// How a claim has ended, unless an error has ended it.
-pub(super) enum Decision {
-    Start(Guard, JobRun),
-    SkipRecent(LastRun),
-    SkipHeld(Option<Holder>),
-    Miss(MissCause),
-}
 
 impl Job {
     /// Lets `signal` end the wait for the lock, and shorten the retries of requests.
@@ -95,31 +81,26 @@ impl Job {
 
     /// Acquires the lock and records the start, or returns the reason for skipping the job. An interruption ends only
     /// the wait for the lock: a job that holds it goes on, because the other machines skip for it.
-    pub(crate) async fn begin<T>(&self) -> Result<BeginOutcome<T>> {
+    pub(crate) async fn begin(&self) -> Result<Decision<(Guard, JobRun)>> {
         let job = self.for_run()?;
-        let mut claim = JobClaim::new(job.clone());
-        let skipped = match job.decide(&mut claim).await? {
-            Decision::Start(guard, run) => return Ok(BeginOutcome::Running(guard, run)),
-            Decision::SkipRecent(last) => JobOutcome::SkippedRecent(last),
-            Decision::SkipHeld(holder) => JobOutcome::SkippedHeld(holder),
-            Decision::Miss(cause) => {
-                job.metrics().count("missed");
-                return Err(claim.missed(&cause));
-            }
-        };
-        job.metrics().count("skipped");
-        Ok(BeginOutcome::Skipped(skipped))
+        let decision = job.decide(&mut JobClaim::new(job.clone())).await?;
+        match decision {
+            Ok(_) => {}
+            Err(NoRun::Recent(_) | NoRun::Held(..)) => job.metrics().count("skipped"),
+            Err(NoRun::Missed(..)) => job.metrics().count("missed"),
+        }
+        Ok(decision)
     }
 
     /// Takes `claim` to its end. Leaves nothing behind unless the run starts.
-    pub(super) async fn decide(&self, claim: &mut JobClaim) -> Result<Decision> {
+    pub(super) async fn decide(&self, claim: &mut JobClaim) -> Result<Decision<(Guard, JobRun)>> {
         let (result, unused_guard) = self.try_until_decided(claim).await;
         if result.is_ok() {
             self.notify_of_recovery(self.outage_log());
         }
 
         // The withdrawal goes before the release. Otherwise the next holder would take the start for a crash.
-        if matches!(result, Err(_) | Ok(Decision::Miss(_))) {
+        if matches!(result, Err(_) | Ok(Err(NoRun::Missed(..)))) {
             claim.withdraw_or_log().await;
         }
         if let Some(guard) = unused_guard {
@@ -130,7 +111,7 @@ impl Job {
     }
 
     /// Also returns the guard of a hold under which no run has started.
-    async fn try_until_decided(&self, claim: &mut JobClaim) -> (Result<Decision>, Option<Guard>) {
+    async fn try_until_decided(&self, claim: &mut JobClaim) -> (Result<Decision<(Guard, JobRun)>>, Option<Guard>) {
         loop {
             let acquired = match either(pin!(self.interrupted()), pin!(self.acquire(claim))).await {
                 Either::First(error) => return (Err(error), None),
@@ -139,12 +120,11 @@ impl Job {
 
             let (result, guard) = match acquired {
                 Ok(Some(guard)) => match claim.start(&guard).await {
-                    Ok(StartOutcome::Started(run)) => (Ok(Decision::Start(guard, run)), None),
-                    Ok(StartOutcome::Recent(last)) => (Ok(Decision::SkipRecent(last)), Some(guard)),
-                    Ok(StartOutcome::Missed(cause)) => (Ok(Decision::Miss(cause)), Some(guard)),
+                    Ok(Ok(run)) => (Ok(Ok((guard, run))), None),
+                    Ok(Err(no_run)) => (Ok(Err(no_run)), Some(guard)),
                     Err(error) => (Err(error), Some(guard)),
                 },
-                Ok(None) => (self.decide_after_refusal(claim).await, None),
+                Ok(None) => (self.explain_refusal(claim).await.map(Err), None),
                 Err(error) => (Err(error), None),
             };
             let Err(error) = result else { return (result, guard) };
@@ -158,14 +138,13 @@ impl Job {
         }
     }
 
-    async fn decide_after_refusal(&self, claim: &mut JobClaim) -> Result<Decision> {
-        Ok(match claim.confirm_refusal(Time::ZERO).await? {
-            Refusal::Missed(cause) => Decision::Miss(cause),
-            Refusal::Recent(last) if !last.is_in_progress() => Decision::SkipRecent(last),
-            Refusal::Recent(_) | Refusal::Held => {
-                let holders = mutex_holders(&self.mutex, RecordKind::Job).await;
-                Decision::SkipHeld(holders.ok().and_then(|all| all.into_iter().next()))
-            }
-        })
+    async fn explain_refusal(&self, claim: &mut JobClaim) -> Result<NoRun> {
+        match claim.confirm_refusal(Time::ZERO).await? {
+            NoRun::Held(..) => {}
+            NoRun::Recent(last) if last.is_in_progress() => {}
+            no_run => return Ok(no_run),
+        }
+        let holders = mutex_holders(&self.mutex, RecordKind::Job).await.unwrap_or_default();
+        Ok(NoRun::Held(holders.into_iter().next().map(Box::new), claim.history.last.clone()))
     }
 }

@@ -7,7 +7,7 @@ use super::history::History;
 use super::retries::{END_TIMEOUTS, StartRetries, may_pass_after_start};
 use super::run::{Start, State};
 use super::status::read_history;
-use super::{Job, JobNotice, JobRun, JobState, LastRun, MissCause, Ticks};
+use super::{Decision, Job, JobNotice, JobRun, JobState, LastRun, MissCause, NoRun, Ticks};
 use crate::backend::{Record, RecordKind, RecordVersion};
 use crate::clock::{Sleep, Time};
 use crate::records::{Records, newer_record_error};
@@ -22,7 +22,7 @@ pub(super) use memory::TickMemory;
 const FUTURE_RUN_WARNING: &str =
     "the job's last run is dated in the future and was ignored; check the clock of the server that stores it";
 /// How long a scheduler that had no time to wait gives the holder to record its start.
-const WINNER_TIMEOUT: Duration = Duration::from_millis(500);
+const LATE_START_GRACE: Duration = Duration::from_millis(500);
 
 /// What one run of a job remembers between its attempts.
 ///
@@ -77,28 +77,6 @@ pub struct JobClaim {
     is_late: bool,
 }
 
-/// What has become of a run that had the lock.
-#[derive(Debug)]
-pub enum StartOutcome {
-    /// The start is on record, and the work may begin.
-    Started(JobRun),
-    /// The job is skipped for this run.
-    Recent(LastRun),
-    /// The tick can no longer start.
-    Missed(MissCause),
-}
-
-/// What it means for a run that others hold its lock.
-#[derive(Debug)]
-pub enum Refusal {
-    /// There is no more to say.
-    Held,
-    /// The job is skipped for this run.
-    Recent(LastRun),
-    /// None of them has run the tick.
-    Missed(MissCause),
-}
-
 /// What the record has shown to a job that doesn't hold the lock.
 #[derive(Default)]
 struct Reading {
@@ -107,17 +85,6 @@ struct Reading {
     has_run_in_progress: bool,
     in_the_way: Option<LastRun>,
     is_overtaken: bool,
-}
-
-/// What the record means for this run.
-enum Verdict {
-    /// This run keeps it from starting: that of its tick, or one within the interval.
-    InTheWay(LastRun),
-    /// A later due time has started.
-    #[cfg_attr(not(feature = "schedule"), expect(dead_code, reason = "only schedules have due times"))]
-    Overtaken,
-    /// It may start, and the record will then count this many attempts.
-    Start { attempts: u32 },
 }
 
 impl JobClaim {
@@ -191,9 +158,8 @@ impl JobClaim {
             return Ok(reading);
         }
         match self.judge(record.as_ref(), &history, waited)? {
-            Verdict::InTheWay(run) => reading.in_the_way = Some(run),
-            Verdict::Overtaken => reading.is_overtaken = true,
-            Verdict::Start { .. } => {}
+            Err(NoRun::Recent(run)) => reading.in_the_way = Some(run),
+            verdict => reading.is_overtaken = matches!(verdict, Err(NoRun::Missed(_, MissCause::Overtaken, _))),
         }
         Ok(reading)
     }
@@ -207,24 +173,27 @@ impl JobClaim {
         self.job.at_least.is_some_and(|interval| run.ago < interval.saturating_add(waited))
     }
 
-    fn judge(&mut self, record: Option<&Record>, history: &History, waited: Duration) -> Result<Verdict> {
+    /// Remembers and reports what the record shows. Returns the run of this job's tick, unless that is its own start.
+    fn note_record(&mut self, record: Option<&Record>, history: &History) -> Option<LastRun> {
         self.history = history.clone();
         let clock = &self.job.mutex.engine().clock;
-        let carried_attempts = self.carried_start(history).map(|own| own.attempts);
-        let of_tick = match &self.job.tick {
-            Some(_) if carried_attempts.is_some() => None,
-            Some(tick) => self.memory.run_of(tick, record, history, clock.now()),
-            None => None,
-        };
+        let tick = self.job.tick.as_ref().filter(|_| self.carried_start(history).is_none());
+        let of_tick = tick.and_then(|tick| self.memory.run_of(tick, record, history, clock.now()));
         if let Some(run) = of_tick.as_ref().or(history.last.as_ref()) {
             self.memory.log_crash(&self.job, run);
         }
         self.job.metrics().last_success(&**clock, history.last_success);
+        of_tick
+    }
+
+    /// Decides what the record means for this run. If it may start, returns how many attempts the record then counts.
+    fn judge(&mut self, record: Option<&Record>, history: &History, waited: Duration) -> Result<Decision<u32>> {
+        let of_tick = self.note_record(record, history);
 
         #[cfg(feature = "schedule")]
         {
             if self.job.is_overtaken(history) && of_tick.as_ref().is_none_or(|run| self.job.may_repeat(run)) {
-                return Ok(Verdict::Overtaken);
+                return Ok(Err(self.missed(MissCause::Overtaken)));
             }
             if let Some(warning) = self.job.schedule_warning(history) {
                 self.warn(warning);
@@ -234,7 +203,7 @@ impl JobClaim {
                     let tick = self.job.tick.as_deref().unwrap_or_default();
                     self.warn(format!("the due time {tick} is skipped, because all runs on record were due later"));
                 }
-                return Ok(Verdict::InTheWay(later.clone()));
+                return Ok(Err(NoRun::Recent(later.clone())));
             }
         }
 
@@ -242,8 +211,9 @@ impl JobClaim {
         let recent = history.last.as_ref().filter(|last| !is_old && self.is_within_interval(last, waited));
         let Some(run) = of_tick.iter().chain(recent).find(|run| !self.job.may_repeat(run)) else {
             let repeated = if self.job.tick.is_some() { of_tick.as_ref() } else { recent };
+            let carried_attempts = self.carried_start(history).map(|own| own.attempts);
             let attempts = repeated.map(|run| run.attempts.saturating_add(1)).or(carried_attempts);
-            return Ok(Verdict::Start { attempts: attempts.unwrap_or(1) });
+            return Ok(Ok(attempts.unwrap_or(1)));
         };
 
         // Without its token, a crash that a later holder has recorded may still be this claim's own start. Running
@@ -254,7 +224,7 @@ impl JobClaim {
             let gone = || Error::lost(LossReason::Gone).with_lock(self.job.mutex.name());
             return Err(self.loss.clone().unwrap_or_else(gone));
         }
-        Ok(Verdict::InTheWay(run.clone()))
+        Ok(Err(NoRun::Recent(run.clone())))
     }
 
     /// Returns the start of this claim that the record lists as a crashed tick. That happens if the claim loses its
@@ -283,7 +253,7 @@ impl JobClaim {
     }
 
     /// Records the start, unless the job must be skipped. Repeats its requests only while `guard` is held.
-    pub async fn start(&mut self, guard: &Guard) -> Result<StartOutcome> {
+    pub async fn start(&mut self, guard: &Guard) -> Result<Decision<JobRun>> {
         self.retries.note_grant(self.job.mutex.engine().clock.now());
         loop {
             let error = match self.try_start(guard).await {
@@ -300,11 +270,11 @@ impl JobClaim {
         if self.starts.is_empty() { error.is_outage() } else { may_pass_after_start(error) }
     }
 
-    async fn try_start(&mut self, guard: &Guard) -> Result<StartOutcome> {
+    async fn try_start(&mut self, guard: &Guard) -> Result<Decision<JobRun>> {
         let token = guard.token().unwrap_or_default();
         let run = JobRun { start: None, token, warning: None, exit_status: None, ended: None };
         if !self.job.has_record() {
-            return guard.ensure_held().map(|()| StartOutcome::Started(run));
+            return guard.ensure_held().map(|()| Ok(run));
         }
 
         let records = Records::new(&self.job.mutex, RecordKind::Job)?.of_holder();
@@ -323,12 +293,11 @@ impl JobClaim {
             None => {
                 let history = History::of(record.as_ref()).with_unfinished_as(JobState::Crashed);
                 let attempts = match self.judge(record.as_ref(), &history, waited)? {
-                    Verdict::InTheWay(last) => return Ok(StartOutcome::Recent(last)),
-                    Verdict::Overtaken => return Ok(StartOutcome::Missed(MissCause::Overtaken)),
-                    Verdict::Start { attempts } => attempts,
+                    Ok(attempts) => attempts,
+                    Err(no_run) => return Ok(Err(no_run)),
                 };
                 if let Some(cause) = self.too_late() {
-                    return Ok(StartOutcome::Missed(cause));
+                    return Ok(Err(self.missed(cause)));
                 }
                 (history, records.engine.clock.now(), attempts)
             }
@@ -352,7 +321,7 @@ impl JobClaim {
             self.retries.give_up();
             return Err(newer_record_error(token).with_lock(guard.name()));
         }
-        Ok(StartOutcome::Started(run))
+        Ok(Ok(run))
     }
 
     fn too_late(&self) -> Option<MissCause> {
@@ -372,9 +341,9 @@ impl JobClaim {
     /// Finds out what a refusal means. Fails if the holder may be this job itself, or may be skipping for it.
     ///
     /// A winner records its start after its grant. A caller that hasn't waited gives it until `deadline` for that.
-    pub async fn confirm_refusal(&mut self, deadline: Time) -> Result<Refusal> {
+    pub async fn confirm_refusal(&mut self, deadline: Time) -> Result<NoRun> {
         if let Some(run) = self.skipped_for.take() {
-            return Ok(Refusal::Recent(run));
+            return Ok(NoRun::Recent(run));
         }
         if self.job.tick.is_some() {
             return self.confirm_refusal_of_tick(deadline).await;
@@ -390,7 +359,7 @@ impl JobClaim {
             if (is_in_doubt || may_be_next_run) && self.read_without_lock().await?.in_the_way.is_none() {
                 return Err(Error::unsettled().with_lock(self.job.mutex.name()));
             }
-            return Ok(Refusal::Held);
+            return Ok(NoRun::Held(None, None));
         };
 
         let is_run = |record: &Record| {
@@ -401,18 +370,18 @@ impl JobClaim {
         };
 
         match Records::new(&self.job.mutex, RecordKind::Job)?.read().await? {
-            Some(record) if record.version.token > own.token && is_run(&record) => Ok(Refusal::Held),
+            Some(record) if record.version.token > own.token && is_run(&record) => Ok(NoRun::Held(None, None)),
             _ => Err(loss.clone()),
         }
     }
 
-    async fn confirm_refusal_of_tick(&mut self, deadline: Time) -> Result<Refusal> {
+    async fn confirm_refusal_of_tick(&mut self, deadline: Time) -> Result<NoRun> {
         let clock = self.job.mutex.engine().clock.clone();
-        let deadline = if self.is_late { clock.now().after(WINNER_TIMEOUT) } else { deadline };
+        let deadline = if self.is_late { clock.now().after(LATE_START_GRACE) } else { deadline };
         let cause = loop {
             let reading = self.read_without_lock().await?;
             if let Some(run) = reading.in_the_way {
-                return Ok(if self.waits_for(&run) { Refusal::Held } else { Refusal::Recent(run) });
+                return Ok(if self.waits_for(&run) { NoRun::Held(None, None) } else { NoRun::Recent(run) });
             }
             if reading.is_overtaken {
                 break MissCause::Overtaken;
@@ -424,13 +393,13 @@ impl JobClaim {
         };
 
         // The holder is to blame only if the job has had time to wait for it.
-        Ok(Refusal::Missed(if self.is_late { cause } else { MissCause::LockHeld }))
+        Ok(self.missed(if self.is_late { cause } else { MissCause::LockHeld }))
     }
 
-    /// Returns the error that reports the job's tick as missed.
-    pub fn missed(&self, cause: &MissCause) -> Error {
-        let error = self.job.missed(&Ticks::one(self.job.tick.as_deref().unwrap_or_default()), cause);
-        error.no_effect(self.starts.is_empty())
+    fn missed(&self, cause: MissCause) -> NoRun {
+        let ticks = Ticks::one(self.job.tick.as_deref().unwrap_or_default());
+        let error = self.job.missed(&ticks, &cause).no_effect(self.starts.is_empty());
+        NoRun::Missed(ticks, cause, error)
     }
 
     fn has_unsettled(&self) -> bool {

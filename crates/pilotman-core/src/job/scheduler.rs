@@ -7,12 +7,11 @@ use std::sync::mpsc::Sender;
 use std::time::{Duration, SystemTime};
 
 use super::attempts::backoff;
-use super::begin::Decision;
 use super::claim::TickMemory;
 use super::end::RecordState;
 use super::run::{EndWrite, State};
-use super::{Job, JobClaim, JobNotice, JobOutcome, JobRun, LastRun, MissCause, RunEnd, Ticks, WorkEnd};
-use crate::backend::{Holder, RecordKind};
+use super::{Job, JobClaim, JobNotice, JobOutcome, JobRun, MissCause, NoRun, RunEnd, WorkEnd};
+use crate::backend::RecordKind;
 use crate::clock::{Clock, Time};
 use crate::error::with_causes;
 use crate::loop_retries::LoopRetries;
@@ -43,34 +42,10 @@ const REMEMBERED_DUE_TIMES: usize = 4096;
 pub enum SchedulerStep {
     /// A start is on record. The caller does the work, ends the run, and calls [`Scheduler::conclude`].
     Run(Guard, JobRun, ScheduledRun),
-    /// This due time has not run here.
-    Report(SystemTime, NoRun),
+    /// This due time has not run here. After an error, the scheduler will try it again.
+    Report(SystemTime, Result<NoRun>),
     /// The scheduler has stopped, or was [interrupted](Scheduler::interrupt_at).
     Shutdown,
-}
-
-/// Why a due time has not run here.
-#[derive(Debug)]
-pub enum NoRun {
-    /// The job is skipped for this run, which has ended.
-    Recent(LastRun),
-    /// The job is skipped for this holder and its run.
-    Held(Option<Box<Holder>>, Option<LastRun>),
-    /// These ticks, of which it is the first, have run nowhere so far.
-    Missed(Ticks, Error),
-    /// The scheduler will try again.
-    Failed(Error),
-}
-
-impl NoRun {
-    /// Returns what [`Job::run`] would.
-    pub(crate) fn into_result<T>(self) -> Result<JobOutcome<T>> {
-        match self {
-            Self::Recent(last) => Ok(JobOutcome::SkippedRecent(last)),
-            Self::Held(holder, _) => Ok(JobOutcome::SkippedHeld(holder.map(|holder| *holder))),
-            Self::Missed(_, error) | Self::Failed(error) => Err(error),
-        }
-    }
 }
 
 /// Decides when to try which due time, and accounts for each one that passes.
@@ -223,7 +198,7 @@ impl Scheduler {
             }
             let pause = self.pause_after_error(JobNotice::StartFails, &error)?;
             self.try_again_after(self.current.due, Some(pause));
-            return Ok(SchedulerStep::Report(self.current.due, NoRun::Failed(error)));
+            return Ok(SchedulerStep::Report(self.current.due, Err(error)));
         }
     }
 
@@ -236,23 +211,20 @@ impl Scheduler {
         claim.is_brief = is_brief;
         claim.memory = self.current.memory.clone();
         let decided = job.decide(&mut claim).await;
-        self.learn_from(&claim, &decided);
+        self.learn_from(&claim, matches!(decided, Err(_) | Ok(Err(NoRun::Missed(..)))));
         let decision = decided?;
         self.note_recovery();
 
         let due = self.current.due;
         let step = match decision {
-            Decision::Start(guard, run) => Some(self.start(guard, run)),
-            Decision::SkipRecent(last) => Some(self.skip(NoRun::Recent(last))),
-            Decision::SkipHeld(_) if is_brief => None,
-            Decision::SkipHeld(holder) => {
-                Some(self.skip(NoRun::Held(holder.map(Box::new), claim.history.last.clone())))
-            }
-            Decision::Miss(MissCause::LockHeld) if is_brief && !job.is_past_its_turn() => None,
-            Decision::Miss(cause) => {
+            Ok((guard, run)) => Some(self.start(guard, run)),
+            Err(NoRun::Held(..)) if is_brief => None,
+            Err(NoRun::Missed(_, MissCause::LockHeld, _)) if is_brief && !job.is_past_its_turn() => None,
+            Err(NoRun::Missed(_, cause, _)) => {
                 self.miss(cause);
                 None
             }
+            Err(reason) => Some(self.skip(reason)),
         };
 
         // Further due times may have passed during the attempt. Unless the lock is held here, another machine that was
@@ -271,13 +243,13 @@ impl Scheduler {
     }
 
     /// Keeps what outlasts a claim.
-    fn learn_from(&mut self, claim: &JobClaim, decided: &Result<Decision>) {
+    fn learn_from(&mut self, claim: &JobClaim, has_given_up: bool) {
         self.current.is_expected = true;
         self.current.memory = claim.memory.clone();
         if let Some(error) = &claim.last_error {
             self.current.obstacle = MissCause::Backend(error.clone());
         }
-        if matches!(decided, Err(_) | Ok(Decision::Miss(_))) {
+        if has_given_up {
             self.gaps.unused_starts.extend(claim.starts.iter().map(|run| run.token));
             self.unfinished_write = claim.starts.last().map(|run| EndWrite::new(run.clone(), State::Withdrawn));
         }
@@ -305,7 +277,7 @@ impl Scheduler {
         };
         self.job.metrics().count("skipped");
         self.try_again_after(self.current.due, pause);
-        SchedulerStep::Report(self.current.due, reason)
+        SchedulerStep::Report(self.current.due, Ok(reason))
     }
 
     /// Gives the current due time up. It joins the gaps, unless only a repeat of its run has come too late.

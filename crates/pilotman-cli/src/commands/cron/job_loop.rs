@@ -64,14 +64,14 @@ impl JobLoop<'_> {
                 }
                 // Boxed, so that an idle job needs little memory.
                 SchedulerStep::Run(guard, run, due) => Box::pin(self.work(guard, run, &due)).await?,
-                SchedulerStep::Report(_, NoRun::Recent(run) | NoRun::Held(_, Some(run))) => {
+                SchedulerStep::Report(_, Ok(NoRun::Recent(run) | NoRun::Held(_, Some(run)))) => {
                     self.report(&Event::Cron(CronEvent::Skipped(&run)));
                 }
-                SchedulerStep::Report(_, NoRun::Missed(ticks, error)) => {
+                SchedulerStep::Report(_, Ok(NoRun::Missed(ticks, _, error))) => {
                     self.report(&Event::Cron(CronEvent::Missed { ticks: &ticks, error: &error }));
                 }
                 // An outage gets one notice for all jobs.
-                SchedulerStep::Report(_, NoRun::Held(_, None) | NoRun::Failed(_)) => {}
+                SchedulerStep::Report(_, Ok(NoRun::Held(_, None)) | Err(_)) => {}
             }
         }
     }

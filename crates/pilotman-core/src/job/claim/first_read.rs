@@ -3,7 +3,7 @@
 //! Such a job takes any holder for a run. If a machine held the lock only to find out that it must skip, one that
 //! arrives just after the interval would skip too, and nobody would run.
 
-use super::{JobClaim, Verdict};
+use super::{JobClaim, NoRun};
 use crate::Result;
 use crate::backend::{Record, RecordKind};
 use crate::job::status::read_history;
@@ -37,7 +37,7 @@ impl JobClaim {
         };
         if !history.last.as_ref().is_some_and(|last| self.is_within_interval(last, waited)) {
             self.old_record = record;
-        } else if let Verdict::InTheWay(run) = self.judge(record.as_ref(), &history, waited)? {
+        } else if let Err(NoRun::Recent(run)) = self.judge(record.as_ref(), &history, waited)? {
             // A run that looks in progress may have crashed. Only the lock can tell.
             self.skipped_for = Some(run).filter(|run| !run.is_in_progress());
         }

@@ -179,7 +179,7 @@ impl Scheduler {
             "the run of {} has not succeeded",
             ticks.first
         );
-        self.steps.push_back(Ok(SchedulerStep::Report(first, NoRun::Missed(ticks, error))));
+        self.steps.push_back(Ok(SchedulerStep::Report(first, Ok(NoRun::Missed(ticks, cause.clone(), error)))));
     }
 }
 

@@ -10,7 +10,7 @@ use std::task::Poll;
 use std::time::SystemTime;
 
 use super::{Scheduler, SchedulerStep};
-use crate::job::JobError;
+use crate::job::{JobError, NoRun};
 use crate::select::{Either, either};
 use crate::shutdown::Shutdown;
 use crate::{Fence, Held, Job, JobOutcome, JobReturn, Result, Schedule};
@@ -145,7 +145,7 @@ impl Job {
                         let (result, end) = self.do_work(guard, run, work).await;
                         report(scheduler.conclude_and_log(&result, end), result);
                     }
-                    SchedulerStep::Report(due, no_run) => report(due, no_run.into_result()),
+                    SchedulerStep::Report(due, no_run) => report(due, no_run.and_then(NoRun::into_outcome)),
                 }
             }
         }

@@ -1,11 +1,46 @@
-//! Why ticks were missed, and the error that says so.
+//! Why a run doesn't start: it is skipped, or its tick is missed.
 
 use std::fmt;
 use std::time::Duration;
 
-use super::Job;
+use super::{Job, JobOutcome, LastRun};
+use crate::backend::Holder;
 use crate::error::spell_duration;
-use crate::{Error, ErrorKind};
+use crate::{Error, ErrorKind, Result};
+
+/// What a step towards a run returns, unless it fails: what the next step needs, or why there is no run.
+pub(crate) type Decision<T> = Result<T, NoRun>;
+
+/// Why a run doesn't start here.
+#[derive(Debug)]
+pub enum NoRun {
+    /// The job is skipped for this run: that of its tick, or one within the interval.
+    Recent(LastRun),
+    /// The job is skipped for this holder and its run, as far as those are known.
+    Held(Option<Box<Holder>>, Option<LastRun>),
+    /// These ticks have run nowhere so far. The error reports them with their cause.
+    Missed(Ticks, MissCause, Error),
+}
+
+impl NoRun {
+    /// Returns the result of [`Job::run`].
+    pub(crate) fn into_outcome<T>(self) -> Result<JobOutcome<T>> {
+        match self {
+            Self::Recent(last) => Ok(JobOutcome::SkippedRecent(last)),
+            Self::Held(holder, _) => Ok(JobOutcome::SkippedHeld(holder.map(|holder| *holder))),
+            Self::Missed(.., error) => Err(error),
+        }
+    }
+
+    /// Returns the run for which a job that has the lock is skipped, or fails for a missed tick.
+    pub fn into_recent_run(self) -> Result<LastRun> {
+        match self {
+            Self::Recent(last) => Ok(last),
+            Self::Held(..) => unreachable!("only a refusal leads to another holder"),
+            Self::Missed(.., error) => Err(error),
+        }
+    }
+}
 
 /// Why a tick has not run.
 #[derive(Debug, Clone)]
