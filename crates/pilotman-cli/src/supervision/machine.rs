@@ -3,11 +3,12 @@
 use std::mem::take;
 use std::path::PathBuf;
 use std::pin::pin;
+use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use pilotman::clock::Time;
 use pilotman::random::{Random, SystemRandom};
-use pilotman::unstable::{JobClaim, LoopRetries, NoRun};
+use pilotman::unstable::{JobClaim, JobNotice, LoopRetries, NoRun};
 use pilotman::{Error, Guard, JobState, LastRun, LossReason, Release, Schedule};
 
 use super::acquire::acquire;
@@ -167,6 +168,9 @@ struct Round<'a> {
     /// When the locks were granted. Until then, when the wait began.
     acquired: Time,
     claim: Option<JobClaim>,
+    notices: Receiver<(String, JobNotice)>,
+    /// The notice of the last crashed run. Only a job that starts reports it.
+    crash: Option<JobNotice>,
     record: Record,
     has_started: bool,
     /// Whether the server still listed the hold when the job ended. Only `--hold-at-least` asks.
@@ -180,7 +184,9 @@ impl<'a> Round<'a> {
     fn new(setup: &'a Setup<'a>, wait: WaitPlan) -> Self {
         setup.client.is_contended.set(false);
         let has_own_limit = setup.plan.args.wait_options.wait.is_some();
-        let claim = setup.job.clone().map(|job| JobClaim::new(job).with_own_limit(has_own_limit));
+        let (listener, notices) = mpsc::channel();
+        let claim =
+            setup.job.clone().map(|job| JobClaim::new(job.with_listener(listener)).with_own_limit(has_own_limit));
         let patience = claim.as_ref().and_then(JobClaim::end_timeout);
         Self {
             setup,
@@ -188,6 +194,8 @@ impl<'a> Round<'a> {
             hold: Hold::Nothing,
             acquired: wait.start,
             claim,
+            notices,
+            crash: None,
             record: Record::Nothing,
             has_started: false,
             was_held_at_exit: None,
@@ -200,7 +208,7 @@ impl<'a> Round<'a> {
     async fn work(&mut self) -> Result<Outcome, Stop> {
         let Setup { plan, client, limits: Limits { grace, url_limit, .. }, .. } = self.setup;
         interruptible(client.main_loop, client.main_loop.sleep(self.wait.start)).await?;
-        let Started { job, waited, at_most } = self.start().await.inspect_err(|_| self.report_warning())?;
+        let Started { job, waited, at_most } = self.start().await.inspect_err(|_| self.take_notices())?;
 
         let on_lost = plan.args.on_lost;
         let watchdog = Watchdog::new(on_lost, *grace, at_most).with_url_limit_after(url_limit.map(|_| waited));
@@ -220,8 +228,17 @@ impl<'a> Round<'a> {
         Ok(outcome)
     }
 
-    fn report_warning(&mut self) {
-        if let Some(warning) = self.claim.as_mut().and_then(JobClaim::take_warning) {
+    fn take_notices(&mut self) {
+        let mut mismatch = None;
+        for (_, notice) in self.notices.try_iter() {
+            match notice {
+                JobNotice::Mismatch(warning) => mismatch = Some(warning),
+                JobNotice::Crash(_) => self.crash = Some(notice),
+                // The phases report outages in their own words.
+                _ => {}
+            }
+        }
+        if let Some(warning) = mismatch {
             self.setup.client.reporter.report(&Event::Notice(&warning));
         }
     }
@@ -275,9 +292,9 @@ impl<'a> Round<'a> {
         interruptible(client.main_loop, self.await_full_lease()).await??;
         self.record_start(limit_end).await?;
         let waited = now().since(self.wait.start);
-        self.report_warning();
-        if let Some(run) = self.claim.as_ref().and_then(JobClaim::found_crash) {
-            client.reporter.warn(&format!("found a crashed run: {run}"));
+        self.take_notices();
+        if let Some(crash) = &self.crash {
+            client.reporter.warn(&crash.to_string());
         }
         let job = self.start_job(held_variable, waited, limit_end)?;
         Ok(Started { job, waited, at_most })

@@ -119,16 +119,6 @@ impl JobClaim {
         Self { has_own_limit, ..self }
     }
 
-    /// Returns what the record has shown that an operator should know, whether or not the job has started.
-    pub fn take_warning(&mut self) -> Option<String> {
-        self.warning.take()
-    }
-
-    /// Returns the last crashed run that this job has found.
-    pub fn found_crash(&self) -> Option<&LastRun> {
-        self.memory.crash.as_ref()
-    }
-
     fn warn(&mut self, warning: String) {
         if self.warning.as_ref() != Some(&warning) {
             self.job.notify(JobNotice::Mismatch(warning.clone()));

@@ -1,6 +1,7 @@
 //! What an operator should hear about a job, apart from the results of its runs.
 
 use std::fmt;
+use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use super::{Job, LastRun, MissCause, Ticks};
@@ -8,7 +9,7 @@ use crate::Error;
 use crate::error::{spell_duration, with_causes};
 use crate::outage_log::OutageLog;
 
-/// Something that the library logs about a job. `pilotman cron` has a log of its own, and gets these values.
+/// Something that the library logs about a job. The command has a log of its own, and gets these values.
 #[derive(Debug, Clone)]
 pub enum JobNotice {
     /// The job can't start, and will try again.
@@ -111,6 +112,13 @@ impl fmt::Display for JobNotice {
 }
 
 impl Job {
+    /// Also sends each notice to `listener`, with the name of the job.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_listener(self, listener: Sender<(String, JobNotice)>) -> Self {
+        Self { listener: Some(listener), ..self }
+    }
+
     /// Logs `notice`, and sends it to the job's listener.
     pub(super) fn notify(&self, notice: JobNotice) {
         let name = self.mutex.name();

@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::mpsc::Sender;
 use std::time::{Duration, SystemTime};
 
 use super::attempts::backoff;
@@ -148,13 +147,6 @@ impl Scheduler {
             refusal_log: OutageLog::default(),
             clock,
         })
-    }
-
-    /// Also sends each notice to `listener`, with the name of the job.
-    #[must_use]
-    pub fn with_listener(mut self, listener: Sender<(String, JobNotice)>) -> Self {
-        self.job.listener = Some(listener);
-        self
     }
 
     /// Gives the record of a run's end its full time during the shutdown too, until `signal` completes.

@@ -35,10 +35,9 @@ pub(super) async fn run(
     job: Rc<PreparedJob>,
     outlasts: fn(&Error) -> bool,
 ) -> Result<(), Failure> {
-    let scheduler = Scheduler::new(&job.scheduled, daemon.stopping())?
-        .outlasting(outlasts)
-        .with_patient_ends(daemon.second_signal())
-        .with_listener(daemon.notices.clone());
+    let scheduled = job.scheduled.clone().with_listener(daemon.notices.clone());
+    let scheduler =
+        Scheduler::new(&scheduled, daemon.stopping())?.outlasting(outlasts).with_patient_ends(daemon.second_signal());
     let mut job_loop = JobLoop { daemon, job, scheduler };
     let result = job_loop.run().await;
     daemon.slots.borrow_mut().free(job_loop.name());

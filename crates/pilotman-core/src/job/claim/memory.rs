@@ -11,7 +11,7 @@ use crate::{Job, JobState, LastRun};
 pub(in crate::job) struct TickMemory {
     seen: Option<SeenRun>,
     /// The last crash that was logged.
-    pub(super) crash: Option<LastRun>,
+    crash: Option<LastRun>,
 }
 
 #[derive(Debug, Clone)]
