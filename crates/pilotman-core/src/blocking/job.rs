@@ -103,6 +103,7 @@ impl Job {
             match block_on(scheduler.next())? {
                 SchedulerStep::Shutdown => return Ok(()),
                 SchedulerStep::Run(guard, run, handle) => {
+                    let due = handle.due();
                     let (result, end) = self.do_work(guard, run, |held, cancel| {
                         let waker = Waker::from(Arc::new(CancelOnWake(cancel.clone())));
                         let mut signal = pin!(shutdown.cancelled());
@@ -115,7 +116,8 @@ impl Job {
                         held.clock().disarm(alarm);
                         result
                     });
-                    report(scheduler.conclude_and_log(&result, end), result);
+                    scheduler.conclude_and_log(&result, end);
+                    report(due, result);
                 }
                 SchedulerStep::Report(due, no_run) => report(due, no_run.and_then(NoRun::into_outcome)),
             }

@@ -66,8 +66,8 @@ pub struct Scheduler {
     gaps: Gaps,
     /// What the caller has yet to get. One attempt can reveal several gaps.
     steps: VecDeque<Result<SchedulerStep>>,
-    /// The due time of the last run that has started here. After a slow start, it is older than the current one.
-    started: SystemTime,
+    /// The due time of the run that is going on here. After a slow start, it is older than the current one.
+    running: Option<SystemTime>,
     has_last_run_failed: bool,
     /// An end or a withdrawal that the server may not have. Until it does, the run looks crashed.
     unfinished_write: Option<EndWrite>,
@@ -88,23 +88,26 @@ struct Attempts {
     /// `false` for a due time from before the scheduler's start, unless that catches up on it.
     is_expected: bool,
     has_started_here: bool,
-    /// What is to blame if due times pass now.
-    obstacle: MissCause,
+    /// How the last attempt has failed. It is to blame for the due times that pass until the next one has ended.
+    failure: Option<MissCause>,
     memory: TickMemory,
 }
 
 impl Attempts {
     fn new(due: SystemTime) -> Self {
-        let obstacle = MissCause::Delayed;
         Self {
             due,
             next: Time::ZERO,
             skips: 0,
             is_expected: true,
             has_started_here: false,
-            obstacle,
+            failure: None,
             memory: TickMemory::default(),
         }
+    }
+
+    fn take_cause_of_delay(&mut self) -> MissCause {
+        self.failure.take().unwrap_or(MissCause::Delayed)
     }
 
     /// Returns whether the due time has started on any machine.
@@ -139,7 +142,7 @@ impl Scheduler {
             current: Attempts { is_expected: false, ..Attempts::new(due) },
             gaps: Gaps::default(),
             steps: VecDeque::new(),
-            started: due,
+            running: None,
             has_last_run_failed: false,
             unfinished_write: None,
             retries: LoopRetries::default(),
@@ -208,12 +211,13 @@ impl Scheduler {
         self.note_recovery();
 
         let due = self.current.due;
+        let delay = self.current.take_cause_of_delay();
         let step = match decision {
             Ok((guard, run)) => Some(self.start(guard, run)),
             Err(NoRun::Held(..)) if is_brief => None,
             Err(NoRun::Missed(_, MissCause::LockHeld, _)) if is_brief && !job.is_past_its_turn() => None,
             Err(NoRun::Missed(_, cause, _)) => {
-                self.miss(cause);
+                self.miss(cause, &delay);
                 None
             }
             Err(reason) => Some(self.skip(reason)),
@@ -222,14 +226,10 @@ impl Scheduler {
         // Further due times may have passed during the attempt. Unless the lock is held here, another machine that was
         // just as slow may be about to start one of those. A report now could call that one missed, so they wait for
         // the next attempt.
-        self.advance_to(self.clock.wall_time());
+        self.advance_to(self.clock.wall_time(), delay);
         let has_started = matches!(step, Some(SchedulerStep::Run(..)));
         let is_up_to_date = self.current.due == due || has_started;
         self.report_gaps(&claim.history, (!is_up_to_date).then_some(due));
-
-        if has_started {
-            self.current.obstacle = MissCause::LongRun;
-        }
         self.steps.extend(step.map(Ok));
         Ok(())
     }
@@ -239,7 +239,7 @@ impl Scheduler {
         self.current.is_expected = true;
         self.current.memory = claim.memory.clone();
         if let Some(error) = &claim.last_error {
-            self.current.obstacle = MissCause::Backend(error.clone());
+            self.current.failure = Some(MissCause::Backend(error.clone()));
         }
         if has_given_up {
             self.gaps.unused_starts.extend(claim.starts.iter().map(|run| run.token));
@@ -249,7 +249,7 @@ impl Scheduler {
 
     fn start(&mut self, guard: Guard, run: JobRun) -> SchedulerStep {
         let due = self.current.due;
-        self.started = due;
+        self.running = Some(due);
         self.current.has_started_here = true;
         let handle = ScheduledRun { held: guard.held(), token: run.token, due, shutdown: self.shutdown.clone() };
         SchedulerStep::Run(guard, run, handle)
@@ -273,10 +273,10 @@ impl Scheduler {
     }
 
     /// Gives the current due time up. It joins the gaps, unless only a repeat of its run has come too late.
-    fn miss(&mut self, cause: MissCause) {
-        let cause = match (cause, &self.current.obstacle) {
+    fn miss(&mut self, cause: MissCause, delay: &MissCause) {
+        let cause = match (cause, delay) {
             // These only say that the attempt was late, and the error says why.
-            (MissCause::Overtaken | MissCause::Delayed, obstacle @ MissCause::Backend(_)) => obstacle.clone(),
+            (MissCause::Overtaken | MissCause::Delayed, MissCause::Backend(_)) => delay.clone(),
             (cause, _) => cause,
         };
         if !self.current.has_run() {
@@ -295,7 +295,8 @@ impl Scheduler {
     async fn stop(&mut self, reason: Error) {
         let is_final = reason.kind() == ErrorKind::Closed || self.shutdown.is_requested() || self.removed.is_some();
         if is_final {
-            self.advance_to(self.clock.wall_time());
+            let cause = self.current.take_cause_of_delay();
+            self.advance_to(self.clock.wall_time(), cause);
             self.report_last_gaps().await;
         }
         let last = if reason.kind() == ErrorKind::Cancelled { Ok(SchedulerStep::Shutdown) } else { Err(reason) };
@@ -305,28 +306,27 @@ impl Scheduler {
     /// Decides after a run whether its due time gets another attempt, and accounts for those that it has outlasted.
     pub fn conclude(&mut self, end: RunEnd) {
         let run = &end.write.run;
-        let Some((start, ended)) = run.start.as_ref().zip(run.ended) else { return };
+        let (Some(due), Some(start), Some(ended)) = (self.running.take(), &run.start, run.ended) else { return };
         self.has_last_run_failed = end.work != WorkEnd::Succeeded;
         let needs_retry = self.has_last_run_failed && self.job.retries_after(start.attempts);
-        self.try_again_after(self.started, needs_retry.then(|| backoff(start.attempts)));
+        self.try_again_after(due, needs_retry.then(|| backoff(start.attempts)));
 
-        self.current.obstacle = MissCause::LongRun;
-        self.advance_to(self.wall_time_at(ended));
+        self.advance_to(self.wall_time_at(ended), MissCause::LongRun);
         // The holder of a lease hears of its end in time. A session may have been over long before.
         let had_lock = end.work != WorkEnd::Lost || self.job.lease().is_some();
-        self.gaps.note_run(self.started, had_lock);
+        self.gaps.note_run(due, had_lock);
 
-        self.current.obstacle = end.write.last_error.clone().map_or(MissCause::LongRun, MissCause::Backend);
-        self.advance_to(self.clock.wall_time());
+        let cause = end.write.last_error.clone().map_or(MissCause::LongRun, MissCause::Backend);
+        self.advance_to(self.clock.wall_time(), cause);
         if end.record == RecordState::Unconfirmed {
             self.unfinished_write = Some(end.write);
         }
     }
 
-    /// Like [`Self::conclude`], but also logs a failure. Returns the due time of the run.
-    pub(crate) fn conclude_and_log<T>(&mut self, result: &Result<JobOutcome<T>>, end: RunEnd) -> SystemTime {
+    /// Like [`Self::conclude`], but also logs a failure.
+    pub(crate) fn conclude_and_log<T>(&mut self, result: &Result<JobOutcome<T>>, end: RunEnd) {
         let name = self.job.mutex.name();
-        let tick = Schedule::tick(self.started);
+        let tick = self.running.map(Schedule::tick).unwrap_or_default();
         match result {
             Ok(JobOutcome::Ran(_)) => {}
             Ok(outcome) => tracing::warn!(lock.name = name, "the run of {tick} has not succeeded: {outcome}"),
@@ -335,7 +335,6 @@ impl Scheduler {
             }
         }
         self.conclude(end);
-        self.started
     }
 
     /// Takes the place of [`Self::conclude`] if the work could not begin. The scheduler withdraws the start, so that
@@ -344,16 +343,17 @@ impl Scheduler {
         self.gaps.unused_starts.push(run.token);
         let mut write = EndWrite::new(run, State::Withdrawn);
         let written = write.send_with_retries().await;
-        self.current.obstacle = write.last_error.clone().map_or(MissCause::Withdrawn, MissCause::Backend);
+        self.current.failure = Some(write.last_error.clone().map_or(MissCause::Withdrawn, MissCause::Backend));
         self.unfinished_write = written.is_err().then_some(write);
 
         self.has_last_run_failed = true;
-        if self.started == self.current.due {
+        let due = self.running.take().unwrap_or(self.current.due);
+        if due == self.current.due {
             self.current.has_started_here = false;
             self.current.skips += 1;
-            self.try_again_after(self.started, Some(backoff(self.current.skips)));
+            self.try_again_after(due, Some(backoff(self.current.skips)));
         } else {
-            self.add_gap(self.started, MissCause::Withdrawn);
+            self.add_gap(due, MissCause::Withdrawn);
         }
         written.map(drop)
     }
@@ -371,7 +371,7 @@ impl Scheduler {
         let concerns_all_jobs = error.is_outage() || error.is_read_only();
         let log = if concerns_all_jobs { self.job.outage_log() } else { &self.refusal_log };
         self.job.notify_of_retry(log, notice, error);
-        self.current.obstacle = MissCause::Backend(error.clone());
+        self.current.failure = Some(MissCause::Backend(error.clone()));
         Ok(pause)
     }
 

@@ -34,7 +34,8 @@ impl Scheduler {
 
         let changed = self.wall_time_at(since).max(self.current.due);
         let (due, _) = schedule.around(changed)?;
-        self.advance_to(changed);
+        let cause = if self.running.is_some() { MissCause::LongRun } else { self.current.take_cause_of_delay() };
+        self.advance_to(changed, cause);
 
         // Unless both schedules agree on it, the latest due time could be an extra run. The rule of a start decides.
         if due != self.current.due {

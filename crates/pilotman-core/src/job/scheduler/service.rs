@@ -131,6 +131,7 @@ impl Job {
                 match Box::pin(scheduler.next()).await? {
                     SchedulerStep::Shutdown => return Ok(()),
                     SchedulerStep::Run(guard, run, handle) => {
+                        let due = handle.due();
                         let overrun = scheduler.overrun_warning(&handle);
                         let work = async |_| {
                             let mut running = pin!(async { work(handle).await.into_result() });
@@ -143,7 +144,8 @@ impl Job {
                             result
                         };
                         let (result, end) = self.do_work(guard, run, work).await;
-                        report(scheduler.conclude_and_log(&result, end), result);
+                        scheduler.conclude_and_log(&result, end);
+                        report(due, result);
                     }
                     SchedulerStep::Report(due, no_run) => report(due, no_run.and_then(NoRun::into_outcome)),
                 }

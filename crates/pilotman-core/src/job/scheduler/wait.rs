@@ -17,7 +17,10 @@ impl Scheduler {
     pub(super) async fn wait_for_turn(&mut self) -> Result<Result<Job>> {
         loop {
             let (due, next) = self.schedule.around(self.clock.wall_time())?;
-            self.move_to(due);
+            if due != self.current.due {
+                let cause = self.current.take_cause_of_delay();
+                self.move_to(due, cause);
+            }
             let start = if self.passed.contains(&due) { Time::NEVER } else { self.current.next };
             let is_idle = self.clock.now() < start;
 
@@ -65,14 +68,11 @@ impl Scheduler {
     }
 
     /// Makes `due` the current due time. Those that this leaves unserved become a gap.
-    fn move_to(&mut self, due: SystemTime) {
-        if due == self.current.due {
-            return;
-        }
+    fn move_to(&mut self, due: SystemTime, cause: MissCause) {
         let left = std::mem::replace(&mut self.current, Attempts::new(due));
         let first_unserved = if self.is_unserved(&left) { Some(left.due) } else { self.schedule.next_after(left.due) };
         if let Some(first) = first_unserved {
-            self.gaps.add(&self.schedule, first..due, left.obstacle);
+            self.gaps.add(&self.schedule, first..due, cause);
         }
     }
 
@@ -80,13 +80,12 @@ impl Scheduler {
         attempts.is_expected && !attempts.has_run() && !self.passed.contains(&attempts.due)
     }
 
-    /// Moves on to the latest due time at `time`, and blames the current obstacle for those in between.
-    pub(super) fn advance_to(&mut self, time: SystemTime) {
+    /// Moves on to the latest due time at `time`, and blames `cause` for those in between.
+    pub(super) fn advance_to(&mut self, time: SystemTime, cause: MissCause) {
         let time = self.removed.map_or(time, |removed| removed.min(time));
-        if let Some(due) = self.schedule.latest_at(time) {
-            self.move_to(due.max(self.current.due));
+        if let Some(due) = self.schedule.latest_at(time).filter(|due| *due > self.current.due) {
+            self.move_to(due, cause);
         }
-        self.current.obstacle = MissCause::Delayed;
     }
 
     /// Without this delay, a broken machine whose clock leads would win every run. It is random, in case all have
