@@ -7,6 +7,24 @@
 //! last for a millisecond or, as a standby's does, for a month. A waiter therefore begins with a short *stay*, after
 //! which another may displace it. That costs its position in the server's queue, so its next stay is longer. In the
 //! end, one is long enough to reach the front.
+//!
+//! # Why nobody starves
+//!
+//! 1. Place 0 *rotates*: it goes to the waiter that has lacked a place for longest. Newcomers line up behind that one.
+//! 2. Nothing cuts a stay on that place short, and a stay that is used up makes the next one four times as long.
+//! 3. So each waiter gets ever longer stays, and one of them outlasts the holders that the server has queued before it.
+//!
+//! That needs one place. A pool whose sessions all hold locks has none, and its waiters only poll.
+//!
+//! # How long a wait can take
+//!
+//! A waiter that needs the time `T` to reach the front of the server's queue uses up stays of 0.25 s, 1 s, 4 s and so
+//! on, until one exceeds `T`. Before each, the rotation may serve every other waiter once, and pause for as long. The
+//! stays of standbys have no limit, so on the rotating place alone, a wait can take hours.
+//!
+//! The other places prevent that. The odd ones serve only first stays, which are enough for most waits. The even
+//! ones serve the shortest stay, and cut a standby's short for it. From three places on, the
+//! waiter with the shortest stay thus gets a place within [`LONG_SAFE_STAY`], or within that stay if it is longer.
 
 #[cfg(test)]
 mod tests;
