@@ -26,7 +26,9 @@
 //!
 //! # Metrics
 //!
-//! With the feature `metrics`:
+//! The feature `metrics-0-25` reports these through version 0.25 of the crate `metrics`, and the feature `metrics`
+//! through 0.24. Choose the version that your exporter depends on, or it receives nothing.
+//!
 #![doc = include_str!("metrics.md")]
 
 mod acquisition;

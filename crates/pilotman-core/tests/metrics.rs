@@ -314,3 +314,55 @@ async fn renewal_margin_ignores_the_hold_limit() {
     eventually("the lease should be renewed", async || sums.sum(MARGIN) > 0.0).await;
     assert_eq!(sums.sum(MARGIN).round(), 20.0);
 }
+
+#[cfg(feature = "metrics-0-25")]
+mod version_0_25 {
+    use metrics_0_25::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+
+    use super::*;
+
+    /// The names that were described, and those that were used.
+    #[derive(Default)]
+    struct Names(Mutex<BTreeSet<String>>, Mutex<BTreeSet<String>>);
+
+    impl Recorder for Names {
+        fn describe_counter(&self, name: KeyName, _: Option<Unit>, _: SharedString) {
+            self.0.lock().unwrap().insert(name.as_str().to_owned());
+        }
+
+        fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+            self.1.lock().unwrap().insert(key.name().to_owned());
+            Counter::noop()
+        }
+
+        fn describe_gauge(&self, name: KeyName, _: Option<Unit>, _: SharedString) {
+            self.0.lock().unwrap().insert(name.as_str().to_owned());
+        }
+
+        fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
+            self.1.lock().unwrap().insert(key.name().to_owned());
+            Gauge::noop()
+        }
+
+        fn describe_histogram(&self, name: KeyName, _: Option<Unit>, _: SharedString) {
+            self.0.lock().unwrap().insert(name.as_str().to_owned());
+        }
+
+        fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
+            self.1.lock().unwrap().insert(key.name().to_owned());
+            Histogram::noop()
+        }
+    }
+
+    #[test]
+    fn both_versions_get_the_same_metrics() {
+        let (old, new) = (Sums::default(), Names::default());
+        let run = || pilotman_core::blocking::Locks::memory().mutex("a").job().tick("t").run(|_, _| ()).unwrap();
+        assert!(!metrics::with_local_recorder(&old, || metrics_0_25::with_local_recorder(&new, run)).is_skipped());
+
+        let used: BTreeSet<_> = old.by_series().keys().map(|key| key.split('{').next().unwrap().to_owned()).collect();
+        assert!(used.contains("pilotman_holds") && used.contains("pilotman_job_runs_total"), "{used:?}");
+        assert_eq!(*new.1.lock().unwrap(), used);
+        assert_eq!(*new.0.lock().unwrap(), *old.1.lock().unwrap());
+    }
+}

@@ -16,7 +16,7 @@ use pilotman_core::{Capabilities, LockOptions, Locks, Result, Target};
 use pilotman_file::{FileBackend, FileOptions};
 use pollster::block_on;
 
-/// The allocations and bytes that the labels of the `metrics` feature add to a pair.
+/// The allocations and bytes that the labels of each version of `metrics` add to a pair.
 const METRICS: (usize, usize) = (4, 432);
 
 #[test]
@@ -52,7 +52,8 @@ fn assert_pair_allocates_at_most(locks: &Locks, max_count: usize, max_bytes: usi
     assert!(pairs[pairs.len() - 1].0 > 0, "the allocator should have counted the first pair");
     // `cfg` can't see the features of `pilotman-core`, so `metrics` is recognized by its exact number of allocations.
     let is_within = |extra_bytes| bytes <= max_bytes + extra_bytes;
-    let is_small = (count <= max_count && is_within(0)) || (count == max_count + METRICS.0 && is_within(METRICS.1));
+    let has_metrics = |versions: usize| count == max_count + versions * METRICS.0 && is_within(versions * METRICS.1);
+    let is_small = (count <= max_count && is_within(0)) || has_metrics(1) || has_metrics(2);
     assert!(is_small, "{count} allocations of {bytes} bytes in all");
 }
 

@@ -113,10 +113,11 @@
 //! | feature | what it adds |
 //! |---|---|
 //! | `schedule` | jobs that follow a cron expression |
-//! | `metrics` | [counters and histograms](pilotman_core#metrics), through the crate `metrics` |
+//! | `metrics-0-25` | [counters and histograms](pilotman_core#metrics), for an exporter on `metrics` 0.25 |
+//! | `metrics` | the same, for an exporter on `metrics` 0.24 |
 //! | `serde` | `Config`, which reads the settings from your configuration file |
 //! | `oracle-odpi` | Oracle's C client library as another driver |
-//! | `full` | everything but `kubernetes`, `mongodb`, `oracle` and `oracle-odpi` |
+//! | `full` | everything but `kubernetes`, `metrics-0-25`, `mongodb`, `oracle` and `oracle-odpi` |
 //!
 //! To lock through a connection pool that you already have, add [`pilotman-sqlx`](https://docs.rs/pilotman-sqlx) or
 //! [`pilotman-diesel`](https://docs.rs/pilotman-diesel). To write a backend, start at [`backend`].
