@@ -167,8 +167,8 @@ fn catch_driver_panic<S, T>(mut statement: S, work: impl FnOnce(&mut S) -> Resul
 }
 
 /// Runs a PL/SQL block, and returns its output binds.
-fn execute(connection: &oracledb::Connection, block: &str, binds: &[(&str, &dyn ToDbValue)]) -> Result<Row, Failure> {
-    let statement = connection.statement(block).and_then(|statement| statement.build()).map_err(map_driver_error)?;
+fn execute(block: oracledb::StatementBuilder<'_>, binds: &[(&str, &dyn ToDbValue)]) -> Result<Row, Failure> {
+    let statement = block.build().map_err(map_driver_error)?;
     catch_driver_panic(statement, |statement| {
         Ok(statement.execute_named(binds).map_err(map_driver_error)?.out_bind_data())
     })
@@ -176,7 +176,8 @@ fn execute(connection: &oracledb::Connection, block: &str, binds: &[(&str, &dyn 
 
 /// Runs a PL/SQL block, and returns its output values.
 pub(crate) fn run(connection: &oracledb::Connection, call: &Call) -> Result<Vec<Value>, Failure> {
-    let row = execute(connection, &call.text, &with_names(call, &binds(call)))?;
+    let block = connection.statement(&call.text).map_err(map_driver_error)?;
+    let row = execute(block, &with_names(call, &binds(call)))?;
     let output_types = call.binds.iter().filter_map(|(_, bind)| match bind {
         Bind::In(_) => None,
         Bind::OutNumber => Some(DB_TYPE_NUMBER),
@@ -196,8 +197,11 @@ impl Connection for Session {
         let binds = binds(call);
         let mut binds = with_names(call, &binds);
         binds.insert(0, ("cursor", &DB_TYPE_CURSOR));
-        let cursor: Cursor =
-            execute(&self.0, &statements::open_cursor(call), &binds)?.take(0).map_err(map_driver_error)?;
+        let text = statements::open_cursor(call);
+        // Oracle's other drivers execute a statement in full whenever it binds a cursor. This one would send only the
+        // short form for a statement from its cache.
+        let block = self.0.statement(&text).map_err(map_driver_error)?.exclude_from_cache();
+        let cursor: Cursor = execute(block, &binds)?.take(0).map_err(map_driver_error)?;
         let read = |row: Result<Row, oracledb::Error>| {
             let row = row.map_err(map_driver_error)?;
             let columns = row.columns();

@@ -138,6 +138,27 @@ fn relay(database: &Database) -> Relay {
     Relay { proxy: Proxy::rewriting(database.address().port(), unframed, new_hook).unwrap(), countdown, closed }
 }
 
+#[tokio::test]
+async fn repeated_query_is_sent_in_full() {
+    let database = Database::start();
+    let texts = Arc::new(AtomicUsize::new(0));
+    let counter = texts.clone();
+    let proxy = Proxy::rewriting(database.address().port(), unframed, move || {
+        let counter = counter.clone();
+        move |traffic, _| {
+            if let Traffic::Request(request) = traffic {
+                counter.fetch_add(String::from_utf8_lossy(request).matches("OPEN :cursor").count(), Ordering::SeqCst);
+            }
+        }
+    })
+    .unwrap();
+    let locks = locks_with(options_for(format!("127.0.0.1:{}/STANDIN", proxy.port())));
+    for round in 0..5 {
+        locks.list().await.unwrap();
+        assert!(texts.swap(0, Ordering::SeqCst) > 0, "round {round} took its query from the cache");
+    }
+}
+
 /// The connection is closed after a driver panic, so that no socket leaks.
 #[tokio::test]
 async fn driver_panic_closes_the_connection() {
