@@ -17,7 +17,7 @@ services:
       retries: 20
   # PILOTMAN_TEST_ORACLE_URL=oracle://PILOTMAN:pilotman@127.0.0.1:1521/FREEPDB1 cargo test -p pilotman-oracle --test conformance
   oracle:
-    image: gvenzl/oracle-free:23.5-slim
+    image: gvenzl/oracle-free:23-slim
     environment:
       ORACLE_PASSWORD: pilotman-system
       APP_USER: PILOTMAN

@@ -1,5 +1,5 @@
 # The public CI. It runs the steps of `.ci/run`, and adds each backend's own suite, other systems, and the databases
-# that no package provides.
+# that no package provides. The time limits allow for a cold build on two processors.
 name: CI
 
 on:
@@ -23,7 +23,7 @@ jobs:
   lint:
     name: Lint and documentation
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal --component rustfmt,clippy && rustup default 1.95
@@ -43,7 +43,7 @@ jobs:
   test:
     name: Tests on Linux
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
@@ -68,7 +68,7 @@ jobs:
   own-suite:
     name: Own suite of ${{ matrix.backend }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
@@ -88,7 +88,7 @@ jobs:
   other-systems:
     name: Tests on ${{ matrix.os }}
     runs-on: ${{ matrix.os }}
-    timeout-minutes: 45
+    timeout-minutes: 120
     strategy:
       fail-fast: false
       matrix:
@@ -107,7 +107,7 @@ jobs:
   mssql:
     name: SQL Server
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 90
     services:
       database:
         image: ${{ vars.MSSQL_IMAGE || 'mcr.microsoft.com/mssql/server:2022-latest' }}
@@ -136,10 +136,10 @@ jobs:
   oracle:
     name: Oracle Database
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 90
     services:
       database:
-        image: gvenzl/oracle-free:23.5-slim
+        image: gvenzl/oracle-free:23-slim
         env:
           ORACLE_PASSWORD: pilotman-system
           APP_USER: PILOTMAN
@@ -162,7 +162,7 @@ jobs:
   oldest-compiler:
     name: Rust 1.89
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.89 1.94 --profile minimal
@@ -171,7 +171,7 @@ jobs:
   bench:
     name: Benchmark
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95

@@ -18,7 +18,7 @@ jobs:
   build:
     name: Build and test on ${{ matrix.runner }}
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 150
     strategy:
       fail-fast: false
       matrix:
