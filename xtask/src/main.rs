@@ -42,7 +42,7 @@ enum Task {
     Servers(servers::Options),
     /// Run the benchmarks and compare the results with benches/budgets.toml.
     Bench(bench::Options),
-    /// Run real processes against real servers under faults, and update the table in testing/faults/README.md.
+    /// Run real processes against real servers under faults.
     Faults(faults::Options),
     /// Break each exchange between the command and a real server, and judge the result.
     Sweep(sweep::Options),

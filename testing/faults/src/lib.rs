@@ -9,7 +9,7 @@
 //! | `worker` | the program of the processes that use the locks |
 //! | `journal` | the workers' reports, and the history that they make |
 //! | `outcome` | the checks and figures of a cell |
-//! | `table` | the table in the documentation |
+//! | `table` | the table in the output |
 //! | `fleet` | a separate kind of run, with `pilotman cron` and its own checkers |
 
 #![cfg(unix)]
@@ -23,8 +23,6 @@ mod outcome;
 mod table;
 mod worker;
 
-use std::path::PathBuf;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
@@ -35,25 +33,22 @@ use clap::{Parser, ValueEnum};
 use backends::{BACKENDS, Backend, CONTROL, Fault};
 use table::HEADER;
 
-/// Runs real processes against real servers under faults, and updates their rows in testing/faults/README.md.
+/// Runs real processes against real servers under faults.
 #[derive(Parser)]
 #[command(name = "cargo xtask faults", bin_name = "cargo xtask faults")]
 struct Options {
     /// The backends to run (default: all). `memory` is a control that must fail, because processes don't share it.
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(selectable().map(|b| b.name)))]
     backend: Vec<String>,
-    /// The faults to inject (default: all that apply). A row is updated only if all its faults run.
+    /// The faults to inject (default: all that apply).
     #[arg(long, value_delimiter = ',')]
     fault: Vec<Fault>,
-    /// Leave the table as it is, and by default inject only kill, cut and restart.
+    /// By default, inject only kill, cut and restart.
     #[arg(long)]
     quick: bool,
     /// How many cells run side by side. A machine that is too busy makes cells fail.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
-    /// The page with the table.
-    #[arg(long, hide = true, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md"))]
-    page: PathBuf,
     /// Run as a worker with this assignment.
     #[arg(long, hide = true)]
     worker: Option<String>,
@@ -69,23 +64,18 @@ fn cells(backends: impl Iterator<Item = &'static Backend>) -> Vec<(&'static Back
     backends.flat_map(|backend| backend.faults().map(move |fault| (backend, fault))).collect()
 }
 
-/// Returns how many cells have failed. A backend's last cell updates its row.
-fn run_cells(selected: &[(&'static Backend, Fault)], options: &Options) -> Result<usize> {
-    let (next, outcomes) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
-    let work = || -> Result<usize> {
+/// Returns how many cells have failed.
+fn run_cells(selected: &[(&'static Backend, Fault)], options: &Options) -> usize {
+    let next = AtomicUsize::new(0);
+    let work = || {
         let mut failed = 0;
         while let Some(&(backend, fault)) = selected.get(next.fetch_add(1, Ordering::Relaxed)) {
             let outcome = cell::run(backend, fault);
             let findings: String = outcome.findings.iter().map(|finding| format!("    {finding}\n")).collect();
             print!("{}{findings}", table::row(&outcome));
             failed += usize::from(!findings.is_empty());
-            if !options.quick && backend.name != CONTROL.name {
-                let mut outcomes = outcomes.lock().expect("no update panics");
-                outcomes.push(outcome);
-                table::update(&options.page, backend, &outcomes)?;
-            }
         }
-        Ok(failed)
+        failed
     };
     thread::scope(|scope| {
         let threads: Vec<_> = (0..options.jobs).map(|_| scope.spawn(work)).collect();
@@ -97,7 +87,7 @@ fn run_cells(selected: &[(&'static Backend, Fault)], options: &Options) -> Resul
 ///
 /// # Errors
 ///
-/// Fails if a cell breaks a guarantee or can't be carried out, or if the table can't be written.
+/// Fails if a cell breaks a guarantee or can't be carried out.
 pub fn run() -> Result<()> {
     let options = Options::parse();
     if let Some(assignment) = &options.worker {
@@ -122,7 +112,7 @@ pub fn run() -> Result<()> {
     selected.sort_by_key(|(_, fault)| *fault);
 
     println!("{HEADER}");
-    let failed = run_cells(&selected, &options)?;
+    let failed = run_cells(&selected, &options);
     ensure!(failed == 0, "{failed} of {} cells failed", selected.len());
     println!("all {} cells kept the guarantees", selected.len());
     Ok(())

@@ -2,7 +2,6 @@
 
 #![cfg(unix)]
 
-use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 
@@ -17,24 +16,6 @@ fn backend_that_excludes_nobody_fails() {
     let output = faults(directory.path(), &["--backend=memory", "--fault=kill", "--quick"]);
     assert!(!output.status.success(), "{output:?}");
     assert!(String::from_utf8_lossy(&output.stdout).contains("**failed: Overlap**"), "{output:?}");
-}
-
-#[test]
-fn only_a_run_of_all_faults_replaces_the_figures_of_its_backend() {
-    let directory = tempfile::tempdir().unwrap();
-    let page = directory.path().join("README.md");
-    let old = include_str!("../README.md").replace("| file | 2 |", "| file | old |");
-    fs::write(&page, &old).unwrap();
-
-    faults(directory.path(), &["--backend=file", "--fault=kill", "--page", page.to_str().unwrap()]);
-    assert_eq!(fs::read_to_string(&page).unwrap(), old);
-
-    // The verdict depends on the machine's load, but the row is written either way.
-    let output = faults(directory.path(), &["--backend=file", "--page", page.to_str().unwrap()]);
-    let new = fs::read_to_string(&page).unwrap();
-    let changed: Vec<_> = old.lines().zip(new.lines()).filter(|(old, new)| old != new).collect();
-    assert!(matches!(changed[..], [(_, row)] if row.starts_with("| file | 2 |")), "{changed:?}, {output:?}");
-    assert_eq!(old.lines().count(), new.lines().count());
 }
 
 #[test]

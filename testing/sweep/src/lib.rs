@@ -10,7 +10,6 @@
 //! | `case`, `client` | the processes of one case |
 //! | `proxy`, `exchange`, `protocol`, `grpc` | the breaks, and how a case finds its exchange |
 //! | `pace` | runs cases side by side |
-//! | [`table`] | the table in the documentation |
 
 #![cfg(unix)]
 #![forbid(unsafe_code)]
@@ -24,7 +23,6 @@ mod pace;
 mod protocol;
 mod proxy;
 mod scenarios;
-pub mod table;
 mod verdict;
 
 use std::io;
@@ -67,9 +65,6 @@ struct Options {
     /// Print the trace of each run, even if it passes.
     #[arg(long, short)]
     verbose: bool,
-    /// Write the results to the table in testing/sweep/README.md.
-    #[arg(long, conflicts_with_all = ["cases", "every", "list"])]
-    update: bool,
 }
 
 impl Options {
@@ -136,7 +131,7 @@ pub fn run(arguments: impl IntoIterator<Item = impl Into<String>>) -> io::Result
     });
     let outcomes = outcomes.into_iter().collect::<io::Result<Vec<_>>>()?;
     println!("finished in {} s", start.elapsed().as_secs());
-    report(&backends, &plans, &outcomes, &options)
+    report(&backends, &plans, &outcomes)
 }
 
 fn warm_up(server: &Server, options: &Options) -> io::Result<()> {
@@ -201,7 +196,7 @@ fn run_case(plan: &Plan<'_>, options: &Options) -> io::Result<(Outcome, Vec<Exch
     Ok((outcome, trace.exchanges.clone()))
 }
 
-fn report(backends: &[&Backend], plans: &[Plan<'_>], outcomes: &[Outcome], options: &Options) -> io::Result<()> {
+fn report(backends: &[&Backend], plans: &[Plan<'_>], outcomes: &[Outcome]) -> io::Result<()> {
     println!("backend          cases  left held  known failures  FAILED  never fired");
     for Backend { name, .. } in backends {
         let own = || plans.iter().zip(outcomes).filter(|(plan, _)| plan.server.backend.name == *name);
@@ -210,11 +205,6 @@ fn report(backends: &[&Backend], plans: &[Plan<'_>], outcomes: &[Outcome], optio
                 .map(|wanted| own().filter(|(_, outcome)| **outcome == wanted).count());
         let cases = own().count() - void;
         println!("{name:15} {cases:6} {left:10} {known:15} {failed:7} {void:12}");
-        if options.update {
-            let failures = if failed == 0 { known.to_string() } else { format!("{known}, **{failed} not listed**") };
-            let page = concat!(env!("CARGO_MANIFEST_DIR"), "/README.md");
-            table::update(page.as_ref(), name, "sweep cases", &[cases.to_string(), left.to_string(), failures])?;
-        }
     }
     match outcomes.iter().filter(|outcome| **outcome == Outcome::Failed).count() {
         0 if outcomes.iter().all(|outcome| *outcome == Outcome::NotFired) => {

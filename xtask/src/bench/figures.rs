@@ -135,15 +135,15 @@ impl Figures {
 
     /// Returns the sentences that say where the rows were measured.
     pub(super) fn describe_machines(&self) -> String {
-        let mut others: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+        let mut others: BTreeMap<&str, usize> = BTreeMap::new();
         for row in &self.rows {
             if let Some(machine) = &row.machine {
-                others.entry(machine).or_default().push(format!("`{}`", row.name));
+                *others.entry(machine).or_default() += 1;
             }
         }
         let mut text = format!("Measured under {}, which also ran the servers.\n", self.machine);
         for (machine, rows) in others {
-            text += &format!("These rows were measured under {machine}: {}.\n", rows.join(", "));
+            text += &format!("For {rows} of [the rows](../benches/figures.json), it was {machine}.\n");
         }
         text
     }
@@ -168,7 +168,7 @@ mod tests {
         assert_eq!(updated.describe_machines(), "Measured under a, which also ran the servers.\n");
         assert_eq!(
             update("b", vec![pair(2.0)]).describe_machines(),
-            "Measured under a, which also ran the servers.\nThese rows were measured under b: `pair-file`.\n"
+            "Measured under a, which also ran the servers.\nFor 1 of [the rows](../benches/figures.json), it was b.\n"
         );
         assert_eq!(update("b", vec![pair(2.0), command()]).machine, "b");
     }
