@@ -58,6 +58,8 @@ mod job_steps;
 mod jobs;
 #[cfg(all(unix, feature = "redis", feature = "postgres", feature = "zookeeper"))]
 mod labels;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
+mod lease_rule;
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
 mod leftovers;
 #[cfg(unix)]

@@ -8,6 +8,9 @@
 //! which another may displace it. That costs its position in the server's queue, so its next stay is longer. In the
 //! end, one is long enough to reach the front.
 //!
+//! A won lock stays on the session that waited for it. If that would leave too few sessions for the places, the pool
+//! moves the grant to a shared one. A rival can take the lock in that moment, so its later grants are not moved.
+//!
 //! # Why nobody starves
 //!
 //! 1. Place 0 *rotates*: it goes to the waiter that has lacked a place for longest. Newcomers line up behind that one.
