@@ -1,4 +1,4 @@
-//! Tests that elections meet the time bounds in `docs/election-rules.md` while candidates are killed, frozen and cut off.
+//! Tests that elections meet the time bounds in `docs/elections.md` while candidates are killed, frozen and cut off.
 
 use std::fs::File;
 use std::process::Child;
