@@ -227,9 +227,16 @@ impl<D: Driver<Session: RecordTable>> Sessions<D> {
 
         let lock = lock_key(&mutex_of(key));
         let try_once = || {
-            let lock = lock.clone().filter(|lock| self.should_visit_holder(lock, None));
+            let lock = lock.clone().filter(|lock| self.has_own_session(lock) && self.should_visit_holder(lock, None));
             let key = key.clone();
-            self.visit_holder(lock, move |session, is_checked| Box::pin(read(session, key, is_checked)))
+            async move {
+                if lock.is_some() {
+                    self.visit_holder(lock, move |session, is_checked| Box::pin(read(session, key, is_checked))).await
+                } else {
+                    self.query(VisitKind::Ordinary, move |session, is_checked| Box::pin(read(session, key, is_checked)))
+                        .await
+                }
+            }
         };
         self.repeat_while_blocked(try_once).await
     }

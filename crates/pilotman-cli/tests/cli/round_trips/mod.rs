@@ -62,6 +62,7 @@ impl Servers {
     #[track_caller]
     fn assert_round_trips(&self, used: Bounds, new: Bounds) {
         let mut excess = Vec::new();
+        let mut most_for_job = 0;
         for (call, bounds) in [
             (Call::Run, [used.run, new.run]),
             (Call::Job, [used.job, new.job]),
@@ -70,6 +71,8 @@ impl Servers {
         ] {
             self.run(call, "used", None);
             for (names, bound) in ["used", "new"].into_iter().zip(bounds) {
+                // The read may cost one round trip, even where the bound of a job has room for more.
+                let bound = if matches!(call, Call::JobReadingFirst) { bound.min(most_for_job + 1) } else { bound };
                 let mut count = usize::MAX;
                 for (index, pause) in PAUSES.into_iter().enumerate() {
                     let counter = RoundTrips::new(pause);
@@ -79,6 +82,9 @@ impl Servers {
                     if count <= bound || index > 0 && count > bound + 10 {
                         break;
                     }
+                }
+                if matches!(call, Call::Job) {
+                    most_for_job = most_for_job.max(count);
                 }
                 let line = format!("{}: {call:?} with {names} names: {count} round trips of {bound}", self.url);
                 eprintln!("{line}");

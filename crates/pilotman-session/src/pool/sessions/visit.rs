@@ -121,6 +121,11 @@ impl<D: Driver> Sessions<D> {
         }
     }
 
+    /// Returns whether `lock` is the only hold of a session.
+    pub(crate) fn has_own_session(&self, lock: &<<D::Session as Session>::Request as Request>::Key) -> bool {
+        self.0.registry.handles().iter().any(|handle| handle.state().holds_only(lock))
+    }
+
     /// Returns whether a job should read its record, or `write` it, on the session that holds `lock`. Only the start
     /// waits for a session that may be hung, because no work may begin under such a hold.
     #[doc(hidden)]
