@@ -158,9 +158,9 @@ impl JobClaim {
         self.job.mutex.engine().clock.now().since(self.arrival)
     }
 
-    fn is_within_interval(&self, run: &LastRun, waited: Duration) -> bool {
+    fn is_within_interval(&self, ago: Duration, waited: Duration) -> bool {
         // Counting from the grant would repeat a job that takes longer than its interval, once for each waiter.
-        self.job.at_least.is_some_and(|interval| run.ago < interval.saturating_add(waited))
+        self.job.at_least.is_some_and(|interval| ago < interval.saturating_add(waited))
     }
 
     /// Remembers and reports what the record shows. Returns the run of this job's tick, unless that is its own start.
@@ -198,7 +198,7 @@ impl JobClaim {
         }
 
         let is_old = record.is_some_and(|record| self.is_known_as_old(record));
-        let recent = history.last.as_ref().filter(|last| !is_old && self.is_within_interval(last, waited));
+        let recent = history.last.as_ref().filter(|last| !is_old && self.is_within_interval(last.ago, waited));
         let Some(run) = of_tick.iter().chain(recent).find(|run| !self.job.may_repeat(run)) else {
             let repeated = if self.job.tick.is_some() { of_tick.as_ref() } else { recent };
             let carried_attempts = self.carried_start(history).map(|own| own.attempts);

@@ -99,8 +99,7 @@ impl fmt::Display for JobNotice {
             ),
             Self::Overrun { tick, next_tick } => write!(
                 f,
-                "the run of {tick} is still going, so the tick {next_tick} can no longer start; if the run hangs, end \
-                 it, and give the job a time limit"
+                "the run of {tick} is still going, so the tick {next_tick} can no longer start; check whether it hangs"
             ),
             Self::PassedOver { tick, schedule, next_tick } => write!(
                 f,

@@ -131,7 +131,8 @@ impl JobLoop<'_> {
 
     /// Returns `false` if a reload during the run has removed or rescheduled the job.
     fn has_same_schedule(&self) -> bool {
-        self.daemon.slots.borrow().get(self.name()).is_some_and(|job| job.line().schedule == self.job.line().schedule)
+        let times = |job: &PreparedJob| (job.line().schedule.clone(), job.line().options.start_within);
+        self.daemon.slots.borrow().get(self.name()).map(times) == Some(times(&self.job))
     }
 
     async fn await_full_lease(&self, hold: &Hold) {

@@ -3,7 +3,7 @@
 //! Such a job takes any holder for a run. If a machine held the lock only to find out that it must skip, one that
 //! arrives just after the interval would skip too, and nobody would run.
 
-use super::{JobClaim, NoRun};
+use super::{History, JobClaim, NoRun};
 use crate::Result;
 use crate::backend::{Record, RecordKind};
 use crate::job::status::read_history;
@@ -23,22 +23,39 @@ impl JobClaim {
         // A recent run must not hide a bad option.
         self.job.mutex.fenced()?.0.prepare()?;
         // The interval counts back from the arrival, so the login belongs to the time waited.
-        Records::new(&self.job.mutex, RecordKind::Job)?.connect().await?;
-        let waited = self.waited();
+        let records = Records::new(&self.job.mutex, RecordKind::Job)?;
+        records.connect().await?;
         self.needs_first_read = false;
 
-        let (record, history) = match read_history(&self.job.mutex).await {
-            Ok(read) => read,
-            Err(error) => {
-                // The attempt has the rules for retries and for a quarantine.
-                tracing::debug!(%error, "a job can't read its record before its attempt");
+        if let Err(error) = self.judge_first_read(&records).await {
+            // The attempt has the rules for retries and for a quarantine.
+            tracing::debug!(%error, "a job can't read its record before its attempt");
+        }
+        Ok(())
+    }
+
+    async fn judge_first_read(&mut self, records: &Records) -> Result<()> {
+        let margin = self.job.at_least.unwrap_or_default() / 10;
+        let waited = self.waited();
+        let mut record = records.read().await?;
+        let mut history = History::of(record.as_ref());
+        let Some(last) = &history.last else { return Ok(()) };
+
+        if !self.is_within_interval(last.ago, waited) {
+            // A run ages while the read waits in a queue. After a slow read, even one that has begun since the arrival
+            // can look old, and must not be repeated.
+            let is_sure = !self.is_within_interval(last.ago.saturating_add(margin), self.waited());
+            self.old_record = record.filter(|_| is_sure);
+            return Ok(());
+        }
+        if last.is_in_progress() {
+            // It takes more requests to tell a crash from a run. That pays only if the interval is about to end.
+            if self.is_within_interval(last.ago.saturating_add(margin), waited) {
                 return Ok(());
             }
-        };
-        if !history.last.as_ref().is_some_and(|last| self.is_within_interval(last, waited)) {
-            self.old_record = record;
-        } else if let Err(NoRun::Recent(run)) = self.judge(record.as_ref(), &history, waited)? {
-            // A run that looks in progress may have crashed. Only the lock can tell.
+            (record, history) = read_history(&self.job.mutex).await?;
+        }
+        if let Err(NoRun::Recent(run)) = self.judge(record.as_ref(), &history, waited)? {
             self.skipped_for = Some(run).filter(|run| !run.is_in_progress());
         }
         Ok(())

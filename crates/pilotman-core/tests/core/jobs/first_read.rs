@@ -52,6 +52,23 @@ async fn run_between_the_two_reads_is_not_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn run_during_a_slow_first_read_is_not_repeated() {
+    let [slow, fast] = machines(|number, _| (number == 0).then_some(Fault::Delayed(16 * TENTH)));
+    let [slow, fast] = [slow, fast].map(|locks| outcome(job(&locks).at_least(10 * TENTH)));
+    assert_eq!(tokio::join!(slow, fast), ("recent", "ran"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_is_looked_for_only_when_the_interval_is_about_to_end() {
+    let [locks, other] = machines(|_, _| None);
+    let mutex = other.mutex("a").fenced().unwrap();
+    job(&other).start(&mutex.acquire().await.unwrap()).await.unwrap();
+    let _plain_holder = mutex.acquire().await.unwrap();
+    assert_eq!(arrive(&locks, INTERVAL * 9 / 10 - TENTH).await, "held");
+    assert_eq!(arrive(&locks, 2 * TENTH).await, "recent");
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_a_run_that_has_ended_for_good_is_skipped_without_the_lock() {
     let [locks, other] = machines(|_, _| None);
     let began = Instant::now();
