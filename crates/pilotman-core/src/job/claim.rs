@@ -209,7 +209,10 @@ impl JobClaim {
         // Without its token, a crash that a later holder has recorded may still be this claim's own start. Running
         // could repeat another machine's work, and skipping could hide that the work never began.
         let may_be_own = run.succeeded.is_none() && (history.is_withdrawn || history.earlier.contains(run));
-        if !self.starts.is_empty() && may_be_own || self.is_of_next_interval(run.ago) {
+        // A former holder's start may yet be replaced by this claim's late one. Each would then skip for the other.
+        let may_be_replaced = run.state == JobState::Crashed
+            && record.zip(self.starts.last()).is_some_and(|(record, own)| record.version.token < own.token);
+        if !self.starts.is_empty() && may_be_own || may_be_replaced || self.is_of_next_interval(run.ago) {
             self.give_up();
             let gone = || Error::lost(LossReason::Gone).with_lock(self.job.mutex.name());
             return Err(self.loss.clone().unwrap_or_else(gone));

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::calls::{Call, Calls};
 use super::safety::drift;
+use super::ticks::{SESSION_RETRY_PERIOD, SHORTEST_RETRY_PERIOD};
 use super::{Answer, Event, Fault, Guarantees, Mode};
 
 /// After a refused login, a pool asks for no other one for this long.
@@ -81,6 +82,27 @@ fn may_fail(calls: &Calls<'_>, call: &Call<'_>, error: &str) -> bool {
         || calls.faults_during(call.process, affected_from, call.answered).next().is_some()
         || is_behind_own_calls(calls, call, error)
         || is_kept_in_doubt(calls, call, error)
+        || is_behind_stalled_holder(calls, call, error)
+}
+
+/// A tick is missed after its whole wait, if another process had the lock at the end, and a fault during the wait.
+fn is_behind_stalled_holder(calls: &Calls<'_>, call: &Call<'_>, error: &str) -> bool {
+    let from = call.active_from();
+    let on_lock = &calls.by_lock[call.lock];
+    // On sessions, a crashed run looks in progress while anybody holds the lock.
+    let last_run = on_lock.iter().filter(|run| run.is_job() && run.is_acquired() && run.answered < from);
+    let last_run = last_run.max_by_key(|run| run.answered);
+    let follows_crash = last_run.is_some_and(|run| calls.has_exited(run.process, run.occupies_until));
+    let without_lease = if follows_crash { Duration::ZERO } else { SESSION_RETRY_PERIOD };
+    let wait = call.lease.unwrap_or(without_lease) + SHORTEST_RETRY_PERIOD;
+    let end = from + wait - drift(wait);
+
+    let is_stalled_holder = |other: &Call<'_>| {
+        let claims = calls.server.claims(call.lock, other.process, end, call.answered);
+        claims.into_iter().flatten().any(|claim| claim.is_hold)
+            && calls.faults_during(other.process, from, end).next().is_some()
+    };
+    error.contains("others kept the lock") && call.answered >= end && on_lock.iter().any(is_stalled_holder)
 }
 
 /// A call runs out of time if the calls ahead of it in its process need that long.

@@ -10,9 +10,9 @@ use super::safety::{drift, holds};
 use super::{Answer, Fault, Mode};
 
 /// After its first error, a job that may have won keeps trying for its lease, and at least for this time.
-const SHORTEST_RETRY_PERIOD: Duration = Duration::from_secs(5);
+pub(super) const SHORTEST_RETRY_PERIOD: Duration = Duration::from_secs(5);
 /// Sessions have no lease.
-const SESSION_RETRY_PERIOD: Duration = Duration::from_secs(30);
+pub(super) const SESSION_RETRY_PERIOD: Duration = Duration::from_secs(30);
 
 /// Finds the ticks that ran twice, or that ran nowhere although no process got an error.
 pub(super) fn ticks(calls: &Calls<'_>) -> Vec<String> {

@@ -47,6 +47,8 @@ fn seeds_at_the_limits_of_the_guarantees_pass() {
     assert_clean([400_800, 20_039_039].map(Run::new));
     // A wait is refused because the one before it is still leaving the server.
     assert_clean([163_450, 171_678, 191_538, 2_002_910, 1_798_708_704_449].map(Run::new));
+    // A winner is paused after a crashed run, so the others wait for only 5 s.
+    assert_clean([Run::new(30_043_267)]);
     // Each session of a full pool keeps a lock.
     assert_clean([Run::new(1_798_717_202_469)]);
 }
@@ -124,4 +126,6 @@ fn seeds_that_found_faults_pass() {
     assert_clean([Run::new(20_091_953)]);
     // A wait on a store took the token of its own grant, whose reply was lost, for a rival's.
     assert_clean([Run::new(20_017_490)]);
+    // A holder skipped for a former holder's start. Its own arrived late, and the former holder skipped for that.
+    assert_clean([30_040_793, 30_087_271].map(Run::new));
 }

@@ -183,6 +183,24 @@ async fn winner_that_never_started_does_not_skip_for_the_run_of_a_later_interval
 }
 
 #[tokio::test(start_paused = true)]
+async fn job_whose_start_may_arrive_late_does_not_skip_for_that_of_a_former_holder() {
+    // Both have read the record before either writes. The first write is slow, and the second gets no answer.
+    let [locks, operator] = machines(|number, _| match number {
+        START => Some(Fault::Delayed(SECOND)),
+        _ => (number == 2 * START + 1).then_some(Fault::RequestLost),
+    });
+    let job = locks.mutex("a").job().at_least(INTERVAL);
+    let next_holder = async {
+        sleep(SECOND / 2).await;
+        operator.force_release("a", pilotman_core::Primitive::Mutex).await.unwrap();
+        job.run(async |_| ()).await
+    };
+    let (former, next) = tokio::join!(job.run(async |_| ()), next_holder);
+    assert_eq!(next.unwrap_err().kind(), ErrorKind::Lost);
+    assert!(matches!(former, Ok(JobOutcome::Ran(()))), "{former:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn job_that_cannot_get_its_lock_back_fails_and_withdraws_its_start() {
     let [flaky, healthy] = break_one_of_job(START, Fault::SessionEnded(60 * SECOND));
     assert_eq!(job(&flaky).run(async |_| ()).await.unwrap_err().kind(), ErrorKind::Lost);

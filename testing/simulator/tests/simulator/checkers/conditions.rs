@@ -104,3 +104,19 @@ fn kept_locks_keep_a_waiter_out_only_while_they_have_all_sessions() {
         expect_with(ORDERED, Some(Checker::Turns), &[waiter.clone(), full, mutex(1, last_moment + 1, 9000)]);
     }
 }
+
+#[test]
+fn tick_is_missed_only_after_its_whole_wait_behind_a_stalled_holder() {
+    let tick = |tick| Mode::Job { tick, at_least: ms(0) };
+    let check = |expected, wait: u64, faults: &[Events]| {
+        let winner = [call(1, tick(1), None, (1000, 50_000), Answer::Acquired(None)), claim(1, true, 1000, 50_000)];
+        let missed = call(0, tick(1), None, (1000, 1000 + wait), failed("others kept the lock"));
+        expect_with(SESSIONS, expected, &[hold(2, tick(0), None, 0, 10), winner.concat(), missed, faults.concat()]);
+    };
+    let faults = [fault(1, Fault::Paused, 1001, 40_000), fault(2, Fault::Crashed, 10, 0)];
+    check(None, 35_000, &faults[..1]);
+    check(Some(Checker::Served), 34_000, &faults[..1]);
+    check(Some(Checker::Served), 35_000, &[]);
+    check(None, 5000, &faults);
+    check(Some(Checker::Served), 4900, &faults);
+}
