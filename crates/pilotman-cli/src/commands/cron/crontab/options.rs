@@ -16,7 +16,7 @@ pub(crate) struct JobOptions {
     at_most: Option<Duration>,
 
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
-    start_within: Option<Duration>,
+    pub(crate) start_within: Option<Duration>,
 
     #[arg(long)]
     retry_failed: bool,
