@@ -105,6 +105,8 @@ pub enum Event {
     Found(String),
     /// The server now has these holds and queue entries on this lock. A history has all such changes, or none.
     Claims(String, Vec<Claim>),
+    /// The server has handed this lock off to the process, with a first lease of this length.
+    HandedOff(String, Duration),
     /// The server has rejected a wait of the process with this message. It still answers attempts.
     WaitRejected(&'static str),
     /// Whether the process now has as many sessions as it may open.

@@ -32,6 +32,21 @@ fn may_be_lost(calls: &Calls<'_>, call: &Call<'_>) -> bool {
     (calls.guarantees.is_overloaded && races >= 3)
         || faults().any(|fault| matches!(fault.kind, Fault::Revoked | Fault::Paused))
         || (!delay.is_zero() && delay + round_trip * (2 * races + 1) >= spare_time)
+        || is_lost_in_first_lease(calls, call)
+}
+
+/// Until its first renewal, a hand-off has a short lease, which may leave no time to repeat a request.
+fn is_lost_in_first_lease(calls: &Calls<'_>, call: &Call<'_>) -> bool {
+    calls.history.entries.iter().any(|entry| {
+        let Event::HandedOff(lock, lease) = &entry.event else { return false };
+        // That lease counts from the waiter's last request, which may be a third of it old, or a little more.
+        let is_its_end = (entry.at + *lease / 2..=entry.at + *lease).contains(&call.ended);
+        entry.process == Some(call.process)
+            && lock == call.lock
+            && entry.at <= call.answered
+            && is_its_end
+            && calls.faults_during(call.process, entry.at, call.ended).next().is_some()
+    })
 }
 
 pub(super) fn served(calls: &Calls<'_>) -> Vec<String> {

@@ -17,7 +17,7 @@ use pilotman_core::{
 
 use super::table::{Claim, Table};
 use super::{Service, repair_time};
-use crate::history::{Fault, Guarantees};
+use crate::history::{Event, Fault, Guarantees};
 use crate::network::Link;
 use crate::plan::{LEASE, Plan};
 use crate::world::{Mailbox, World, lock, ms};
@@ -261,6 +261,8 @@ impl LeaseBackend {
                 return Err(self.link.rejection());
             }
             if let Some(token) = within(clock, pause, pushed.take()).await {
+                let name = attempt.spec.target.name.as_str().to_owned();
+                self.link.world.record(Some(self.link.process), Event::HandedOff(name, SHORT_LEASE));
                 return Ok(Grant { valid_from, lease: Some(SHORT_LEASE), ..self.grant(attempt, token) });
             }
         }

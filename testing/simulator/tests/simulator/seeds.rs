@@ -1,5 +1,6 @@
 //! The product keeps its guarantees in every run.
 
+use pilotman_simulator::history::Checker;
 use pilotman_simulator::{DEFAULT_SEEDS, Run, has_tight_interval};
 
 #[track_caller]
@@ -31,6 +32,21 @@ fn seeds_with_a_tight_interval_pass() {
     assert_clean((0..).filter(|seed| has_tight_interval(*seed)).take(200).map(Run::new));
 }
 
+/// `docs/testing.md` describes each of these.
+#[test]
+fn known_failures_fail_as_listed() {
+    for (seed, checker) in [
+        (40_007_219, Checker::Served),
+        (40_009_489, Checker::Served),
+        (40_011_359, Checker::Contention),
+        (40_077_993, Checker::Leftovers),
+    ] {
+        let report = Run::new(seed).simulate();
+        let is_as_listed = report.violations.iter().all(|violation| violation.checker == checker);
+        assert!(!report.is_clean() && report.breakdown.is_none() && is_as_listed, "{report}");
+    }
+}
+
 #[test]
 fn seeds_at_the_limits_of_the_guarantees_pass() {
     // Sessions fall silent one after another during `close`.
@@ -49,6 +65,8 @@ fn seeds_at_the_limits_of_the_guarantees_pass() {
     assert_clean([163_450, 171_678, 191_538, 2_002_910, 1_798_708_704_449].map(Run::new));
     // A winner is paused after a crashed run, so the others wait for only 5 s.
     assert_clean([Run::new(30_043_267)]);
+    // The first renewals after a hand-off get no answer.
+    assert_clean([40_014_007, 40_020_776, 40_091_249].map(Run::new));
     // Each session of a full pool keeps a lock.
     assert_clean([Run::new(1_798_717_202_469)]);
 }

@@ -120,3 +120,12 @@ fn tick_is_missed_only_after_its_whole_wait_behind_a_stalled_holder() {
     check(None, 5000, &faults);
     check(Some(Checker::Served), 4900, &faults);
 }
+
+#[test]
+fn fault_ends_a_hand_off_only_with_its_first_lease() {
+    let hand_off = event(0, 0, Event::HandedOff("x".to_owned(), ms(1500)));
+    expect(None, &[hand_off.clone(), message(0, 1), lost(1500)]);
+    expect(Some(Checker::Losses), &[hand_off.clone(), message(0, 1), lost(1501)]);
+    expect(Some(Checker::Losses), &[hand_off.clone(), message(0, 1), lost(700)]);
+    expect(Some(Checker::Losses), &[hand_off, lost(1500)]);
+}
