@@ -16,8 +16,8 @@ use pilotman_core::{Capabilities, LockOptions, Locks, Result, Target};
 use pilotman_file::{FileBackend, FileOptions};
 use pollster::block_on;
 
-/// The allocations and bytes that the labels of each version of `metrics` add to a pair.
-const METRICS: (usize, usize) = (4, 432);
+/// The allocations and bytes that labels add to a pair: with `metrics`, with `metrics-0-25`, and with both.
+const METRICS: [(usize, usize); 3] = [(4, 432), (5, 432), (9, 864)];
 
 #[test]
 fn memory_backend_allocates_little() {
@@ -52,8 +52,8 @@ fn assert_pair_allocates_at_most(locks: &Locks, max_count: usize, max_bytes: usi
     assert!(pairs[pairs.len() - 1].0 > 0, "the allocator should have counted the first pair");
     // `cfg` can't see the features of `pilotman-core`, so `metrics` is recognized by its exact number of allocations.
     let is_within = |extra_bytes| bytes <= max_bytes + extra_bytes;
-    let has_metrics = |versions: usize| count == max_count + versions * METRICS.0 && is_within(versions * METRICS.1);
-    let is_small = (count <= max_count && is_within(0)) || has_metrics(1) || has_metrics(2);
+    let has_metrics = METRICS.iter().any(|&(extra, bytes)| count == max_count + extra && is_within(bytes));
+    let is_small = (count <= max_count && is_within(0)) || has_metrics;
     assert!(is_small, "{count} allocations of {bytes} bytes in all");
 }
 
