@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::future::{OptionFuture, join3};
+use futures_util::future::{OptionFuture, join4};
 use pilotman_core::backend::{
     BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
 };
@@ -50,7 +50,7 @@ impl ZooKeeperBackend {
 
     async fn read_record(&self, key: &RecordKey) -> Result<Option<Record>> {
         let (lock, node) = self.record_paths(key)?;
-        let session = self.sessions.session().await?;
+        let session = self.sessions.unchecked_session().await?;
         let client = &session.client;
         let holder = session.held_mutex(&lock);
         let (found, clock) = loop {
@@ -59,7 +59,10 @@ impl ZooKeeperBackend {
             let read = client.get_data(&node);
             // Only jobs need the age, and reading the server's clock costs a write.
             let clock = (key.kind == RecordKind::Job).then(|| client.set_data(CLOCK_NODE, b"", None));
-            let (synced, read, clock) = join3(synced, read, OptionFuture::from(clock)).await;
+            // The checks of a new session share the round trip.
+            let (synced, read, clock, checked) =
+                join4(synced, read, OptionFuture::from(clock), session.check_servers()).await;
+            checked?;
             match if_exists(synced.and(read)) {
                 Err(DriverError::ConnectionLoss | DriverError::Custom(_)) => session.pause().await,
                 found => break (found, clock),
