@@ -184,7 +184,7 @@ impl<'a> Contention<'a> {
     }
 
     /// Returns whether this process's own holds keep a new caller from acquiring the lock.
-    pub(super) fn is_held_here(self) -> bool {
+    pub(crate) fn is_held_here(self) -> bool {
         self.state().is_held_here(self.lock_queue.place)
     }
 

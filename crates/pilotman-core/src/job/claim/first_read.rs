@@ -20,8 +20,11 @@ impl JobClaim {
     }
 
     async fn read_first(&mut self) -> Result<()> {
-        // A recent run must not hide a bad option.
-        self.job.mutex.fenced()?.0.prepare()?;
+        // A recent run must hide neither a bad option nor a holder in this process. The attempt reports both at once.
+        if self.job.mutex.fenced()?.0.lock_queue()?.contention().is_held_here() {
+            self.needs_first_read = false;
+            return Ok(());
+        }
         // The interval counts back from the arrival, so the login belongs to the time waited.
         let records = Records::new(&self.job.mutex, RecordKind::Job)?;
         records.connect().await?;

@@ -78,6 +78,7 @@ async fn only_a_run_that_has_ended_for_good_is_skipped_without_the_lock() {
 
     run.finish(false).await.unwrap();
     assert_eq!(outcome(job(&locks)).await, "recent");
+    assert_eq!(outcome(job(&other)).await, "held", "that process has the holder");
     assert_eq!(outcome(job(&locks).max_attempts(1)).await, "recent");
     assert_eq!(outcome(job(&locks).retry_failed()).await, "held");
     assert_eq!(outcome(job(&locks).force()).await, "held");
