@@ -233,6 +233,7 @@ impl<D: Driver<Session: RecordTable>> Sessions<D> {
                 if lock.is_some() {
                     self.visit_holder(lock, move |session, is_checked| Box::pin(read(session, key, is_checked))).await
                 } else {
+                    // A read is safe to repeat, so it needs no ping before it.
                     self.query(VisitKind::Ordinary, move |session, is_checked| Box::pin(read(session, key, is_checked)))
                         .await
                 }

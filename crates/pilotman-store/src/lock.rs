@@ -308,6 +308,7 @@ impl<S: Store> Lock<S> {
                 Ok(false) => Budget::current().allow_pause(Duration::ZERO),
                 Err(error) => {
                     follows_failure |= !error.has_no_effect();
+                    // If this grant is removed before a read shows it, its token must not look like a rival's.
                     if token > view.record.token && !error.has_no_effect() {
                         self.own_token.store(token, Ordering::Relaxed);
                     }
