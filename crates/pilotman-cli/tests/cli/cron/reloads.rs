@@ -117,9 +117,10 @@ fn due_times_of_an_old_schedule_count_only_until_the_reload() {
 #[test]
 fn hung_run_gets_no_warning_once_its_job_is_removed_or_rescheduled_in_real_time() {
     let times = "*/2 * * * * * *";
-    let (scratch, mut instance) = start(&["removed", "moved", "edited"].map(|name| (name, times, UNTIL_END)));
-    eventually("all jobs run", || scratch.read("pid").lines().count() == 3);
-    write_jobs(&scratch, &[("moved", LEAP_DAY, UNTIL_END), ("edited", times, "true")]);
+    let names = ["removed", "moved", "extended --start-within 1s", "edited"];
+    let (scratch, mut instance) = start(&names.map(|name| (name, times, UNTIL_END)));
+    eventually("all jobs run", || scratch.read("pid").lines().count() == names.len());
+    write_jobs(&scratch, &[("moved", LEAP_DAY, UNTIL_END), ("extended", times, UNTIL_END), ("edited", times, "true")]);
     hang_up(&instance, "reloaded");
     eventually("the warning", || instance.log().contains("still going"));
     scratch.write("end", "");
