@@ -149,6 +149,14 @@ fn default_run_and_that_of_a_backend_share_the_build_of_all_backends() {
 }
 
 #[test]
+fn steps_before_a_release_reuse_the_build_of_its_tests() {
+    let builds = selection::builds(&Options { full: true, ..Options::default() }).unwrap();
+    let mut built = Built::default();
+    built.add(shell::cargo().arg("test").args(&builds[0]));
+    built.assert_reused_by(shell::cargo().args(["test", "--tests"]).args(selection::EVERYTHING), &[]);
+}
+
+#[test]
 fn guide_tables_and_sweep_reuse_the_libraries_of_the_tests() {
     let mut built = Built::by_the_tests();
     built.assert_reused_by(&mut selection::default_command_build().unwrap(), &[]);

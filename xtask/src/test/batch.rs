@@ -15,7 +15,8 @@ pub(super) enum Phase {
     Main,
     /// Tests that assert a latency. They mostly wait, so a few run at once.
     RealTime,
-    /// Tests that assert a latency under their own load. Each has the machine to itself.
+    /// Tests that assert a latency under their own load, and the long run of the simulator. Each has the machine to
+    /// itself.
     Alone,
 }
 
@@ -40,12 +41,14 @@ pub(super) fn divide(program: &Program, all: &BTreeSet<String>, settings: &Setti
 
     // Every conformance suite has cases with many locks or callers.
     let is_suite = program.is_conformance_suite();
+    // The simulator's long tests keep all processors busy, so that logins beside them would time out.
+    let phase = if program.name == "simulator" && settings.runs_long_tests() { Phase::Alone } else { Phase::Main };
     let batch = |tests: &[String], arguments: Vec<&str>| Batch {
         program: program.clone(),
         name: program.name.clone(),
         tests: tests.iter().cloned().collect(),
         arguments: arguments.into_iter().map(str::to_owned).collect(),
-        phase: Phase::Main,
+        phase,
         makes_load: is_suite,
         log: program.path.with_extension("log"),
     };

@@ -61,6 +61,12 @@ pub(super) struct Settings<'a> {
     pub(super) interrupt: &'a Interrupt,
 }
 
+impl Settings<'_> {
+    pub(super) fn runs_long_tests(&self) -> bool {
+        self.arguments.contains(&"--include-ignored")
+    }
+}
+
 /// Runs each program as soon as it is built, and reports each result when the program exits.
 ///
 /// # Errors
@@ -109,8 +115,7 @@ fn in_parallel<T>(
 /// Returns how many of a program's tests run at once.
 fn threads(program: &Program, settings: &Settings<'_>) -> usize {
     // Redis's quick tests wait for leases on servers of their own, and would end long after all others.
-    let is_quick = !settings.arguments.contains(&"--include-ignored");
-    if is_quick && program.name == "pilotman-redis::redis" { 6 } else { 4 }
+    if !settings.runs_long_tests() && program.name == "pilotman-redis::redis" { 6 } else { 4 }
 }
 
 /// Returns the command that starts a program, without the shared servers.
@@ -346,6 +351,20 @@ mod tests {
         assert!(steps[..4].iter().all(|step| step.ends_with("c own")), "{calls}");
         assert!(steps[4..8].iter().all(|step| step.ends_with("b shared")), "{calls}");
         assert_eq!(steps[8..], ["start a own", "end a own"].repeat(2));
+    }
+
+    #[test]
+    fn simulator_runs_last_only_with_its_long_tests() {
+        let script = "[ $1 = --list ] && echo a: test && exit\nbasename $0 >> calls";
+        let order = |arguments: &'static [&'static str]| {
+            let (_, calls) = run_scripts_with(&[("simulator", script), ("other", script)], |settings| {
+                settings.concurrency = 1;
+                settings.arguments = arguments;
+            });
+            calls
+        };
+        assert_eq!(order(&[]), "simulator\nother\n");
+        assert_eq!(order(&["--include-ignored"]), "other\nsimulator\n");
     }
 
     #[test]

@@ -73,6 +73,8 @@ pub(crate) fn builds(options: &Options) -> Result<Vec<Arguments>> {
         Ok(vec![default_build()])
     } else if options.all_backends {
         builds_before_a_merge(HAS_ALL_BACKENDS)
+    } else if options.backend.is_empty() {
+        Ok(builds_before_a_release())
     } else {
         Ok(vec![with(whole_packages(options)?, "--tests")])
     }
@@ -98,6 +100,13 @@ fn builds_before_a_merge(has_all_backends: bool) -> Result<Vec<Arguments>> {
     }
     builds.push(with(select([simulate::PACKAGE]), "--tests"));
     Ok(builds)
+}
+
+/// The simulator's long tests run so many seeds that an optimized build of its own saves time.
+fn builds_before_a_release() -> Vec<Arguments> {
+    let others = with(EVERYTHING.map(str::to_owned).into(), &format!("--exclude={}", simulate::PACKAGE));
+    let simulator = vec![format!("--package={}", simulate::PACKAGE), "--profile=simulator".to_owned()];
+    vec![with(others, "--tests"), with(simulator, "--tests")]
 }
 
 /// Returns the packages and features of `--full` or `--backend`, which run every program of their packages.
@@ -226,6 +235,14 @@ mod tests {
             assert!(!merge.contains(&own_suite), "{backend}");
             assert!(others.contains(&own_suite), "{backend}");
         }
+    }
+
+    #[test]
+    fn release_builds_every_program_once() {
+        let programs = |build: Arguments| planned(Ok(vec![build])).0;
+        let mut built = Vec::from_iter(builds_before_a_release().into_iter().flat_map(programs));
+        built.sort();
+        assert_eq!(built, Vec::from_iter(programs(with(EVERYTHING.map(str::to_owned).into(), "--tests"))));
     }
 
     #[test]
