@@ -41,7 +41,7 @@ pub(super) fn divide(program: &Program, all: &BTreeSet<String>, settings: &Setti
 
     // Every conformance suite has cases with many locks or callers.
     let is_suite = program.is_conformance_suite();
-    // The simulator's long tests keep all processors busy, so that logins beside them would time out.
+    // The simulator's long tests keep all processors busy, which slows the servers of other tests.
     let phase = if program.name == "simulator" && settings.runs_long_tests() { Phase::Alone } else { Phase::Main };
     let batch = |tests: &[String], arguments: Vec<&str>| Batch {
         program: program.clone(),

@@ -38,7 +38,7 @@ impl JobClaim {
     }
 
     async fn judge_first_read(&mut self, records: &Records) -> Result<()> {
-        // Relative to the interval, because that is how far apart the user expects the starts to be at most.
+        // A share of the interval, because an error that is harmless for a daily job could repeat a frequent one.
         let margin = self.job.at_least.unwrap_or_default() / 10;
         let waited = self.waited();
         let mut record = records.read().await?;
