@@ -70,6 +70,8 @@ fn tool(target: &Path) -> Result<PathBuf> {
     // This does nothing if that version is installed. Optimising would take longer than all the checks.
     let mut install = shell::cargo();
     install.args(["install", TOOL, "--version", TOOL_VERSION, "--locked", "--debug", "--root"]).arg(&root);
+    // The tool's manifest optimises its dependencies even with `--debug`.
+    install.args(["--config", r#"profile.dev.package."*".opt-level=0"#, "--config", "profile.dev.debug=false"]);
     shell::run(&mut install)?;
     Ok(root.join("bin").join(TOOL))
 }
