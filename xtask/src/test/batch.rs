@@ -8,6 +8,11 @@ use pilotman_testkit::timing::{LOAD_MARK, REAL_TIME_SUFFIX};
 use super::build::Program;
 use super::run::Settings;
 
+/// Conformance cases that log in a hundred times at once, within the default connect timeout. That is a latency under
+/// their own load. Their names can't say so, because the same case is cheap on other backends.
+const LOGIN_BURSTS: [&str; 2] =
+    ["pgbouncer::async::queue::many_names_at_once", "postgres-transaction::async::queue::many_names_at_once"];
+
 /// A part of a run. Each starts when the one before has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -38,6 +43,8 @@ pub(super) struct Batch {
 pub(super) fn divide(program: &Program, all: &BTreeSet<String>, settings: &Settings<'_>) -> Vec<Batch> {
     let (marked, ordinary): (Vec<_>, Vec<_>) =
         all.iter().cloned().partition(|test| test.contains(REAL_TIME_SUFFIX) || test.contains(LOAD_MARK));
+    let (login_bursts, ordinary): (Vec<_>, Vec<_>) =
+        ordinary.into_iter().partition(|test| settings.runs_marked_tests && LOGIN_BURSTS.contains(&test.as_str()));
 
     // Every conformance suite has cases with many locks or callers.
     let is_suite = program.is_conformance_suite();
@@ -56,13 +63,17 @@ pub(super) fn divide(program: &Program, all: &BTreeSet<String>, settings: &Setti
     let mut batches = Vec::new();
     if ordinary.len() <= settings.tests_per_call {
         // A program that lists no test still runs once, because it may have crashed.
-        batches.push(batch(&ordinary, skipping([REAL_TIME_SUFFIX, LOAD_MARK].into_iter())));
+        let others = [REAL_TIME_SUFFIX, LOAD_MARK].into_iter().chain(login_bursts.iter().map(String::as_str));
+        batches.push(batch(&ordinary, skipping(others)));
     } else {
         for tests in ordinary.chunks(settings.tests_per_call) {
             // The conformance suite takes only one filter, but any number of skips.
             let others = all.iter().filter(|test| !tests.contains(test)).map(String::as_str);
             batches.push(batch(tests, [vec!["--exact"], skipping(others)].concat()));
         }
+    }
+    for test in login_bursts {
+        batches.push(Batch { phase: Phase::Alone, makes_load: true, ..single(program, test) });
     }
 
     if !settings.runs_marked_tests {

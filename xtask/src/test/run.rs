@@ -376,6 +376,22 @@ mod tests {
     }
 
     #[test]
+    fn burst_of_logins_runs_once_and_last() {
+        let burst = "pgbouncer::async::queue::many_names_at_once";
+        let script = format!(
+            "[ $1 = --list ] && printf '%s: test\\n' a {burst} z_in_real_time && exit\n\
+             shift; echo $* ${{SERVER:-own}} >> calls"
+        );
+        let (_, calls) = run_scripts(&[("db::conformance", &script)], &["--include-ignored"]);
+        let expected = [
+            format!("--skip _in_real_time --skip _under_load --skip {burst} own"),
+            "_in_real_time --test-threads=1 shared".to_owned(),
+            format!("--exact {burst} own"),
+        ];
+        assert_eq!(calls.lines().collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
     fn failing_binary_is_reported_and_counted() {
         let good = "[ $1 = --list ] && echo a: test && exit\n\
                     echo \"test result: ok. 1 passed; 0 failed; 0 ignored\"\n\
