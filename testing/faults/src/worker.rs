@@ -22,7 +22,10 @@ use crate::journal::{Report, now};
 pub(crate) const KEPT: &str = "kept";
 pub(crate) const LEADER: &str = "leader";
 /// The jobs take turns, so that each has an interval that is much longer than the time it takes to start.
-const JOBS: [&str; 5] = ["job-0", "job-1", "job-2", "job-3", "job-4"];
+///
+/// A job's next tick comes 3 s after its interval. A server that tells the time in whole seconds can use up 2 s of that
+/// margin, and the rest is for a late start.
+const JOBS: [&str; 6] = ["job-0", "job-1", "job-2", "job-3", "job-4", "job-5"];
 const AT_LEAST: Duration = Duration::from_secs(3);
 const PERMITS: NonZeroU32 = NonZeroU32::new(2).unwrap();
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
