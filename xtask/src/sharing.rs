@@ -81,7 +81,7 @@ impl Plan {
 }
 
 /// The packages whose features choose backends. Each other choice has to build them again.
-const CHOOSING_BACKENDS: [&str; 4] = ["pilotman", "pilotman-cli", "pilotman-oracle", "testkit-stand-ins"];
+const CHOOSING_BACKENDS: [&str; 3] = ["pilotman", "pilotman-cli", "pilotman-oracle"];
 
 /// An imagined build directory: the fingerprints that it has for each package, target and mode.
 #[derive(Clone, Default)]

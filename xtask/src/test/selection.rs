@@ -213,10 +213,10 @@ mod tests {
     }
 
     #[test]
-    fn default_run_builds_no_other_driver_and_no_stand_in() {
+    fn default_run_builds_no_other_driver() {
         let (_, default) = planned(builds(&Options::default()));
         let (_, all) = planned(builds(&all_backends()));
-        let unused = ["mongodb", "oracledb", "pilotman_testkit_mssql", "pilotman_testkit_oracle", "ratatui", "tonic"];
+        let unused = ["mongodb", "oracledb", "ratatui", "tonic"];
         for library in unused {
             assert!(all.contains(library) && !default.contains(library), "{library}");
         }

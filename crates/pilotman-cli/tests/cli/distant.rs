@@ -142,12 +142,12 @@ distant! {
         (nodes, distant)
     };
     mssql: "mssql", {
-        let server = pilotman_testkit_stand_ins::mssql::StandIn::start().unwrap();
+        let server = pilotman_testkit_mssql::StandIn::start().unwrap();
         let distant = Distant::at(&format!("{}?tls=require", server.url()));
         (server, distant)
     };
     oracle: "oracle", {
-        let server = pilotman_testkit_stand_ins::oracle::StandIn::start().unwrap();
+        let server = pilotman_testkit_oracle::StandIn::start().unwrap();
         let distant = Distant::at(&server.url());
         (server, distant)
     };

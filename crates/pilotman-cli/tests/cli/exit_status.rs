@@ -294,7 +294,7 @@ fn name_of_ten_thousand_characters_is_accepted() {
 #[cfg(feature = "oracle")]
 #[test]
 fn panic_of_a_driver_is_not_printed() {
-    use pilotman_testkit_stand_ins::oracle::{Settings, StandIn};
+    use pilotman_testkit_oracle::{Settings, StandIn};
 
     for (settings, reason) in [
         (Settings { demands_encryption: true, ..Settings::default() }, "native network encryption"),

@@ -226,7 +226,7 @@ mod redis {
 fn refused_password_with_a_slip_says_so() {
     let scratch = Scratch::new();
     let servers = ["redis", "postgres", "mariadb"].map(|name| pilotman_testkit::servers::shared(name).unwrap());
-    let mssql = pilotman_testkit_stand_ins::mssql::StandIn::start().unwrap();
+    let mssql = pilotman_testkit_mssql::StandIn::start().unwrap();
     let mssql = format!("{}?tls=require", mssql.url());
     for url in servers.iter().map(|server| server.url()).chain([mssql.as_str()]) {
         let (scheme, rest) = url.split_once("://").unwrap();

@@ -3,8 +3,8 @@
 use pilotman_testkit::harness::skip;
 use pilotman_testkit::servers::kubernetes::Cluster;
 use pilotman_testkit::servers::{Shared, is_skipped, minio, shared};
-use pilotman_testkit_stand_ins::mssql::StandIn as MsSql;
-use pilotman_testkit_stand_ins::oracle::StandIn as Oracle;
+use pilotman_testkit_mssql::StandIn as MsSql;
+use pilotman_testkit_oracle::StandIn as Oracle;
 
 use crate::checks::{InspectionSupport, check, is_released};
 use crate::command::both_versions;

@@ -94,13 +94,13 @@ impl Server {
 
     #[cfg(feature = "mssql")]
     pub(crate) fn mssql() -> Option<Self> {
-        let server = pilotman_testkit_stand_ins::mssql::StandIn::start().unwrap();
+        let server = pilotman_testkit_mssql::StandIn::start().unwrap();
         Some(Self::at(with_options(&server.url(), "tls=disable"), server))
     }
 
     #[cfg(feature = "oracle")]
     pub(crate) fn oracle() -> Option<Self> {
-        let server = pilotman_testkit_stand_ins::oracle::StandIn::start().unwrap();
+        let server = pilotman_testkit_oracle::StandIn::start().unwrap();
         Some(Self::at(server.url(), server))
     }
 

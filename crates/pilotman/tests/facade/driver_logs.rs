@@ -110,7 +110,7 @@ fn zookeeper_sasl_login_logs_no_password() {
 #[cfg(feature = "oracle")]
 #[test]
 fn oracle_login_logs_no_password_and_prints_packets_only_on_request() {
-    use pilotman_testkit_stand_ins::oracle::{Settings, StandIn};
+    use pilotman_testkit_oracle::{Settings, StandIn};
 
     const PASSWORD: &str = "hunter2-of-app";
     const PACKET_HEADING: &str = "Sending packet";

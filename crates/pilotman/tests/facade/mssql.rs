@@ -2,7 +2,7 @@
 
 use pilotman::mssql::{MsSql, TlsMode};
 use pilotman::{ErrorKind, Locks};
-use pilotman_testkit_stand_ins::mssql::StandIn;
+use pilotman_testkit_mssql::StandIn;
 
 #[tokio::test]
 async fn urls_reach_the_server() {
