@@ -1,6 +1,7 @@
 //! An acquire that makes one attempt before it waits, so that its caller can say whom it waits for.
 
 use std::cell::{Cell, RefCell};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use crate::clock::{Sleep, Time};
 use crate::engine::Engine;
 use crate::error::Cause;
 use crate::job::JobClaim;
+use crate::select::{Either, either};
 use crate::{Error, ErrorKind, Locks, Result};
 
 /// The pause between attempts on an unreachable backend, and the longest pause of a caller that polls.
@@ -50,7 +52,8 @@ impl Acquisition {
     }
 
     /// Calls `acquire` with a limit of zero, and if others use the lock, with the time that is left. `on_refusal` runs
-    /// between the two. `on_outage` gets the first error that doesn't end the first attempt.
+    /// between the two. `on_outage` gets the first error that doesn't end the first attempt, and that of a server
+    /// which becomes read-only during the wait.
     #[allow(clippy::future_not_send, reason = "the command's futures are not Send")]
     pub async fn run<T>(
         &mut self,
@@ -92,11 +95,18 @@ impl Acquisition {
             }
             self.pause(RETRY_INTERVAL).await;
         }
+
+        let wait = || async {
+            match either(pin!(self.engine.watch_demotions(&on_outage)), pin!(self.wait(&acquire))).await {
+                Either::First(never) => match never {},
+                Either::Second(acquired) => acquired,
+            }
+        };
         let Some(claim) = claim else {
             on_refusal.await;
-            return self.wait(&acquire).await;
+            return wait().await;
         };
-        match claim.wait(self.end, on_refusal, || self.wait(&acquire)).await? {
+        match claim.wait(self.end, on_refusal, wait).await? {
             None if !claim.is_skipped() => self.timed_out(Error::crowded()),
             acquired => Ok(acquired),
         }

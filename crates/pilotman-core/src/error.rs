@@ -115,6 +115,8 @@ pub(crate) enum Cause {
     PoolFull,
     /// The server is a replica, or a primary that has not been opened for writes yet.
     ReadOnly,
+    /// The server has become read-only during a wait, so its grant was given back.
+    Demoted,
     Silence,
 }
 
@@ -212,6 +214,19 @@ impl Error {
     #[doc(hidden)]
     pub fn is_read_only(&self) -> bool {
         self.known_cause() == Some(Cause::ReadOnly)
+    }
+
+    /// Records that the server has become read-only during a wait. That wait goes on until a writable server answers.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn demoted(self) -> Self {
+        self.with_cause(Cause::Demoted)
+    }
+
+    /// Returns the same error as a retryable `Unavailable`.
+    pub(crate) fn into_outage(mut self) -> Self {
+        self.inner_mut().kind = ErrorKind::Unavailable;
+        self.retryable(true)
     }
 
     pub(crate) fn known_cause(&self) -> Option<Cause> {

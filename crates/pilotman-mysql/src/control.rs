@@ -23,7 +23,7 @@ use self::shared::Purpose;
 use crate::connect::{Connector, Identity, ProcessList, SET_NO_ROW_LIMIT, Server};
 use crate::failure::{self, catch_panic};
 use crate::login::log_out;
-use crate::statements::text;
+use crate::statements::{self, is_true, text};
 
 /// The minimum number of attempts to end a session. Further attempts are made only until the backend is dropped.
 const MIN_KILL_TRIES: u32 = 5;
@@ -61,6 +61,15 @@ impl ControlConnection {
 
     async fn log_out(self) {
         log_out(self.conn).await;
+    }
+
+    /// Returns whether a connection that was kept can serve the session `identity` for this purpose.
+    async fn suits(&mut self, identity: &Identity, purpose: Purpose) -> Result<bool> {
+        // A read-only server's address may have moved to a new primary. Only a new login shows that to a check.
+        if purpose == Purpose::Check && is_true(&self.rows(&statements::read_only()).await?) {
+            return Ok(false);
+        }
+        self.exists(identity).await
     }
 
     /// Ends a session if it still exists, and waits until it has gone.

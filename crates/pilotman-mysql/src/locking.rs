@@ -21,7 +21,7 @@ use crate::failure::{self, catch_panic};
 use crate::login::log_out;
 use crate::request::MySqlRequest;
 use crate::session::{LockStatement, MySqlSession};
-use crate::statements::{self, ALREADY_HELD, IS_READ_ONLY, READ_ONLY, text};
+use crate::statements::{self, ALREADY_HELD, READ_ONLY, is_true, text};
 use crate::tokens;
 
 /// The maximum number of attempts in one request.
@@ -82,17 +82,31 @@ impl MySqlSession {
         }
     }
 
-    /// Restores the long idle timeout, which was shortened for the wait. A grant counts only after this succeeds,
-    /// because until then the server may have ended the session.
+    /// Restores the long idle timeout, which was shortened for the wait.
     async fn finish_wait(&mut self, request: &MySqlRequest, granted: Result<bool>) -> Result<Option<Granted<()>>> {
-        if !matches!(granted, Ok(true)) {
-            self.release_if_held(self.physical_name(request)).await;
-            if self.is_lost {
-                return granted.map(|_| None);
-            }
+        if matches!(granted, Ok(true)) {
+            return self.confirm_grant(request).await.map(Some);
         }
-        self.set_idle_timeout(IDLE_TIMEOUT_SECONDS as u64).await?;
-        Ok(granted?.then_some(Granted { cookie: (), token: None }))
+        self.release_if_held(self.physical_name(request)).await;
+        if !self.is_lost {
+            self.set_idle_timeout(IDLE_TIMEOUT_SECONDS as u64).await?;
+        }
+        granted.map(|_| None)
+    }
+
+    /// A grant counts only once the long idle timeout is back, because until then the server may have ended the
+    /// session. The server must also still be writable, or a new primary may have given the lock to somebody else.
+    async fn confirm_grant(&mut self, request: &MySqlRequest) -> Result<Granted<()>> {
+        let sql = [statements::set_idle_timeout(IDLE_TIMEOUT_SECONDS as u64), statements::read_only()];
+        let last_answer = self.rows_of_each(&sql).await.pop().transpose();
+        // A session with an unknown timeout must never hold a lock.
+        self.is_lost |= last_answer.is_err();
+        let is_read_only = last_answer.map_err(failure::statement_error)?.is_some_and(|rows| is_true(&rows));
+        if is_read_only {
+            self.release_if_held(self.physical_name(request)).await;
+            return Err(self.old_primary_error().demoted());
+        }
+        Ok(Granted { cookie: (), token: None })
     }
 
     /// Returns whether there is only one host, and no new session can be opened on it. That is the case while the host
@@ -218,9 +232,8 @@ impl Session for MySqlSession {
 
     async fn check_idle(&mut self) -> Result<()> {
         self.check_proxy().await?;
-        let is_read_only =
-            self.query_value(&format!("SELECT {IS_READ_ONLY}")).await.map_err(failure::statement_error)?;
-        if is_read_only.as_deref() != Some("1") || self.is_irreplaceable().await? {
+        let is_read_only = is_true(&self.rows(&statements::read_only()).await.map_err(failure::statement_error)?);
+        if !is_read_only || self.is_irreplaceable().await? {
             return Ok(());
         }
         Err(self.leave_old_primary())

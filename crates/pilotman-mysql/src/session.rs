@@ -159,7 +159,7 @@ impl MySqlSession {
 
     /// Sets how long the session may be idle before the server ends it.
     pub(crate) async fn set_idle_timeout(&mut self, seconds: u64) -> Result<()> {
-        let answer = self.rows(&format!("SET SESSION wait_timeout={seconds}")).await;
+        let answer = self.rows(&statements::set_idle_timeout(seconds)).await;
         // A session with an unknown timeout must never hold a lock.
         self.is_lost |= answer.is_err();
         answer.map(drop).map_err(failure::statement_error)
@@ -234,6 +234,10 @@ impl MySqlSession {
     /// the new primary.
     pub(crate) fn leave_old_primary(&mut self) -> Error {
         self.mark_lost();
+        self.old_primary_error()
+    }
+
+    pub(crate) fn old_primary_error(&self) -> Error {
         Error::unavailable(format!("{} has become read-only", self.server.host)).no_effect(true)
     }
 

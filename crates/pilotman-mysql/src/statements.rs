@@ -47,10 +47,20 @@ pub(crate) fn wait(name: &str) -> String {
     get_lock(&literal(name), MAX_WAIT_SECONDS)
 }
 
+/// Returns the SQL that asks whether the server is read-only. [`is_true`] reads the answer.
+pub(crate) fn read_only() -> String {
+    format!("SELECT {IS_READ_ONLY}")
+}
+
 /// Returns a statement that fails if the server is read-only, or if it doesn't run in the session with this id. The
 /// server then skips the rest of the request. `SIGNAL` has no condition, so an overflow forces the error.
 pub(crate) fn check_session(id: u64) -> String {
     format!("SELECT {}+({IS_READ_ONLY} OR CONNECTION_ID()<>{id}) LIMIT 1", u64::MAX)
+}
+
+/// Returns the SQL that sets how long the session may be idle before the server ends it.
+pub(crate) fn set_idle_timeout(seconds: u64) -> String {
+    format!("SET SESSION wait_timeout={seconds}")
 }
 
 /// Returns the SQL that releases a lock if this session has it.
@@ -83,6 +93,11 @@ pub(crate) fn text(row: &Row, index: usize) -> Option<String> {
 /// Returns a column as a number.
 pub(crate) fn number(row: &Row, index: usize) -> Option<u64> {
     text(row, index)?.parse().ok()
+}
+
+/// Returns whether the result of a condition is true.
+pub(crate) fn is_true(rows: &[Row]) -> bool {
+    rows.first().is_some_and(|row| is_on(row, 0))
 }
 
 /// Returns whether a setting is on. Some settings are words, others numbers.

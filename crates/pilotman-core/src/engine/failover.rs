@@ -3,9 +3,10 @@
 //! Requests fail in the same way in both cases. But a failover ends by itself, and all clients meet it together, so
 //! giving up would fail every waiter and leave a job's tick to nobody.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
-use super::Engine;
+use super::{Engine, LockQueue};
 use crate::Error;
 use crate::backend::SHORT_OUTAGE;
 use crate::clock::Time;
@@ -21,7 +22,34 @@ pub(super) struct MemberCheck {
     valid_until: Time,
 }
 
+impl LockQueue {
+    /// Warns that a waiter has given its grant back to a read-only server.
+    pub(super) fn report_demotion(&self, error: &Error) {
+        tracing::warn!(
+            lock.name = self.spec.target.name.as_str(),
+            lock.backend = self.engine.kind,
+            %error,
+            "waiting for a writable server"
+        );
+        self.engine.last_demotion.send_replace(Some(self.add_context(error.clone())));
+    }
+}
+
 impl Engine {
+    /// Calls `report` for each [`LockQueue::report_demotion`]. The command needs that, because it shows no traces.
+    #[allow(clippy::future_not_send, reason = "the command's futures are not Send")]
+    pub(crate) async fn watch_demotions(&self, report: impl Fn(&Error)) -> Infallible {
+        let mut demotions = self.last_demotion.subscribe();
+        loop {
+            // This can't fail, because `self` has the sender.
+            let _ = demotions.changed().await;
+            let demotion = demotions.borrow_and_update().clone();
+            if let Some(error) = demotion {
+                report(&error);
+            }
+        }
+    }
+
     /// Returns whether `error` belongs to a short outage or a failover, which the caller first met at `since`.
     pub(crate) async fn outlasts(&self, error: &Error, since: Time) -> bool {
         let is_short = error.is_outage() && self.clock.now() < since.after(SHORT_OUTAGE);

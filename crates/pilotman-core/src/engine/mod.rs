@@ -61,7 +61,7 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, OnceCell};
+use tokio::sync::{Notify, OnceCell, watch};
 
 use crate::backend::{Attempt, AttemptId, Backend, Environment, Events, Report, Spec, operation_timeout};
 use crate::calls::budget::Pace;
@@ -125,6 +125,8 @@ pub(crate) struct Engine {
     /// Shared by all jobs, which would otherwise each log the same outage.
     pub(crate) outage_log: OutageLog,
     member_check: Arc<tokio::sync::Mutex<failover::MemberCheck>>,
+    /// See [`Self::watch_demotions`].
+    last_demotion: watch::Sender<Option<Error>>,
     closed: AtomicBool,
     /// Notified when `closed` is set.
     closing: Notify,
@@ -174,6 +176,7 @@ impl Engine {
             unanswered: AtomicU64::new(0),
             outage_log: OutageLog::default(),
             member_check: Arc::default(),
+            last_demotion: watch::Sender::new(None),
             closed: AtomicBool::new(false),
             closing: Notify::new(),
             has_given_up: AtomicBool::new(false),

@@ -149,9 +149,13 @@ pub(super) async fn borrow<'a>(
 
     if let Some(Kept { mut connection, until, .. }) = slot.take().filter(|kept| kept.server == *server) {
         // The connection may have broken, or lead to the old primary after a failover.
-        if let Ok(true) = connector.environment.request(connection.exists(identity)).await {
-            let keep = Some((slot, keep_until().max(until)));
-            return Ok(Borrowed { connection, has_found_session: true, connector, server, keep });
+        match connector.environment.request(connection.suits(identity, purpose)).await {
+            Ok(true) => {
+                let keep = Some((slot, keep_until().max(until)));
+                return Ok(Borrowed { connection, has_found_session: true, connector, server, keep });
+            }
+            Ok(false) => connection.log_out().await,
+            Err(error) => tracing::debug!(%error, "the kept control connection has failed"),
         }
     }
 

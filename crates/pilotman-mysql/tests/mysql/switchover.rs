@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use pilotman_core::{ErrorKind, Locks, Primitive};
+use pilotman_core::{ErrorKind, Guard, Locks, Primitive, Result};
 use pilotman_mysql::{MySql, SessionOptions};
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, DATABASE, Flavour, LOCKER, MySql as Server, PASSWORD};
+use tokio::task::JoinHandle;
+use tokio::time::sleep;
 
 use crate::common::{SqlSession, assert_error, locks, locks_with, mariadb, options, unique, until, with_timeout};
 
@@ -164,4 +166,58 @@ async fn primary_that_became_a_replica_grants_no_locks() {
         locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
     }
     kept.release().await.unwrap();
+}
+
+/// Starts a wait for the mutex `m`, which the server grants after it has become read-only.
+async fn grant_while_read_only(server: &Server, waiter: &Locks, timeout: Duration) -> JoinHandle<Result<Guard>> {
+    let mut admin = SqlSession::admin(server.port()).await;
+    admin.value("DO GET_LOCK('m',0)").await;
+    let mutex = waiter.mutex("m");
+    let wait = tokio::spawn(async move { mutex.acquire_timeout(timeout).await });
+    until("it waits", async || admin.count_lock_rows("m", "PENDING").await == 1).await;
+    admin.value("SET GLOBAL read_only=1; DO RELEASE_LOCK('m')").await;
+    assert_eq!(admin.number("SELECT GET_LOCK('m',10)").await, 1, "the waiter has kept its grant");
+    wait
+}
+
+#[tokio::test]
+async fn waiter_gives_the_old_primary_its_grant_back_and_queues_on_the_new_one() {
+    let [old, new] = [(); 2].map(|()| Server::start(Flavour::MariaDb, &[]).unwrap());
+    let virtual_ip = Proxy::in_front_of(old.port()).unwrap();
+    let mut admin = SqlSession::admin(new.port()).await;
+    admin.value("DO GET_LOCK('m',0)").await;
+    let wait = grant_while_read_only(&old, &locks(virtual_ip.port()), Duration::MAX).await;
+
+    virtual_ip.redirect(new.port());
+    until("it waits again", async || admin.count_lock_rows("m", "PENDING").await == 1).await;
+    admin.value("DO RELEASE_LOCK('m')").await;
+    let _guard = with_timeout("the lock is acquired", wait).await.unwrap().unwrap();
+    assert!(admin.holder("m").await.is_some());
+}
+
+#[tokio::test]
+async fn waiter_is_served_after_ten_seconds_without_a_writable_server() {
+    let check = async |connect: fn(u16) -> Locks| {
+        let server = Server::start(Flavour::MariaDb, &[]).unwrap();
+        let wait = grant_while_read_only(&server, &connect(server.port()), Duration::MAX).await;
+        sleep(Duration::from_secs(10)).await;
+        assert!(!wait.is_finished(), "{:?}", wait.await);
+        server.sql("SET GLOBAL read_only=0").unwrap();
+        with_timeout("the lock is acquired", wait).await.unwrap().unwrap().finish().await.unwrap();
+    };
+    // One read-only host is a wrong configuration, and a list of them is an outage.
+    tokio::join!(check(locks), check(|port| locks_on([port; 2])));
+}
+
+#[tokio::test]
+async fn wait_for_a_writable_server_ends_as_an_outage_in_real_time() {
+    let server = Server::start(Flavour::MariaDb, &[]).unwrap();
+    let waiter = locks(server.port());
+    let wait = grant_while_read_only(&server, &waiter, Duration::from_secs(4)).await;
+    let error = with_timeout("the wait ends", wait).await.unwrap().unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, "is read-only");
+
+    // A new caller can't tell this state from a URL that names a replica.
+    let error = with_timeout("the next wait ends", waiter.mutex("m").acquire()).await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, "is read-only");
 }

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::Locks;
 use pilotman_mysql::{SessionOptions, TlsMode};
+use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server, PASSWORD};
 use pilotman_testkit::wait::within;
@@ -98,4 +99,26 @@ async fn turns_on_a_full_server_get_their_connection_ahead_of_other_calls_in_rea
     until("ten turns have ended", has_had_turns).await;
     let closed_sessions = status(&mut admin, "Aborted_clients").await - aborted;
     assert!(closed_sessions <= 2, "{closed_sessions} turns have cost a session");
+}
+
+/// After a full server, the checks of the waits keep the connection. But only a login shows that the address has moved.
+#[tokio::test(flavor = "multi_thread")]
+async fn waits_follow_a_switchover_after_the_server_was_full_in_real_time() {
+    keep_defaults();
+    let [old, new] = [(); 2].map(|()| Server::start(Flavour::MariaDb, &["--max-user-connections=6"]).unwrap());
+    let mut admin = SqlSession::admin(old.port()).await;
+    let virtual_ip = Proxy::in_front_of(old.port()).unwrap();
+    let replica = locks(virtual_ip.port());
+    let waits = stand_by(&mut admin, &replica, 2).await;
+    until_queued(&mut admin, 2).await;
+
+    let mut burst = stand_by(&mut admin, &replica, 20).await;
+    sleep(8 * SECOND).await;
+    burst.shutdown().await;
+    sleep(12 * SECOND).await;
+
+    virtual_ip.redirect(new.port());
+    admin.value("SET GLOBAL read_only=1").await;
+    // The old primary keeps its holder, so only the new one can grant the locks.
+    within("the waits move", 10 * SECOND, waits.join_all()).await;
 }

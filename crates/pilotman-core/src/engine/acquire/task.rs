@@ -18,6 +18,7 @@ use crate::engine::lock_queue::Waiter;
 use crate::engine::queue::{Queue, TaskAction, Ticketed};
 use crate::engine::release::wait_group::Pending;
 use crate::engine::{LockQueue, Wait, closed_during_wait};
+use crate::error::Cause;
 use crate::select::{Either, either, until};
 use crate::{Error, ErrorKind, Result, Waiting};
 
@@ -88,6 +89,8 @@ struct Outage {
     began: Option<Time>,
     /// Until when the wait goes on even if no server answers.
     retry_until: Time,
+    /// When a grant was given back to a read-only server, unless a writable one has answered since.
+    demoted_at: Option<Time>,
 }
 
 impl AcquireTask {
@@ -178,7 +181,19 @@ impl AcquireTask {
         let has_seen_rival = lock_queue.contention().note_outage(error.clone(), waits_since);
         if has_seen_rival {
             outage.retry_until = now.after(SHORT_OUTAGE);
+            outage.demoted_at = None;
         }
+        if error.known_cause() == Some(Cause::Demoted) {
+            outage.demoted_at = Some(now);
+            lock_queue.report_demotion(error);
+        }
+        // A waiter that has had its turn knows that the address is right, so only its timeout ends the wait for a
+        // primary. To a later caller, a read-only server is a wrong configuration.
+        let has_had_turn = outage.demoted_at.is_some_and(|demoted_at| demoted_at >= waits_since);
+        if has_had_turn && (error.is_read_only() || error.is_outage()) {
+            return true;
+        }
+
         let began = match outage.began {
             Some(began) if began >= waits_since && !has_seen_rival => began,
             _ => now,

@@ -65,7 +65,9 @@ impl TimeLimit {
             let of_wait = contention.wait().and_then(|wait| wait.call.queue_error());
             of_wait.or_else(|| lock_queue.admission().bottleneck(self.since))
         };
-        let error = contention.failure_since(self.since).or_else(|| bottleneck().map(Error::silent));
+        // A read-only server that has not ended the wait is a failover in progress.
+        let as_outage = |error: Error| if error.is_read_only() { error.into_outage() } else { error };
+        let error = contention.failure_since(self.since).map(as_outage).or_else(|| bottleneck().map(Error::silent));
         lock_queue.add_context(error.unwrap_or_else(|| {
             Error::unavailable(format!("the backend gave no answer within {:?}", self.limit))
                 .with_advice("check that it is running and reachable, or use a longer timeout")
