@@ -30,6 +30,18 @@ jobs:
       - uses: Swatinem/rust-cache@v2
       - run: bash .ci/run xtask lint docs portable-check own-stack
 
+  install:
+    name: Installation with cargo
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # Cargo clones the checkout for `--git`, which needs its history.
+          fetch-depth: 0
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: bash .ci/run install
+
   deny:
     name: Licences and sources of dependencies
     runs-on: ubuntu-24.04

@@ -86,6 +86,7 @@ fn run_repository_lints() -> Result<Vec<Finding>> {
     findings.extend(sources.iter().flat_map(forbidden::check));
     findings.extend(backends::check(&metadata.packages)?);
     findings.extend(dependencies::check_directions(&metadata.packages));
+    findings.extend(metadata.packages.iter().flat_map(dependencies::check_features));
     let lockfile = workspace::root().join("Cargo.lock");
     findings.extend(dependencies::check_tree(&lockfile, &dependencies::tree()?));
     let pages = workspace::files("md")?;

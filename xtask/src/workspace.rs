@@ -39,8 +39,16 @@ pub(crate) struct Package {
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Dependency {
     pub(crate) name: String,
+    pub(crate) rename: Option<String>,
     /// `dev`, `build`, or `None` for a normal dependency.
     pub(crate) kind: Option<String>,
+}
+
+impl Dependency {
+    /// The name that the manifest uses for it.
+    pub(crate) fn key(&self) -> &str {
+        self.rename.as_ref().unwrap_or(&self.name)
+    }
 }
 
 /// A build target, such as a library, binary or test.

@@ -1,4 +1,4 @@
-//! Checks the layering of the workspace and rejects banned dependencies.
+//! Checks the layering of the workspace and what its features name, and rejects banned dependencies.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -7,7 +7,7 @@ use anyhow::Result;
 
 use super::Finding;
 use crate::shell;
-use crate::workspace::Package;
+use crate::workspace::{Dependency, Package};
 
 /// Crates that must not be in the dependency tree, each with its replacement.
 const BANNED: [(&str, &str); 4] =
@@ -123,6 +123,28 @@ pub(super) fn check_directions(packages: &[Package]) -> Vec<Finding> {
     findings
 }
 
+/// Checks that no feature of a published crate names a dev-dependency. Every build in the workspace accepts that, but
+/// `cargo install` loads no dev-dependencies, and fails.
+pub(super) fn check_features(package: &Package) -> Vec<Finding> {
+    if !package.is_published() {
+        return Vec::new();
+    }
+    let loaded = package.dependencies.iter().filter(|dependency| dependency.kind.as_deref() != Some("dev"));
+    let loaded: BTreeSet<&str> = loaded.map(Dependency::key).collect();
+    let mut findings = Vec::new();
+    for (feature, entries) in &package.features {
+        for (dependency, _) in entries.iter().filter_map(|entry| entry.split_once('/')) {
+            if !loaded.contains(dependency.trim_end_matches('?')) {
+                let message = format!(
+                    "the feature {feature} names the dev-dependency {dependency}, which breaks `cargo install`"
+                );
+                findings.push(Finding::new(&package.manifest_path, 0, message));
+            }
+        }
+    }
+    findings
+}
+
 /// Lists the dependencies for all platforms with all workspace features enabled. `Cargo.lock` is unsuitable: it also
 /// lists optional dependencies that nothing enables.
 ///
@@ -153,20 +175,38 @@ pub(super) fn check_tree(path: &Path, tree: &str) -> Vec<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workspace::Dependency;
     use std::path::PathBuf;
 
-    fn violations(name: &str, dependency: &str, kind: Option<&str>) -> usize {
-        let dependency = Dependency { name: dependency.to_owned(), kind: kind.map(str::to_owned) };
-        let package = Package {
+    fn package(name: &str, dependency: &str, kind: Option<&str>) -> Package {
+        let dependency = Dependency { name: dependency.to_owned(), rename: None, kind: kind.map(str::to_owned) };
+        Package {
             name: name.to_owned(),
             manifest_path: PathBuf::from("Cargo.toml"),
             dependencies: vec![dependency],
             targets: Vec::new(),
             features: Default::default(),
             publish: None,
+        }
+    }
+
+    fn violations(name: &str, dependency: &str, kind: Option<&str>) -> usize {
+        check_directions(&[package(name, dependency, kind)]).len()
+    }
+
+    #[test]
+    fn feature_of_a_published_crate_must_not_name_a_dev_dependency() {
+        let with_feature = |entry: &str, kind| Package {
+            features: [("mssql".to_owned(), vec![entry.to_owned()])].into(),
+            ..package("pilotman", "helper", kind)
         };
-        check_directions(&[package]).len()
+        let broken = with_feature("helper/mssql", Some("dev"));
+        assert!(check_features(&broken)[0].message.contains("mssql names the dev-dependency helper"));
+        assert_eq!(check_features(&Package { publish: Some(Vec::new()), ..broken }), []);
+        assert_eq!(check_features(&with_feature("helper?/mssql", None)), []);
+
+        let mut renamed = with_feature("alias/mssql", None);
+        renamed.dependencies[0].rename = Some("alias".to_owned());
+        assert_eq!(check_features(&renamed), []);
     }
 
     #[test]
