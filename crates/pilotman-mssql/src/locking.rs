@@ -12,6 +12,7 @@ use pilotman_session::{Attempted, Driver, Granted, Session, Stop, permits};
 use crate::connect::Connector;
 use crate::driver::Client;
 use crate::failure;
+use crate::options::Login;
 use crate::permits::Permits;
 use crate::request::{Cookie, Mode, MsSqlRequest};
 use crate::session::{Millis, MsSqlSession};
@@ -38,6 +39,19 @@ impl Driver for MsSqlDriver {
         Box::pin(async {
             let (client, identity) = self.0.open_session().await?;
             Ok(MsSqlSession::new(self.0.clone(), client, identity))
+        })
+    }
+
+    fn current_password(&self) -> BoxFuture<'static, Option<Vec<u8>>> {
+        let login = self.0.mssql.login.clone();
+        Box::pin(async move {
+            let password = match login {
+                Login::Missing => return None,
+                Login::Password(_, password) => password.read(),
+                Login::From(source) => source().await.map(|(_, password)| password),
+                Login::Token(source) => source().await,
+            };
+            password.ok().map(String::into_bytes)
         })
     }
 }

@@ -49,6 +49,11 @@ impl Driver for MySqlDriver {
         Box::pin(MySqlSession::open(&self.0))
     }
 
+    fn current_password(&self) -> BoxFuture<'static, Option<Vec<u8>>> {
+        let password = control::shared::current_password(&self.0);
+        Box::pin(future::ready(password.map(String::into_bytes)))
+    }
+
     fn close_other_connections(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.0.control.close())
     }

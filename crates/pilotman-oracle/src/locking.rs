@@ -54,6 +54,13 @@ impl pilotman_session::Driver for OracleDriver {
     fn connect(&self) -> BoxFuture<'_, Result<OracleSession>> {
         Box::pin(OracleSession::open(&self.0))
     }
+
+    fn current_password(&self) -> BoxFuture<'static, Option<Vec<u8>>> {
+        let source = self.0.oracle.password.clone();
+        let read = move || source?.read().ok().map(String::into_bytes);
+        // `password_from` allows its function to block.
+        Box::pin(async { tokio::task::spawn_blocking(read).await.ok()? })
+    }
 }
 
 impl OracleSession {

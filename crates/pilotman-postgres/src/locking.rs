@@ -42,6 +42,11 @@ impl Driver for PostgresDriver {
         Box::pin(PostgresSession::open(&self.0))
     }
 
+    fn current_password(&self) -> BoxFuture<'static, Option<Vec<u8>>> {
+        let source = self.0.postgres.password.clone();
+        Box::pin(async move { source?.read().ok() })
+    }
+
     fn connect_unless_queued(&self, timer: QueueTimer) -> BoxFuture<'_, Result<PostgresSession>> {
         // A hold that needs its own session can't do with the open ones, so it keeps its place in the pooler's queue.
         let leaves_queue = self.0.postgres.trusts_pooler && self.shares_sessions();

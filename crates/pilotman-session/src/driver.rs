@@ -49,6 +49,13 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
         Box::pin(async {})
     }
 
+    /// Reads the password or token that the next login would send. Returns `None` if there is none, or if it can't be
+    /// read, which that login reports.
+    #[doc(hidden)]
+    fn current_password(&self) -> BoxFuture<'static, Option<Vec<u8>>> {
+        Box::pin(async { None })
+    }
+
     /// Has no effect: the futures of a session always run in the session's own task.
     fn allows_inline(&self) -> bool {
         false

@@ -121,7 +121,7 @@ pub(super) fn standing_refusal(connector: &Connector, purpose: Purpose) -> Optio
 }
 
 /// Returns `None` also if the password can't be read. The next login reports that.
-fn current_password(connector: &Connector) -> Option<String> {
+pub(crate) fn current_password(connector: &Connector) -> Option<String> {
     connector.mysql.password.as_ref()?.read().ok()
 }
 

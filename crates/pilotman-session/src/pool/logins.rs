@@ -3,8 +3,8 @@
 use std::convert::Infallible;
 use std::error::Error as _;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use pilotman_connect::catch_connect_panic;
@@ -21,7 +21,7 @@ use crate::pool::registry::SessionDropGuard;
 use crate::pool::session_handle::{Command, SessionHandle, State, VisitReply};
 use crate::pool::state::Pool;
 use crate::pool::task::Task;
-use crate::pool::turn_logins::TurnLogins;
+use crate::pool::turn_logins::{PasswordPause, TurnLogins};
 
 /// The most round trips that a login takes, with TLS and the settings of the session.
 const LOGIN_ROUND_TRIPS: u32 = 12;
@@ -152,6 +152,37 @@ impl<D: Driver> Pool<D> {
             if self.registry.reserve_surplus(&handle, now) {
                 let (reply, _) = oneshot::channel();
                 handle.send(Command::End { reply });
+            }
+        }
+    }
+
+    /// Makes the waiters poll for a while, instead of logging in for their turns.
+    pub(crate) fn pause_turn_logins(self: &Arc<Self>, error: &Error) {
+        tracing::debug!(%error, "can't open a session for a waiter's turn");
+        let Some(pause) = self.turn_logins().note_failure(error, self.environment.now()) else { return };
+        if pause.is_first {
+            tracing::warn!(%error, "can't log in for a waiter's turn; waiters poll, and may not get a busy lock");
+        }
+        drop(self.spawn(Self::watch_password(Arc::downgrade(self), pause)));
+    }
+
+    /// Ends `pause` when the password changes. Returns `None` if the pause or the pool ends first.
+    async fn watch_password(pool: Weak<Self>, pause: PasswordPause) -> Option<()> {
+        let is_paused = |pool: &Arc<Self>| {
+            !pool.closed.load(Ordering::Acquire) && pool.turn_logins().is_in(pause, pool.environment.now())
+        };
+        let paused_pool = || pool.upgrade().filter(is_paused);
+        // These futures don't keep the pool, so that dropping it still closes its sessions.
+        let read_password = || Some(paused_pool()?.driver.current_password());
+        let sleep = || paused_pool()?.environment.sleep(pause.read_interval).ok();
+
+        let refused = read_password()?.await;
+        loop {
+            sleep()?.await;
+            let current = read_password()?.await;
+            if current.is_some() && current != refused {
+                paused_pool()?.turn_logins().note_new_password();
+                return Some(());
             }
         }
     }

@@ -122,8 +122,7 @@ impl<D: Driver> Pool<D> {
         // Waiters that take turns depend on the session on which they poll. They neither give it up, nor fail.
         let has_line = self.places().has_line();
         if is_wait && has_line && self.can_poll() {
-            tracing::debug!(%error, "can't open a session for a waiter's turn");
-            self.turn_logins().note_failure(&error, self.environment.now());
+            self.pause_turn_logins(&error);
             return Ok(Offer::Later);
         }
 

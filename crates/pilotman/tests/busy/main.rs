@@ -10,6 +10,8 @@ mod crowd;
 #[cfg(feature = "postgres")]
 mod database;
 #[cfg(feature = "postgres")]
+mod passwords;
+#[cfg(feature = "postgres")]
 mod quiet;
 mod server;
 mod turns;
