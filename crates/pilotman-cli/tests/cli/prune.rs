@@ -89,3 +89,17 @@ fn mysql_prunes_its_own_prefix_and_keeps_token_rows() {
     assert_eq!(run_job(&other, "a"), None);
     assert_eq!(server.sql("SELECT COUNT(*) FROM locks.pilotman_fencing_token").unwrap().trim(), "2");
 }
+
+#[test]
+fn early_skip_counts_as_a_use_in_real_time() {
+    let scratch = Scratch::new();
+    let server = Postgres::start(&[]).unwrap();
+    for url in [scratch.url(), with_option(&server.url(), "scope=lease")] {
+        let call = || out(&run(&url, &["run", "--skip-if-held", "--at-least", "27d", "monthly", "echo", "ran"]));
+        assert_eq!(call(), "ran\n");
+        std::thread::sleep(std::time::Duration::from_secs(5));
+        assert_eq!(call(), "");
+        prune(&url, "4s");
+        assert_eq!(call(), "", "{url}");
+    }
+}

@@ -3,6 +3,8 @@
 use std::process::{Command, Output, Stdio};
 
 use crate::common::*;
+use pilotman_testkit::Process;
+use pilotman_testkit::servers::mysql::{Flavour, MySql};
 use pilotman_testkit::servers::{Shared, shared};
 use serde_json::Value;
 
@@ -287,5 +289,38 @@ fn stopped_waiter_is_shown_as_holder_and_can_be_force_released() {
         assert_eq!(run(&["run", "-w", "20s", &name, "true"]), 0);
         drop(stopped);
         waiter.wait().unwrap();
+    }
+}
+
+#[test]
+fn waiter_says_once_that_it_waits_for_a_writable_server() {
+    let server = MySql::start(Flavour::MariaDb, &[]).unwrap();
+    for subcommand in ["run", "elect"] {
+        let scratch = Scratch::new();
+        let holder = scratch.hold("x", &["--backend", &server.url()]);
+        let command = scratch.pilotman(&["--backend", &server.url(), subcommand, "x", "--", "touch", "ran"]);
+        let mut waiter = Process::spawn("pilotman", command, &scratch.path("log")).unwrap();
+        until("the wait", || server.sql("SHOW PROCESSLIST").unwrap().contains("User lock"));
+        server.sql("SET GLOBAL read_only=1").unwrap();
+        drop(holder);
+
+        waiter.wait_ready(TEST_TIMEOUT, || scratch.read("log").contains("has become read-only")).unwrap();
+        std::thread::sleep(std::time::Duration::from_secs(1));
+        assert!(!scratch.path("ran").exists());
+        server.sql("SET GLOBAL read_only=0").unwrap();
+        assert!(waiter.wait_exit(TEST_TIMEOUT).unwrap().success());
+        assert_eq!(scratch.read("log").matches("read-only").count(), 1, "{}", scratch.read("log"));
+    }
+}
+
+#[test]
+fn early_skip_shows_that_an_account_cannot_write() {
+    let server = MySql::start(Flavour::MariaDb, &[]).unwrap();
+    server.sql("CREATE USER fallback IDENTIFIED BY 'pw-fallback'; GRANT SELECT ON locks.* TO fallback").unwrap();
+    let job = ["run", "-q", "--skip-if-held", "--at-least", "20h", "nightly", "echo", "ran"];
+    for url in [server.url(), with_option(&server.url(), "scope=lease")] {
+        assert_eq!(out(&command_for(&url, &job).output().unwrap()), "ran\n");
+        let fallback = command_for(&url.replace("locker", "fallback"), &job).output().unwrap();
+        assert!(code(&fallback) == 78 && err(&fallback).contains("UPDATE"), "{fallback:?}");
     }
 }

@@ -58,6 +58,7 @@ pub struct JobClaim {
     needs_first_read: bool,
     /// The record whose run the first read has found outside the interval.
     old_record: Option<Record>,
+    planned_skip: Option<Box<first_read::PlannedSkip>>,
     /// The run for which the job is skipped without the lock.
     skipped_for: Option<LastRun>,
     retries: StartRetries,
@@ -100,6 +101,7 @@ impl JobClaim {
             is_brief: false,
             needs_first_read,
             old_record: None,
+            planned_skip: None,
             skipped_for: None,
             retries,
             loss: None,

@@ -2,6 +2,7 @@
 
 #[cfg(feature = "schedule")]
 mod due_times;
+mod early_skips;
 mod ends;
 mod failover;
 mod first_read;

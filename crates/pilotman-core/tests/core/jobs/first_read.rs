@@ -14,7 +14,7 @@ fn job(locks: &Locks) -> Job {
     locks.mutex("a").job().skip_if_held().at_least(INTERVAL)
 }
 
-async fn outcome(job: Job) -> &'static str {
+pub(super) async fn outcome(job: Job) -> &'static str {
     match job.run(async |_| ()).await.unwrap() {
         JobOutcome::Ran(()) => "ran",
         JobOutcome::SkippedRecent(_) => "recent",
