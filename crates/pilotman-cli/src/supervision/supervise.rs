@@ -18,6 +18,10 @@ const NESTED_RELEASE_TIMEOUT: Duration = Duration::from_millis(100);
 /// A command that survives a kill this long is reported as overdue, and the kill is then repeated less often.
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Signals that come this soon after the first count as the same one. `pkill pilotman` signals the guardian, and also
+/// the wrapper, which passes its signal on.
+const REPEAT_WINDOW: Duration = Duration::from_millis(250);
+
 /// How a job has ended.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Outcome {
@@ -44,6 +48,8 @@ struct Progress {
     lost: bool,
     wrapper_died: bool,
     was_terminated: bool,
+    /// When a signal first asked the job to stop.
+    first_stop_at: Option<Time>,
     /// The last [ambiguous](Demand::Ambiguous) signal, and when it came.
     ambiguous_signal: Option<(i32, Time)>,
     /// When the command ended. Set only if the processes that it left behind (*leftovers*) must end too.
@@ -59,7 +65,12 @@ struct Progress {
 impl Progress {
     fn note(&mut self, request: Demand, now: Time) {
         // Check before noting this signal. The first one, such as a service's stop, must not cut a cleanup short.
-        let ends_grace = self.are_leftovers_in_grace() && self.has_got_first_signal();
+        let is_second_signal = self.first_stop_at.is_some_and(|first| now.since(first) >= REPEAT_WINDOW);
+        let ends_grace = self.are_leftovers_in_grace() && is_second_signal;
+        // An ambiguous signal counts only after the command's end, because an earlier one may have asked for a reload.
+        if matches!(request, Demand::End) || self.ended_at.is_some() {
+            self.first_stop_at.get_or_insert(now);
+        }
         match request {
             Demand::End => self.was_terminated = true,
             Demand::Ambiguous { signal } => self.ambiguous_signal = Some((signal, now)),
@@ -73,12 +84,6 @@ impl Progress {
     /// Returns whether the hold is ending, and only leftovers use its grace period. That implies `--on-lost kill`.
     fn are_leftovers_in_grace(&self) -> bool {
         self.lost && self.ended_at.is_some()
-    }
-
-    /// An ambiguous signal counts only after the command's end, because an earlier one may have asked for a reload.
-    fn has_got_first_signal(&self) -> bool {
-        let is_after_end = |(_, sent)| self.ended_at.is_some_and(|ended_at| sent >= ended_at);
-        self.was_terminated || self.ambiguous_signal.is_some_and(is_after_end)
     }
 
     /// Returns whether a forwarded signal explains the command's end. An ambiguous one counts only if the command died
@@ -315,6 +320,16 @@ mod tests {
         assert_eq!(progress.killing_since, None);
         progress.note(Demand::End, at(4));
         assert_eq!(progress.killing_since, Some(at(4)));
+    }
+
+    #[test]
+    fn repeats_are_ignored_for_250_ms_from_the_first_signal() {
+        let mut progress = Progress { lost: true, ended_at: Some(at(0)), ..Progress::default() };
+        let after = |millis| at(1).after(Duration::from_millis(millis));
+        for millis in [0, 1, 249, 250] {
+            progress.note(Demand::End, after(millis));
+        }
+        assert_eq!(progress.killing_since, Some(after(250)));
     }
 
     #[test]

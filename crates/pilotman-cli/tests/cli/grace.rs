@@ -216,6 +216,22 @@ fn second_signal_ends_the_grace_period_of_leftovers() {
     });
 }
 
+/// `pkill pilotman` signals the guardian, and also the wrapper, which passes its signal on.
+#[test]
+fn one_signal_for_both_supervisors_lets_the_cleanup_finish_in_real_time() {
+    for_each(&["run", "elect"], |subcommand| {
+        let locks = Scratch::new();
+        let cleanup = r#"trap "" TERM; sleep 3; echo cleaned >>log; exit"#;
+        let job = Job::start(subcommand, &locks.url(), LONG_GRACE, &format!("echo $PPID >guardian; {CHAIN}"), cleanup);
+        job.await_grace();
+        signal(job.scratch.read("guardian").trim().parse().unwrap(), Signal::SIGTERM);
+        // The kernel merges two signals if the first is still pending.
+        thread::sleep(Duration::from_millis(20));
+        signal(job.pilotman.id().cast_signed(), Signal::SIGTERM);
+        assert_eq!(job.log_at_next_hold(&locks.url()), "term\ncleaned\n");
+    });
+}
+
 #[test]
 fn second_signal_leaves_the_command_its_grace_period() {
     let locks = Scratch::new();
