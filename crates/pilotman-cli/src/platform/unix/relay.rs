@@ -6,7 +6,7 @@
 //! end with `pilotman cron`, and whatever a job has left running would then die of `SIGPIPE`. The daemon starts it,
 //! because a child of the runner would inherit the job's file lock.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, PipeWriter};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -16,7 +16,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, dup2_stdin};
 use rustix::io::{Errno, retry_on_intr};
 
 use super::runners::Runners;
@@ -39,6 +39,11 @@ const MAX_STALLED_RELAYS: usize = 256;
 const MAX_WRITE_BYTES: usize = 32 * 1024;
 /// How long a relay waits for the rest of a line.
 const PARTIAL_LINE_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long a relay *lingers* after its last write. journald looks a line's sender up in `/proc` when it gets to that
+/// line. If the sender is gone by then, `journalctl -u` lacks the line.
+const LINGER_TIME: Duration = Duration::from_secs(1);
+/// The input of a relay that lingers.
+const NO_INPUT: &str = "/dev/null";
 
 /// The relays that have not been reaped.
 #[derive(Debug, Default)]
@@ -47,7 +52,14 @@ pub(super) struct Relays(Vec<Relay>);
 #[derive(Debug)]
 struct Relay {
     process: Child,
-    has_large_pipe: bool,
+    got_large_pipe: bool,
+}
+
+impl Relay {
+    fn is_lingering(&self) -> bool {
+        let input = fs::read_link(format!("/proc/{}/fd/0", self.process.id()));
+        input.is_ok_and(|input| input.as_os_str() == NO_INPUT)
+    }
 }
 
 impl Relays {
@@ -91,10 +103,14 @@ impl Relays {
         command.env_remove(pilotman::BACKEND_VARIABLE);
         let process = command.spawn().ok()?;
 
-        let large_pipes = self.0.iter().filter(|relay| relay.has_large_pipe).count();
-        let has_large_pipe = if large_pipes < MAX_LARGE_PIPES { enlarge(&pipe) } else { false };
-        self.0.push(Relay { process, has_large_pipe });
+        let got_large_pipe = if self.has_room_for_large_pipe() { enlarge(&pipe) } else { false };
+        self.0.push(Relay { process, got_large_pipe });
         Some(pipe)
+    }
+
+    fn has_room_for_large_pipe(&self) -> bool {
+        let large_pipes = self.0.iter().filter(|relay| relay.got_large_pipe && !relay.is_lingering());
+        is_exempt_from_pipe_limits() || large_pipes.count() < MAX_LARGE_PIPES
     }
 
     /// Notes that a child was reaped, which may have been a relay.
@@ -129,6 +145,21 @@ impl Socket {
     }
 }
 
+/// Returns whether Linux lets this process exceed its user's limits on pipes. That takes one of two capabilities in the
+/// initial user namespace, which root in a container usually lacks.
+fn is_exempt_from_pipe_limits() -> bool {
+    const CAP_SYS_ADMIN: u64 = 1 << 21;
+    const CAP_SYS_RESOURCE: u64 = 1 << 24;
+    /// The kernel gives that namespace a fixed inode.
+    const INITIAL_NAMESPACE: u64 = 0xEFFF_FFFD;
+
+    let Ok(status) = fs::read_to_string("/proc/self/status") else { return false };
+    let digits = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let capabilities = digits.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok()).unwrap_or(0);
+    let is_confined = fs::metadata("/proc/self/ns/user").is_ok_and(|namespace| namespace.ino() != INITIAL_NAMESPACE);
+    capabilities & (CAP_SYS_ADMIN | CAP_SYS_RESOURCE) != 0 && !is_confined
+}
+
 /// Returns whether the system has enlarged the pipe. At its exit, Node.js drops the output that doesn't fit in.
 #[cfg(target_os = "linux")]
 fn enlarge(pipe: &PipeWriter) -> bool {
@@ -146,32 +177,42 @@ fn enlarge(_: &PipeWriter) -> bool {
 
 /// Copies the standard input to the standard output.
 pub(crate) fn run() -> Result<Ending, Failure> {
-    copy_lines().map_err(|error| Failure::system("can't pass on the output of a job", error))?;
+    let mut log = Log { last_write: None };
+    copy_lines(&mut log).map_err(|error| Failure::system("can't pass on the output of a job", error))?;
+    if let Some(last_write) = log.last_write {
+        // Even an empty pipe counts towards its user's limit.
+        close_pipe().map_err(|error| Failure::system("can't close the pipe of a job", error))?;
+        thread::sleep(LINGER_TIME.saturating_sub(last_write.elapsed()));
+    }
     Ok(Ending::Success)
 }
 
+fn close_pipe() -> io::Result<()> {
+    Ok(dup2_stdin(File::open(NO_INPUT)?)?)
+}
+
 /// Ends each write with a line if it can, because other relays and the daemon write to the same socket.
-fn copy_lines() -> Result<(), Errno> {
+fn copy_lines(log: &mut Log) -> Result<(), Errno> {
     let mut buffer = [0; MAX_WRITE_BYTES];
     // Between two reads, the buffer has only the start of a line. That is due at the deadline.
     let mut filled = 0;
     let mut deadline = Instant::now();
     loop {
         if filled == buffer.len() || filled > 0 && !has_input_by(deadline) {
-            write_all(&buffer[..filled])?;
+            log.write_all(&buffer[..filled])?;
             filled = 0;
         }
 
         let start = filled;
         filled += retry_on_intr(|| rustix::io::read(io::stdin(), &mut buffer[start..]))?;
         if filled == start {
-            return write_all(&buffer[..filled]);
+            return log.write_all(&buffer[..filled]);
         }
 
         let last_line_feed = buffer[start..filled].iter().rposition(|byte| *byte == b'\n');
         if let Some(offset) = last_line_feed {
             let end = start + offset + 1;
-            write_all(&buffer[..end])?;
+            log.write_all(&buffer[..end])?;
             buffer.copy_within(end..filled, 0);
             filled -= end;
         }
@@ -190,14 +231,24 @@ fn has_input_by(deadline: Instant) -> bool {
     poll(&mut [PollFd::new(input.as_fd(), PollFlags::POLLIN)], timeout) == Ok(1)
 }
 
-fn write_all(mut bytes: &[u8]) -> Result<(), Errno> {
-    while !bytes.is_empty() {
-        match rustix::io::write(io::stdout(), bytes) {
-            Ok(written) => bytes = &bytes[written..],
-            // Another process may have made the shared socket non-blocking.
-            Err(Errno::AGAIN | Errno::INTR) => thread::sleep(RECHECK_INTERVAL),
-            Err(errno) => return Err(errno),
+/// A relay's standard output.
+struct Log {
+    last_write: Option<Instant>,
+}
+
+impl Log {
+    fn write_all(&mut self, mut bytes: &[u8]) -> Result<(), Errno> {
+        while !bytes.is_empty() {
+            match rustix::io::write(io::stdout(), bytes) {
+                Ok(written) => {
+                    bytes = &bytes[written..];
+                    self.last_write = Some(Instant::now());
+                }
+                // Another process may have made the shared socket non-blocking.
+                Err(Errno::AGAIN | Errno::INTR) => thread::sleep(RECHECK_INTERVAL),
+                Err(errno) => return Err(errno),
+            }
         }
+        Ok(())
     }
-    Ok(())
 }

@@ -3,11 +3,13 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 use std::thread::sleep;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use pilotman_testkit::harness::{skip, skip_unless_root};
 use pilotman_testkit::unique;
 use pilotman_testkit::wait::eventually;
 use serde_json::json;
@@ -37,6 +39,14 @@ fn runner_serves_a_daemon_of_0_1_5() {
     assert_eq!((code(&output), out(&output).as_str()), (0, "ran\n"), "{output:?}");
 }
 
+const NOBODY: u32 = 65534;
+
+fn as_nobody(line: &[&str]) -> Command {
+    let mut command = Command::new(line[0]);
+    command.args(&line[1..]).uid(NOBODY).gid(NOBODY);
+    command
+}
+
 /// An instance whose outputs are one socket, as under systemd.
 struct Service {
     process: Child,
@@ -49,10 +59,24 @@ impl Service {
     }
 
     fn with_options(scratch: &Scratch, options: &[&str]) -> Self {
+        Self::of(cron(scratch, options))
+    }
+
+    /// Starts the service as an ordinary user, through the program `launcher`. That needs root.
+    fn of_nobody(scratch: &Scratch, launcher: &[&str]) -> Self {
+        // That user may lack permission for the binary's directory.
+        copy_program(env!("CARGO_BIN_EXE_pilotman"), &scratch.path("pilotman"));
+        std::os::unix::fs::chown(scratch.path(""), Some(NOBODY), Some(NOBODY)).unwrap();
+        let mut command = as_nobody(launcher);
+        command.args(["./pilotman", "--backend", "memory://", "cron", "-q", "crontab"]).current_dir(scratch.path(""));
+        Self::of(command)
+    }
+
+    fn of(mut command: Command) -> Self {
         let (journal, output) = UnixStream::pair().unwrap();
         journal.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         let output = OwnedFd::from(output);
-        let process = cron(scratch, options).stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap();
+        let process = command.stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap();
         Self { process, journal: BufReader::new(journal) }
     }
 
@@ -219,4 +243,62 @@ fn stalled_log_keeps_a_limited_number_of_relays_under_load() {
     eventually("the limit", || service.relays().len() >= 256);
     sleep(Duration::from_secs(2));
     assert_eq!(service.relays().len(), 256);
+}
+
+/// journald looks a line's sender up in `/proc` when it gets to that line.
+#[test]
+fn relay_outlives_its_last_line_but_not_with_its_pipe_in_real_time() {
+    let scratch = with_job("", &format!("echo first; {UNTIL_END}; echo last"));
+    let mut service = Service::start(&scratch);
+    assert_eq!(service.lines().next().unwrap(), "first");
+    let input = format!("/proc/{}/fd/0", service.relay());
+    scratch.write("end", "");
+    assert_eq!(service.lines().next().unwrap(), "last");
+
+    sleep(Duration::from_millis(400));
+    assert_eq!(std::fs::read_link(input).expect("the relay is gone").to_str(), Some("/dev/null"));
+    service.stop();
+}
+
+/// 1032 is `F_GETPIPE_SZ`.
+const PRINT_PIPE_SIZE: &str = "perl -le 'print fcntl(STDOUT, 1032, 0)'";
+
+/// Returns how many of the first 24 runs print the size of a large pipe.
+fn count_large_pipes(scratch: &Scratch, mut service: Service) -> usize {
+    let count = service.lines().take(24).filter(|size| size == "1048576").count();
+    scratch.write("end", "");
+    service.stop();
+    count
+}
+
+/// Returns a directory with jobs that leave a process behind, which keeps their relay.
+fn with_leftovers() -> Scratch {
+    let job = format!("{PRINT_PIPE_SIZE}; (while [ -e crontab -a ! -e end ]; do sleep 0.5; done &)");
+    with_jobs(&[job.as_str(); 8])
+}
+
+#[test]
+fn lingering_relays_leave_the_large_pipes_to_new_runs_in_real_time() {
+    if skip_unless_root() {
+        return;
+    }
+    let scratch = with_jobs(&[PRINT_PIPE_SIZE; 10]);
+    assert_eq!(count_large_pipes(&scratch, Service::of_nobody(&scratch, &["env"])), 24);
+}
+
+#[test]
+fn only_a_process_that_the_kernel_exempts_gets_more_than_16_large_pipes_in_real_time() {
+    let container = ["unshare", "--map-root-user"];
+    let succeeds = |command: &mut Command| command.arg("true").output().is_ok_and(|output| output.status.success());
+    let has_all_users = std::fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| map.contains("4294967295"));
+    if !has_all_users || !succeeds(Command::new("unshare").arg("--mount")) || !succeeds(&mut as_nobody(&container)) {
+        return skip("needs root outside a container, unshare(1) and user namespaces");
+    }
+
+    let scratch = with_leftovers();
+    assert_eq!(count_large_pipes(&scratch, Service::start(&scratch)), 24);
+    for launcher in [&["env"][..], &container] {
+        let scratch = with_leftovers();
+        assert_eq!(count_large_pipes(&scratch, Service::of_nobody(&scratch, launcher)), 16, "{launcher:?}");
+    }
 }
