@@ -4,8 +4,8 @@
 //! arrives just after the interval would skip too, and nobody would run. So near the interval's end, a job skips
 //! without the lock.
 //!
-//! An *early skip* takes the lock all the same. That shows a missing right before the job has to run, and counts as a
-//! use of the lock, which keeps `prune` from removing the record.
+//! An *early skip* takes the lock all the same. That shows a missing permission before the job has to run, and counts
+//! as a use of the lock, which keeps `prune` from removing the record.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
