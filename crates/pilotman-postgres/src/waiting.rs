@@ -28,10 +28,12 @@
 use std::ops::RangeInclusive;
 use std::pin::pin;
 
+use futures_util::StreamExt;
 use futures_util::future::{Either, join, select};
 use pilotman_core::Result;
 use pilotman_session::Stop;
 use sha2::{Digest, Sha256};
+use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::error::SqlState;
 
 use crate::failure;
@@ -153,31 +155,61 @@ async fn wait_once(
     stop: &mut Stop,
     has_notices: bool,
 ) -> Result<Returned, WaitFailure> {
-    let begin = format!(
-        "begin isolation level read committed;set local idle_in_transaction_session_timeout='{}s';\
-         {}select pg_catalog.current_setting('{PAUSED_SETTING}',true)",
-        session.connector.postgres.sessions.claim_seconds(),
-        session.pooler_check(None),
-    );
-    // The driver pipelines both statements, so the second one runs even if this process is stopped by then.
-    let paused = match select(
-        pin!(session.query_until_stopped(sql, stop, has_notices)),
-        pin!(session.query_value(&begin)),
-    )
-    .await
-    {
-        Either::Left((ended, paused)) => {
-            ended?;
-            session.within_heartbeat(async { Ok(paused.await) }).await.map_err(|_| WaitFailure::Silent)?
-        }
-        Either::Right((paused, wait)) => wait.await.map(|()| paused)?,
+    // The driver pipelines both requests, so the second one runs even if this process is stopped by then.
+    let wait = pin!(session.query_until_stopped(sql, stop, has_notices));
+    let begin = pin!(begin_claim(session));
+    let (ended, mut begun) = match select(wait, begin).await {
+        Either::Left((Err(WaitFailure::Silent), _)) => return Err(WaitFailure::Silent),
+        Either::Left((ended, begin)) => (ended, unless_silent(session, begin).await?),
+        Either::Right((begun, wait)) => (wait.await, begun),
     };
-    let state = paused.map_err(WaitFailure::Refused)?.unwrap_or_default();
+    // A cancel request that just misses the wait can hit the `begin`. The caller always ends the transaction, and the
+    // server would log a warning if there were none.
+    if begun.as_ref().is_err_and(|failed| !failed.has_transaction && failure::is_cancelled(&failed.error)) {
+        begun = unless_silent(session, begin_claim(session)).await?;
+    }
+    ended?;
+    let state = begun.map_err(|failed| WaitFailure::Refused(failed.error))?;
     Ok(match state.strip_prefix(CANCELLED_MARKER) {
         Some(message) => Returned::Cancelled(message.to_owned()),
         None if state.is_empty() => Returned::Granted,
         None => Returned::Paused,
     })
+}
+
+/// How [`begin_claim`] failed.
+struct BeginFailure {
+    error: tokio_postgres::Error,
+    /// Whether the error came after the `begin`, and has left a failed transaction open.
+    has_transaction: bool,
+}
+
+/// Begins the transaction that follows a wait, and returns the value of [`PAUSED_SETTING`].
+async fn begin_claim(session: &PostgresSession) -> Result<String, BeginFailure> {
+    let sql = format!(
+        "begin isolation level read committed;set local idle_in_transaction_session_timeout='{}s';\
+         {}select pg_catalog.current_setting('{PAUSED_SETTING}',true)",
+        session.connector.postgres.sessions.claim_seconds(),
+        session.pooler_check(None),
+    );
+    let mut has_transaction = false;
+    let mut state = String::new();
+    let sent = session.connection.client.simple_query_raw(&sql).await;
+    let mut messages = pin!(sent.map_err(|error| BeginFailure { error, has_transaction })?);
+    while let Some(message) = messages.next().await {
+        match message.map_err(|error| BeginFailure { error, has_transaction })? {
+            SimpleQueryMessage::CommandComplete(_) => has_transaction = true,
+            SimpleQueryMessage::Row(row) => row.get(0).unwrap_or_default().clone_into(&mut state),
+            _ => {}
+        }
+    }
+    session.connector.environment.note_answer();
+    Ok(state)
+}
+
+/// Gives the server a heartbeat to answer a request.
+async fn unless_silent<T>(session: &PostgresSession, request: impl Future<Output = T>) -> Result<T, WaitFailure> {
+    session.within_heartbeat(async { Ok(request.await) }).await.map_err(|_| WaitFailure::Silent)
 }
 
 /// Returns whether the wait succeeded. If not, releases the lock and all helper locks.

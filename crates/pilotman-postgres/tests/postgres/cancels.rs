@@ -2,16 +2,19 @@
 
 use std::num::NonZeroU32;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use pilotman_core::{LockOptions, Locks, Primitive};
 use pilotman_postgres::PostgresBackend;
 use pilotman_testkit::proxy::{Proxy, Traffic, unframed};
+use pilotman_testkit::servers::postgres::Postgres;
 use pilotman_testkit::wait::{until, until_async, with_timeout};
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::util::SubscriberInitExt;
 
-use crate::common::{Server, TIMEOUT, count_locks, locks, ms, options_for_port, session_options, unique, value};
+use crate::common::{
+    Server, TIMEOUT, client, count_locks, count_sessions, locks, ms, options_for_port, session_options, unique, value,
+};
 
 const PERMIT: Primitive = Primitive::Permit(NonZeroU32::MIN);
 
@@ -78,6 +81,76 @@ async fn cancel_wait(held: Primitive, wanted: Primitive, after_millis: u64, canc
         with_timeout(&case, wait).await.unwrap().finish().await.unwrap();
     }
     until_async(&case, async || count_locks(&admin, &name).await == 0).await;
+}
+
+/// If a wait is granted just as it is cancelled, the request can hit any statement that is pipelined behind it.
+#[tokio::test(flavor = "multi_thread")]
+async fn cancel_behind_a_wait_causes_no_further_complaint() {
+    let server = Postgres::start(&[]).unwrap();
+    let admin = client(server.port()).await;
+    let holder = locks(options_for_port(server.port()));
+    let read_log = || std::fs::read_to_string(server.log()).unwrap();
+    for statement in ["begin isolation level read committed;", "set local idle_in_transaction_session_timeout='"] {
+        for is_dropped in [false, true] {
+            let case = format!("before {statement:?}, dropped: {is_dropped}");
+            let guard = holder.mutex("invoice").acquire().await.unwrap();
+            let log_start = read_log().len();
+            let proxy = cancel_once_before(statement, server.port());
+            let waiter = locks(options_for_port(proxy.port()).application_name("waiter"));
+            let mutex = waiter.mutex("invoice");
+            let wait = tokio::spawn(async move { mutex.acquire().await });
+            let waiting = "select 1 from pg_stat_activity where wait_event='advisory'";
+            until_async(&case, async || value(&admin, waiting).await.is_some()).await;
+
+            if is_dropped {
+                wait.abort();
+                let undone = "select 1 from pg_stat_activity where state='idle' and query like '%unlock_all()'";
+                until_async(&case, async || value(&admin, undone).await.is_some()).await;
+                guard.finish().await.unwrap();
+            } else {
+                guard.finish().await.unwrap();
+                let granted = with_timeout(&case, wait).await.unwrap().unwrap();
+                assert!(holder.mutex("invoice").try_acquire().await.unwrap().is_none(), "{case}");
+                granted.finish().await.unwrap();
+            }
+            assert_eq!(count_locks(&admin, "waiter").await, 0, "{case}");
+            waiter.close().await;
+            until_async(&case, async || count_sessions(&admin, "waiter").await == 0).await;
+
+            let log = read_log().split_off(log_start);
+            let cancels = log.matches("ERROR:  canceling statement due to user request").count();
+            let complaints = log.matches("ERROR:").count() + log.matches("WARNING:").count();
+            assert!(cancels > 0 && complaints == cancels, "{case}:\n{log}");
+        }
+    }
+}
+
+/// Returns a proxy that makes a session cancel itself just before the first `statement`.
+fn cancel_once_before(statement: &'static str, port: u16) -> Proxy {
+    let has_cancelled = Arc::new(AtomicBool::new(false));
+    let proxy = Proxy::rewriting(port, message_length, move || {
+        let has_cancelled = has_cancelled.clone();
+        move |traffic, _| {
+            let Traffic::Request(message) = traffic else { return };
+            let [b'Q', _, _, _, _, sql @ ..] = message.as_slice() else { return };
+            let sql = String::from_utf8_lossy(sql);
+            if sql.contains(statement) && !has_cancelled.swap(true, Ordering::SeqCst) {
+                let cancel = "select pg_cancel_backend(pg_backend_pid()),pg_sleep(1)";
+                let sql = sql.replace(statement, &format!("{cancel};{statement}"));
+                let length = u32::try_from(4 + sql.len()).unwrap();
+                *message = [b"Q".as_slice(), &length.to_be_bytes(), sql.as_bytes()].concat();
+            }
+        }
+    });
+    proxy.unwrap()
+}
+
+/// Splits off pipelined queries. No other message needs framing here.
+fn message_length(bytes: &[u8]) -> Option<usize> {
+    match bytes {
+        [b'Q', rest @ ..] => rest.first_chunk().map(|length| 1 + u32::from_be_bytes(*length) as usize),
+        _ => unframed(bytes),
+    }
 }
 
 /// The client runs on the test's thread, so that the log of that thread is all of its log.
