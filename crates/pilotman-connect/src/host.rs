@@ -10,6 +10,7 @@ use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::{Error, Result};
 
 use crate::panics::catch_connect_panic;
+use crate::resolver::{ConnectTimeout, Resolver, unresolved};
 use crate::stagger::{ADDRESS_HEAD_START, first_success, host_list_error, race};
 
 /// How long to wait for a host before the next host is tried as well.
@@ -34,8 +35,8 @@ impl fmt::Display for Host {
     }
 }
 
-/// Calls `open` for the addresses of these hosts, and returns the first session that opens. `limit` is the timeout per
-/// host, across all its addresses. For a Unix socket, the address is `None`.
+/// Calls `open` for the addresses of these hosts, and returns the first session that opens. `limit` is the `Duration`
+/// that each host gets for its lookup and all its addresses. For a Unix socket, the address is `None`.
 ///
 /// # Errors
 ///
@@ -44,28 +45,33 @@ impl fmt::Display for Host {
 pub async fn connect_any<S, F>(
     clock: &Arc<dyn Clock>,
     hosts: &[Host],
-    limit: Duration,
+    limit: impl Into<ConnectTimeout>,
     open: impl Fn(Host, Option<SocketAddr>) -> F + Clone + Send + Sync + 'static,
 ) -> Result<S>
 where
     S: Send + 'static,
     F: Future<Output = Result<S>> + Send + 'static,
 {
+    let timeout: ConnectTimeout = limit.into();
     let try_host = |host: Host| {
         let clock = clock.clone();
         let open = open.clone();
         async move {
-            let deadline = clock.now().after(limit);
-            let timeout_error = connect_timed_out(&host, limit);
-            let addresses =
-                within(&clock, limit, Box::pin(resolve(&host))).await.ok_or_else(|| timeout_error.clone())??;
+            let resolver = Resolver::new(clock.clone(), timeout);
+            let deadline = resolver.now().after(timeout.limit());
+            let timeout_error = connect_timed_out(&host, timeout.limit());
+            let addresses = match &host {
+                Host::Tcp(name, port) => resolver.resolve(name, *port).await?.into_iter().map(Some).collect(),
+                Host::Unix(_) => vec![None],
+            };
             // Time out each address separately. One timeout around all of them would let an unresponsive address hide
             // the error of another.
             let try_address = |address| {
                 let clock = clock.clone();
                 let timeout_error = timeout_error.clone();
+                let time_left = deadline.since(resolver.now());
                 let opening = Box::pin(open(host.clone(), address));
-                async move { within(&clock, deadline.since(clock.now()), opening).await.unwrap_or(Err(timeout_error)) }
+                async move { within(&clock, time_left, opening).await.unwrap_or(Err(timeout_error)) }
             };
             let opened = first_success(&clock, addresses, ADDRESS_HEAD_START, try_address).await;
             opened.unwrap_or_else(|| Err(unresolved(&host)))
@@ -74,18 +80,6 @@ where
     let pause = || Sleep::new(clock.clone(), HOST_HEAD_START);
     let opened = race(Vec::from(hosts), pause, |host| catch_connect_panic(try_host(host))).await;
     opened.map_err(|errors| host_list_error(&errors).unwrap_or_else(|| Error::misconfigured("no host is set")))
-}
-
-async fn resolve(host: &Host) -> Result<Vec<Option<SocketAddr>>> {
-    let Host::Tcp(name, port) = host else { return Ok(vec![None]) };
-    let found = tokio::net::lookup_host((name.as_str(), *port)).await;
-    Ok(found.map_err(|error| unresolved(host).with_source(error))?.map(Some).collect())
-}
-
-fn unresolved(host: &Host) -> Error {
-    Error::unavailable(format!("can't resolve the address of {host}"))
-        .with_advice("check the host name, and that this machine can resolve it")
-        .no_effect(true)
 }
 
 /// Returns the error for a host that opened no session within the connect timeout.

@@ -22,6 +22,7 @@
 
 // Modules:
 // - `host`: parses hosts, and connects to the first that answers
+// - `resolver`: looks up names, and keeps that time out of the default connect timeout
 // - `stagger`: tries hosts and addresses without waiting for unresponsive ones
 // - `tcp`: opens a TCP connection, and keeps it alive
 // - `panics`: turns a panic of a driver or the resolver into an error
@@ -38,6 +39,7 @@ mod host;
 mod panics;
 #[cfg(feature = "tls")]
 mod provider;
+mod resolver;
 mod source;
 mod stagger;
 mod tcp;
@@ -52,8 +54,12 @@ pub use host::{Host, connect_any, connect_timed_out, host_and_port};
 pub use panics::{catch_connect_panic, catch_panic};
 #[cfg(feature = "tls")]
 pub use provider::{crypto_provider, install_crypto_provider};
+#[doc(hidden)]
+pub use resolver::{ConnectTimeout, Resolver};
 pub use source::Source;
 pub use stagger::{STANDBY_ADVICE, first_success};
+#[doc(hidden)]
+pub use tcp::connect_addresses;
 pub use tcp::{connect_tcp, keep_alive, optional_setting, race_addresses};
 #[cfg(feature = "tls")]
 pub use tls::{CertificateCheck, Certificates};

@@ -18,7 +18,16 @@ const MIN_KEEPALIVE: Duration = Duration::from_secs(1);
 ///
 /// Fails if the name has no address, or with the error of the last address.
 pub async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {
-    let addresses: Vec<_> = lookup_host((host, port)).await?.collect();
+    let addresses = lookup_host((host, port)).await?.collect();
+    connect_addresses(addresses).await
+}
+
+/// Tries all addresses at once, and returns the first connection.
+///
+/// # Errors
+///
+/// Fails if there is no address, or with the error of the last address.
+pub async fn connect_addresses(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     race(addresses, || std::future::ready(()), TcpStream::connect).await.map_err(last_error)
 }
 

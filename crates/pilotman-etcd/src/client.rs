@@ -159,7 +159,7 @@ impl Cluster {
         let options = self.options.clone();
         let environment = self.environment().clone();
         let clock = environment.clock.clone();
-        let limit = options.connect_timeout;
+        let timeout = options.connect_timeout;
         let open = move |host: Host, address| {
             let options = options.clone();
             let environment = environment.clone();
@@ -171,13 +171,13 @@ impl Cluster {
             }
         };
         let explain = move |error: Error| {
-            if error.advice() == connect_timed_out(&"", limit).advice() {
+            if error.advice() == connect_timed_out(&"", timeout.limit()).advice() {
                 failure::explain_silence(error, "connect-timeout")
             } else {
                 error
             }
         };
-        Box::pin(async move { connect_any(&clock, &hosts, limit, open).await.map(Arc::new).map_err(explain) })
+        Box::pin(async move { connect_any(&clock, &hosts, timeout, open).await.map(Arc::new).map_err(explain) })
     }
 
     /// Asks all members side by side, on new connections, and returns whether one answers.

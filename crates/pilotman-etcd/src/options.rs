@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pilotman_connect::{Certificates, Host, Source, host_and_port};
+use pilotman_connect::{Certificates, ConnectTimeout, Host, Source, host_and_port};
 use pilotman_core::{Error, Result};
 
 const DEFAULT_PORT: u16 = 2379;
@@ -27,7 +27,7 @@ pub struct Etcd {
     pub(crate) login: Option<(String, Source<String>)>,
     pub(crate) tls: Option<Certificates>,
     pub(crate) server_name: Option<String>,
-    pub(crate) connect_timeout: Duration,
+    pub(crate) connect_timeout: ConnectTimeout,
 }
 
 impl Etcd {
@@ -46,7 +46,6 @@ impl Etcd {
         if hosts.is_empty() {
             return Err(Error::misconfigured("no member of the etcd cluster is set"));
         }
-        let connect_timeout = Duration::from_secs(5);
         Ok(Self {
             hosts,
             prefix: String::new(),
@@ -54,7 +53,7 @@ impl Etcd {
             login: None,
             tls: None,
             server_name: None,
-            connect_timeout,
+            connect_timeout: ConnectTimeout::default(),
         })
     }
 
@@ -111,9 +110,10 @@ impl Etcd {
         self.tls()
     }
 
-    /// Sets the time limit for connecting to one member, including the login. Default: 5 s.
+    /// Sets the time limit for connecting to one member, including the login.
+    /// Default: 5 s, plus up to 7.5 s for a DNS lookup. A limit that you set includes the lookup.
     pub fn connect_timeout(mut self, limit: Duration) -> Self {
-        self.connect_timeout = limit;
+        self.connect_timeout = limit.into();
         self
     }
 

@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use pilotman_connect::{connect_tcp, keep_alive};
-use pilotman_core::backend::within;
+use pilotman_connect::{Resolver, connect_addresses, keep_alive};
 use pilotman_core::unstable::explain_refusal;
 use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, Tokens, connect_timed_out};
@@ -99,7 +98,12 @@ impl Connector {
 
     /// Connects to one of the host's addresses. The listener of an availability group has several, of which only one
     /// answers.
-    async fn connect_tcp(&self, config: &Config, redirect: Option<&(String, u16)>) -> std::io::Result<TcpStream> {
+    async fn connect_tcp(
+        &self,
+        resolver: &Resolver,
+        config: &Config,
+        redirect: Option<&(String, u16)>,
+    ) -> Result<TcpStream> {
         let host = &self.mssql.host;
         let (name, port) = match (redirect, host.known_port()) {
             (Some((name, port)), _) => (without_instance(name), *port),
@@ -107,10 +111,18 @@ impl Connector {
             (None, None) => {
                 return TcpStream::connect_named(config)
                     .await
-                    .map_err(|error| std::io::Error::other(error.to_string()));
+                    .map_err(|error| self.unreachable(redirect, std::io::Error::other(error.to_string())));
             }
         };
-        connect_tcp(name, port).await
+        let addresses = resolver.resolve(name, port).await?;
+        connect_addresses(addresses).await.map_err(|error| self.unreachable(redirect, error))
+    }
+
+    fn unreachable(&self, redirect: Option<&(String, u16)>, error: std::io::Error) -> Error {
+        Error::unavailable(format!("{} can't be reached", self.describe(redirect)))
+            .with_source(error)
+            .with_advice("check the host and port, and that the server is running")
+            .no_effect(true)
     }
 
     /// Names the server that is being contacted. A firewall may block the target of a redirect, but not the host.
@@ -125,17 +137,12 @@ impl Connector {
     }
 
     /// Logs in, and follows the server's redirects. Stores the latest one in `redirect`.
-    async fn log_in(&self, redirect: &mut Option<(String, u16)>) -> Result<Tiberius> {
+    async fn log_in(&self, resolver: &Resolver, redirect: &mut Option<(String, u16)>) -> Result<Tiberius> {
         let tls = Arc::new(crate::tls::config(&self.mssql)?);
         for _ in 0..=MAX_REDIRECTS {
-            let unreachable = |error: std::io::Error| {
-                Error::unavailable(format!("{} can't be reached", self.describe(redirect.as_ref())))
-                    .with_source(error)
-                    .with_advice("check the host and port, and that the server is running")
-                    .no_effect(true)
-            };
+            let unreachable = |error| self.unreachable(redirect.as_ref(), error);
             let config = self.config(redirect.as_ref()).await?;
-            let stream = self.connect_tcp(&config, redirect.as_ref()).await.map_err(unreachable)?;
+            let stream = self.connect_tcp(resolver, &config, redirect.as_ref()).await?;
             pilotman_connect::optional_setting(stream.set_nodelay(true));
             let heartbeat = self.mssql.sessions.heartbeat;
             // No heartbeat can be sent while the session waits for a lock.
@@ -171,14 +178,19 @@ impl Connector {
 
     /// Opens a session within the connect timeout.
     pub(crate) async fn open_session(&self) -> Result<(Tiberius, Identity)> {
-        let limit = self.mssql.connect_timeout;
+        let limit = self.mssql.connect_timeout.limit();
+        let resolver = Resolver::new(self.environment.get()?.clock.clone(), self.mssql.connect_timeout);
         let mut redirect = None;
-        let opened = within(&self.environment.get()?.clock, limit, self.log_in_and_identify(&mut redirect)).await;
+        let opened = resolver.connect_within(limit, self.log_in_and_identify(&resolver, &mut redirect)).await;
         opened.unwrap_or_else(|| Err(connect_timed_out(&self.describe(redirect.as_ref()), limit)))
     }
 
-    async fn log_in_and_identify(&self, redirect: &mut Option<(String, u16)>) -> Result<(Tiberius, Identity)> {
-        let mut client = self.log_in(redirect).await?;
+    async fn log_in_and_identify(
+        &self,
+        resolver: &Resolver,
+        redirect: &mut Option<(String, u16)>,
+    ) -> Result<(Tiberius, Identity)> {
+        let mut client = self.log_in(resolver, redirect).await?;
         let host = self.mssql.host.to_string();
         let rows = client.rows(IDENTITY, &[]).await.map_err(|failure| self.connect_error(failure))?;
         let (identity, updateability) = rows

@@ -2,8 +2,8 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
 
+use pilotman_connect::ConnectTimeout;
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, NameRule, Result};
 use pilotman_session::{Certificates, ObjectNames, SessionOptions, Source, host_and_port, option_setters};
@@ -38,7 +38,7 @@ pub struct MsSql {
     pub(crate) tls: TlsMode,
     pub(crate) tls_name: Option<String>,
     pub(crate) certificates: Certificates,
-    pub(crate) connect_timeout: Duration,
+    pub(crate) connect_timeout: ConnectTimeout,
     pub(crate) naming: Naming,
     pub(crate) token_sequence: String,
     pub(crate) record_table: String,
@@ -185,7 +185,7 @@ impl MsSql {
             tls: TlsMode::default(),
             tls_name: None,
             certificates,
-            connect_timeout: Duration::from_secs(5),
+            connect_timeout: ConnectTimeout::default(),
             naming: Naming { rule: NameRule::default(), prefix: String::new(), dotnet_rw: false },
             token_sequence: "dbo.pilotman_fencing_token".to_owned(),
             record_table: "dbo.pilotman_record".to_owned(),
@@ -260,7 +260,8 @@ impl MsSql {
         /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and
         /// must not block for long.
         ca_from,
-        /// Sets the time limit for connecting, including TLS and login. Default: 5 s.
+        /// Sets the time limit for connecting, including TLS and login.
+        /// Default: 5 s, plus up to 7.5 s for a DNS lookup. A limit that you set includes the lookup.
         connect_timeout,
         /// Sets the session limits and timeouts.
         sessions,

@@ -44,7 +44,7 @@ struct ControlConnection {
 impl ControlConnection {
     /// Connects to the server.
     async fn open(connector: &Connector, server: &Server) -> Result<Self> {
-        let limit = connector.mysql.connect_timeout;
+        let limit = connector.mysql.connect_timeout.limit();
         let timeout_error =
             || Error::unavailable(format!("{} accepted no second connection within {limit:?}", server.host));
         let open = async {

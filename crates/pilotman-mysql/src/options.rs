@@ -1,8 +1,8 @@
 //! The options of the MySQL backend.
 
 use std::fmt;
-use std::time::Duration;
 
+use pilotman_connect::ConnectTimeout;
 use pilotman_core::{Error, NameRule, Result};
 use pilotman_session::{Certificates, Host, ObjectNames, SessionOptions, Source, host_and_port, option_setters};
 
@@ -64,7 +64,7 @@ pub struct MySql {
     pub(crate) tls: TlsMode,
     pub(crate) tls_name: Option<String>,
     pub(crate) certificates: Certificates,
-    pub(crate) connect_timeout: Duration,
+    pub(crate) connect_timeout: ConnectTimeout,
     pub(crate) scope: Scope,
     pub(crate) trusts_proxy: bool,
     pub(crate) names: NameRule,
@@ -123,7 +123,7 @@ impl MySql {
             tls: TlsMode::default(),
             tls_name: None,
             certificates: Certificates::default(),
-            connect_timeout: Duration::from_secs(5),
+            connect_timeout: ConnectTimeout::default(),
             scope: Scope::default(),
             trusts_proxy: false,
             names: NameRule::default(),
@@ -160,7 +160,8 @@ impl MySql {
         /// Sets a function that returns the certificate and key for [`Self::client_certificate`]. It is called for each
         /// new connection, and must not block for long.
         client_certificate_from,
-        /// Sets the time limit for connecting to one host, including all its addresses, TLS and login. Default: 5 s.
+        /// Sets the time limit for connecting to one host, including all its addresses, TLS and login.
+        /// Default: 5 s, plus up to 7.5 s for a DNS lookup. A limit that you set includes the lookup.
         connect_timeout,
         /// Sets how names are mapped to `GET_LOCK` names. Default: [`NameRule::DotNet`].
         names,

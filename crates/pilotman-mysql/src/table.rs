@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
+use pilotman_connect::ConnectTimeout;
 use pilotman_core::backend::{Backend, Environment};
 use pilotman_core::{Error, NameRule, Result};
 use pilotman_session::Host;
@@ -70,7 +71,11 @@ impl Connect for TableConnector {
     }
 
     fn hosts(&self) -> (&[Host], Duration) {
-        (&self.0.mysql.hosts, self.0.mysql.connect_timeout)
+        (&self.0.mysql.hosts, self.0.mysql.connect_timeout.limit())
+    }
+
+    fn connect_timeout(&self) -> ConnectTimeout {
+        self.0.mysql.connect_timeout
     }
 
     fn database(&self) -> String {

@@ -1,8 +1,8 @@
 //! The options of the PostgreSQL backend.
 
 use std::fmt;
-use std::time::Duration;
 
+use pilotman_connect::ConnectTimeout;
 use pilotman_core::{Error, NameRule, Result};
 use pilotman_session::{
     CertificateCheck, Certificates, Host, ObjectNames, SessionOptions, Source, host_and_port, option_setters,
@@ -69,7 +69,7 @@ pub struct Postgres {
     pub(crate) server_name: Option<String>,
     pub(crate) startup_options: Option<String>,
     pub(crate) certificates: Certificates,
-    pub(crate) connect_timeout: Duration,
+    pub(crate) connect_timeout: ConnectTimeout,
     pub(crate) scope: Scope,
     pub(crate) trusts_pooler: bool,
     /// Whether to skip a primary whose transactions are read-only by default (`target_session_attrs=read-write`).
@@ -135,7 +135,7 @@ impl Postgres {
             server_name: None,
             startup_options: None,
             certificates: Certificates::default(),
-            connect_timeout: Duration::from_secs(5),
+            connect_timeout: ConnectTimeout::default(),
             scope: Scope::default(),
             trusts_pooler: false,
             skips_read_only: false,
@@ -168,7 +168,8 @@ impl Postgres {
         /// Sets a function that returns the certificate and key for [`Self::client_certificate`]. It is called for each
         /// new connection, and must not block for long.
         client_certificate_from,
-        /// Sets the time limit for connecting to one host, including all its addresses, TLS and login. Default: 5 s.
+        /// Sets the time limit for connecting to one host, including all its addresses, TLS and login.
+        /// Default: 5 s, plus up to 7.5 s for a DNS lookup. A limit that you set includes the lookup.
         connect_timeout,
         /// Sets how lock names are mapped to advisory lock keys. Default: [`NameRule::DotNet`].
         names,

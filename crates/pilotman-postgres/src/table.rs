@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pilotman_connect::ConnectTimeout;
 use pilotman_core::backend::{Backend, Environment};
 use pilotman_core::{Error, NameRule, Result};
 use pilotman_session::sql::{Client, Database, Failure, Rows};
@@ -59,7 +60,11 @@ impl Connect for TableConnector {
     }
 
     fn hosts(&self) -> (&[Host], Duration) {
-        (&self.0.postgres.hosts, self.0.postgres.connect_timeout)
+        (&self.0.postgres.hosts, self.0.postgres.connect_timeout.limit())
+    }
+
+    fn connect_timeout(&self) -> ConnectTimeout {
+        self.0.postgres.connect_timeout
     }
 
     fn database(&self) -> String {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use pilotman_connect::Resolver;
 use pilotman_core::backend::{Attempt, AttemptId, Environment, OPERATION_LIMIT};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
@@ -60,6 +61,7 @@ pub(crate) struct Node {
     process: OnceLock<String>,
     pub(crate) pushes: Pushes,
     environment: OnceLock<Environment>,
+    resolver: OnceLock<Resolver>,
     live: Mutex<Option<Arc<Live>>>,
     connecting: Mutex<Option<ConnectResult>>,
     /// Numbers the connections, so that an event of an old connection doesn't affect the current one.
@@ -200,6 +202,7 @@ impl Node {
             process: OnceLock::new(),
             pushes: Pushes::default(),
             environment: OnceLock::new(),
+            resolver: OnceLock::new(),
             live: Mutex::default(),
             connecting: Mutex::default(),
             generation: AtomicU64::new(0),
@@ -250,6 +253,12 @@ impl Node {
         self.environment.get().ok_or_else(|| {
             Error::new(pilotman_core::ErrorKind::Internal, "a backend was used before its engine had started it")
         })
+    }
+
+    /// Returns the resolver for all connections. Callers share connection attempts, so they must share its time too.
+    pub(crate) fn resolver(&self) -> Result<&Resolver> {
+        let clock = &self.environment()?.clock;
+        Ok(self.resolver.get_or_init(|| Resolver::new(clock.clone(), self.spec.connect_timeout)))
     }
 
     /// Asks the engine to renew all holds now, because the server may have changed.

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_connect::{Certificates, Source};
+use pilotman_connect::{Certificates, ConnectTimeout, Source};
 use pilotman_core::backend::FreeTurns;
 use pilotman_core::{Error, Result};
 use redis::ConnectionAddr;
@@ -18,8 +18,6 @@ mod existing;
 use address::parse_all;
 pub(crate) use existing::Existing;
 
-/// The default time limit for connecting.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum length of a client name.
 const MAX_CLIENT_NAME_LENGTH: usize = 64;
 
@@ -61,7 +59,7 @@ pub struct RedisNode {
     pub(crate) password: Option<Password>,
     pub(crate) tls: Option<Tls>,
     pub(crate) database: Option<i64>,
-    pub(crate) connect_timeout: Duration,
+    pub(crate) connect_timeout: ConnectTimeout,
     pub(crate) response_timeout: Option<Duration>,
     pub(crate) client_name: Option<String>,
     pub(crate) key_format: KeyFormat,
@@ -120,7 +118,7 @@ impl RedisNode {
             password: None,
             tls: None,
             database: None,
-            connect_timeout: CONNECT_TIMEOUT,
+            connect_timeout: ConnectTimeout::default(),
             response_timeout: None,
             client_name: None,
             key_format: KeyFormat::default(),
@@ -284,9 +282,10 @@ impl RedisNode {
         self
     }
 
-    /// Sets the time limit for connecting. Default: 5 s.
+    /// Sets the time limit for connecting.
+    /// Default: 5 s, plus up to 7.5 s for a DNS lookup. A limit that you set includes the lookup.
     pub fn connect_timeout(mut self, limit: Duration) -> Self {
-        self.connect_timeout = limit;
+        self.connect_timeout = limit.into();
         self
     }
 

@@ -77,7 +77,7 @@ macro_rules! option_setters {
     (@connect_timeout $(#[$doc:meta])*) => {
         $(#[$doc])*
         pub fn connect_timeout(mut self, limit: std::time::Duration) -> Self {
-            self.connect_timeout = limit;
+            self.connect_timeout = limit.into();
             self
         }
     };

@@ -13,7 +13,9 @@ pub(crate) fn with_admin_timeout<T>(
     node: &Arc<Node>,
     work: impl Future<Output = Result<T>>,
 ) -> impl Future<Output = Result<T>> {
-    within(node, node.spec.connect_timeout.saturating_add(node.operation_timeout()), work)
+    let limit = node.spec.connect_timeout.limit().saturating_add(node.operation_timeout());
+    let mut work = Box::pin(work);
+    async move { node.resolver()?.within(limit, work.as_mut()).await.unwrap_or_else(|| Err(timed_out(node, limit))) }
 }
 
 /// Applies a timeout to one exchange with the server.
@@ -27,11 +29,15 @@ pub(crate) fn within<T>(
 ) -> impl Future<Output = Result<T>> {
     let mut work = Box::pin(work);
     async move {
-        backend::within(&node.environment()?.clock, limit, work.as_mut()).await.unwrap_or_else(|| {
-            node.check_after_timeout();
-            Err(no_answer(limit))
-        })
+        backend::within(&node.environment()?.clock, limit, work.as_mut())
+            .await
+            .unwrap_or_else(|| Err(timed_out(node, limit)))
     }
+}
+
+fn timed_out(node: &Arc<Node>, limit: Duration) -> Error {
+    node.check_after_timeout();
+    no_answer(limit)
 }
 
 pub(crate) fn no_answer(limit: Duration) -> Error {

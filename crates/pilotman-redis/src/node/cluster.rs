@@ -18,7 +18,6 @@ use redis::{Arg, Cmd, ConnectionAddr, PushInfo, PushKind, RedisError, RedisResul
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
-use super::connect::with_timeout;
 use super::health::text;
 use super::router::{Dialer, Router};
 use super::silence::{PROBE_TIMEOUT, Silence};
@@ -202,12 +201,15 @@ impl Node {
             return;
         }
         let probe = slot_probe(&self.spec, slot);
-        let open = with_timeout(&self.spec, PROBE_TIMEOUT.saturating_add(self.spec.connect_timeout), async {
-            sleep(PROBE_TIMEOUT).await;
+        let connect = async {
             let new = self.open_cluster(old.primaries()).await?;
             new.send(slot, &probe).await.map_err(failed)?;
             Ok(new)
-        });
+        };
+        let open = async {
+            sleep(PROBE_TIMEOUT).await;
+            self.with_connect_timeout(connect).await
+        };
         let new = tokio::select! {
             biased;
             Ok(_) = old.send(slot, &probe) => return,
@@ -265,7 +267,7 @@ impl Node {
             seeds.retain(|seed| !primaries.contains(seed));
             seeds.extend_from_slice(&primaries);
         }
-        let dialer = Dialer::new(spec);
+        let dialer = Dialer::new(spec, self.resolver()?.clone());
         let (commands, channels) = tokio::try_join!(dialer.open(on_command_push), dialer.open(on_channel_push))
             .map_err(|error| {
                 let cause = dialer.error().filter(|_| error.code().is_none());
@@ -286,12 +288,12 @@ impl Node {
             // announced address, so check that one answers.
             let ping = redis::cmd("PING");
             let any = RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random);
-            match timeout(self.spec.connect_timeout / 4, cluster.commands.route(&ping, any)).await {
+            match timeout(self.spec.connect_timeout.limit() / 4, cluster.commands.route(&ping, any)).await {
                 Ok(reply) if reply.as_ref().err().is_none_or(|refusal| refusal.code().is_some()) => {}
                 _ => return Err(error),
             }
         }
-        cluster.record_servers(&self.spec, self.spec.connect_timeout / 5).await;
+        cluster.record_servers(&self.spec, self.spec.connect_timeout.limit() / 5).await;
         let live = Arc::new(Live {
             conn: Conn::Cluster(cluster),
             server: "the cluster".to_owned(),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
+use pilotman_connect::Resolver;
 use pilotman_core::{Error, ErrorKind, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{ConnectionAddr, PushInfo, PushKind, RedisResult, Value};
@@ -51,20 +52,32 @@ impl NewConnection {
 
 impl Node {
     pub(super) async fn connect(self: &Arc<Self>) -> Result<Arc<Live>> {
-        let limit = self.spec.connect_timeout;
+        let resolver = self.resolver()?;
         let work = async {
             match &self.spec.topology {
                 Topology::Cluster(_) | Topology::ClusterClient(_) => self.connect_cluster().await,
                 Topology::Existing(existing) => self.adopt(existing).await,
                 // With only one server to choose from, the setup's own check of the role is enough.
                 Topology::Endpoints(endpoints) if endpoints.len() == 1 => {
-                    self.set_up(self.log_in(Connector::for_server(endpoints[0].clone(), &self.spec)?).await?).await
+                    let connector = Connector::for_server(endpoints[0].clone(), &self.spec, resolver)?;
+                    self.set_up(self.log_in(connector).await?).await
                 }
-                Topology::Client(client) => self.set_up(self.log_in(Connector::for_client(client)).await?).await,
+                Topology::Client(client) => {
+                    self.set_up(self.log_in(Connector::for_client(client, resolver)).await?).await
+                }
                 Topology::Endpoints(_) | Topology::Sentinel { .. } => self.set_up(self.find().await?).await,
             }
         };
-        with_timeout(&self.spec, limit, work).await
+        self.with_connect_timeout(work).await
+    }
+
+    /// Applies the connect timeout. `work` is boxed at once, because each wrapper would hold a copy of it.
+    pub(super) fn with_connect_timeout<T>(
+        &self,
+        work: impl Future<Output = Result<T>>,
+    ) -> impl Future<Output = Result<T>> {
+        let work = Box::pin(work);
+        async move { with_timeout(&self.spec, self.resolver()?, self.spec.connect_timeout.limit(), work).await }
     }
 
     /// Finds the primary, and connects to it.
@@ -72,7 +85,9 @@ impl Node {
         match &self.spec.topology {
             Topology::Sentinel { .. } => sentinel::find(self).await,
             Topology::Endpoints(endpoints) => self.find_primary(endpoints.clone()).await,
-            Topology::Client(client) => self.check_role(self.connect_via(Connector::for_client(client)).await?),
+            Topology::Client(client) => {
+                self.check_role(self.connect_via(Connector::for_client(client, self.resolver()?)).await?)
+            }
             Topology::Cluster(_) | Topology::ClusterClient(_) => unreachable!("a cluster has many primaries"),
             Topology::Existing(_) => unreachable!("the program opens an existing connection"),
         }
@@ -145,7 +160,7 @@ impl Node {
 
     /// Connects to the server at this address, whatever its role.
     pub(super) async fn reach(self: &Arc<Self>, address: ConnectionAddr) -> Result<NewConnection> {
-        self.connect_via(Connector::for_server(address, &self.spec)?).await
+        self.connect_via(Connector::for_server(address, &self.spec, self.resolver()?)?).await
     }
 
     async fn connect_via(self: &Arc<Self>, connector: Connector) -> Result<NewConnection> {
@@ -318,11 +333,13 @@ pub(super) async fn set_name(connection: &MultiplexedConnection, spec: &RedisNod
 /// Limits the time for connecting.
 pub(super) async fn with_timeout<T>(
     spec: &RedisNode,
+    resolver: &Resolver,
     limit: Duration,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
-    tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
-        let limit = Duration::new(limit.as_secs(), limit.subsec_millis() * 1_000_000);
+    // Errors show the limit.
+    let limit = Duration::new(limit.as_secs(), limit.subsec_millis() * 1_000_000);
+    resolver.connect_within(limit, Box::pin(work)).await.unwrap_or_else(|| {
         Err(Error::unavailable(format!("can't connect to Redis within {limit:?}"))
             .with_advice(match spec.tls {
                 // A server without TLS may mistake the TLS handshake for an incomplete command, and stay silent.

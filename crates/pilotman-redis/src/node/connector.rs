@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_connect::{CertificateCheck, install_crypto_provider};
+use pilotman_connect::{CertificateCheck, Resolver, install_crypto_provider};
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::unstable::explain_refusal;
 use pilotman_core::{Error, Result};
@@ -18,7 +18,7 @@ use rustls::pki_types::ServerName;
 use tokio::io::AsyncReadExt;
 use tokio_rustls::TlsConnector;
 
-use super::socket;
+use super::socket::{self, Addresses};
 use crate::failure::{self, connect_error, failed};
 use crate::options::{Password, RedisNode, Tls};
 
@@ -35,7 +35,7 @@ type Opened = (MultiplexedConnection, Option<BoxFuture<'static, ()>>);
 /// The TLS client, and the name that the server's certificate must have.
 type TlsClient = (TlsConnector, ServerName<'static>);
 
-/// The settings for connecting to one server. Each connection reads the password and the certificates again.
+/// The settings for connecting to one server. Each connection attempt gets a new [`Target`].
 pub(super) struct Connector {
     pub(super) info: ConnectionInfo,
     pub(super) password: Option<Password>,
@@ -43,6 +43,14 @@ pub(super) struct Connector {
     tls: Option<Tls>,
     /// The server's name in messages.
     pub(super) server: String,
+    resolver: Resolver,
+}
+
+/// The password, certificates and addresses for one connection attempt.
+pub(super) struct Target {
+    login: RedisConnectionInfo,
+    tls: Option<TlsClient>,
+    addresses: Addresses,
 }
 
 impl Connector {
@@ -50,6 +58,7 @@ impl Connector {
     pub(super) fn new(
         address: ConnectionAddr,
         spec: &RedisNode,
+        resolver: &Resolver,
         username: Option<&str>,
         password: Option<&Password>,
     ) -> Result<Self> {
@@ -60,20 +69,20 @@ impl Connector {
         }
         let info = address.into_connection_info().map_err(failed)?;
         let info = info.set_redis_settings(settings).set_tcp_settings(tcp_settings());
-        Ok(Self { info, password: password.cloned(), tls: spec.tls.clone(), server })
+        Ok(Self { info, password: password.cloned(), tls: spec.tls.clone(), server, resolver: resolver.clone() })
     }
 
     /// Returns a connector with the node's TLS settings, login and database.
-    pub(super) fn for_server(address: ConnectionAddr, spec: &RedisNode) -> Result<Self> {
-        let connector = Self::new(address, spec, spec.username.as_deref(), spec.password.as_ref())?;
+    pub(super) fn for_server(address: ConnectionAddr, spec: &RedisNode, resolver: &Resolver) -> Result<Self> {
+        let connector = Self::new(address, spec, resolver, spec.username.as_deref(), spec.password.as_ref())?;
         let settings = connector.info.redis_settings().clone().set_db(spec.database.unwrap_or(0));
         Ok(Self { info: connector.info.set_redis_settings(settings), ..connector })
     }
 
     /// Returns a connector with the settings of a user-supplied client.
-    pub(super) fn for_client(client: &redis::Client) -> Self {
+    pub(super) fn for_client(client: &redis::Client, resolver: &Resolver) -> Self {
         let info = client.get_connection_info().clone();
-        Self { server: info.addr().to_string(), info, password: None, tls: None }
+        Self { server: info.addr().to_string(), info, password: None, tls: None, resolver: resolver.clone() }
     }
 
     pub(super) fn is_tls(&self) -> bool {
@@ -82,7 +91,16 @@ impl Connector {
 
     /// Opens a connection that passes its push messages to `push`.
     pub(super) async fn open(&self, push: impl AsyncPushSender) -> Result<MultiplexedConnection> {
-        let (connection, io) = self.open_with(config().set_push_sender(push)).await?;
+        self.open_target(&self.target().await?, push).await
+    }
+
+    /// Like [`Self::open`], for logins that share one target.
+    pub(super) async fn open_target(
+        &self,
+        target: &Target,
+        push: impl AsyncPushSender,
+    ) -> Result<MultiplexedConnection> {
+        let (connection, io) = self.open_with(target, config().set_push_sender(push)).await?;
         if let Some(io) = io {
             // The task ends with the last clone of the connection.
             tokio::spawn(io);
@@ -90,22 +108,33 @@ impl Connector {
         Ok(connection)
     }
 
-    /// Opens a connection whose I/O the caller drives.
-    pub(super) async fn open_with(&self, config: AsyncConnectionConfig) -> Result<Opened> {
+    /// Reads the password and the certificates, and looks up the server's name.
+    pub(super) async fn target(&self) -> Result<Target> {
         let mut login = self.info.redis_settings().clone();
         if let Some(password) = &self.password {
             login = login.set_password(password.read()?);
         }
         let tls = self.tls_client()?;
-        let mut error =
-            match self.connect(tls.as_ref(), login.clone().set_protocol(ProtocolVersion::RESP3), config).await {
-                Ok(opened) => return Ok(opened),
-                Err(error) => error,
-            };
+        let addresses = match self.info.addr() {
+            ConnectionAddr::Tcp(host, port) | ConnectionAddr::TcpTls { host, port, .. } => {
+                self.resolver.resolve(host, *port).await?
+            }
+            _ => Vec::new(),
+        };
+        Ok(Target { login, tls, addresses: Addresses(addresses) })
+    }
+
+    /// Opens a connection whose I/O the caller drives.
+    pub(super) async fn open_with(&self, target: &Target, config: AsyncConnectionConfig) -> Result<Opened> {
+        let login = &target.login;
+        let mut error = match self.connect(target, login.clone().set_protocol(ProtocolVersion::RESP3), config).await {
+            Ok(opened) => return Ok(opened),
+            Err(error) => error,
+        };
         if error.is_connection_dropped()
             && !error.is_connection_refusal()
             && let Ok(Some(refusal)) =
-                tokio::time::timeout(REFUSAL_PROBE_TIMEOUT, self.probe_refusal_reason(tls.as_ref())).await
+                tokio::time::timeout(REFUSAL_PROBE_TIMEOUT, self.probe_refusal_reason(target)).await
         {
             error = refusal;
         }
@@ -136,11 +165,11 @@ impl Connector {
 
     async fn connect(
         &self,
-        tls: Option<&TlsClient>,
+        target: &Target,
         login: RedisConnectionInfo,
         config: AsyncConnectionConfig,
     ) -> RedisResult<Opened> {
-        match (socket::connect(&self.info).await?, tls) {
+        match (socket::connect(&self.info, &target.addresses).await?, &target.tls) {
             (Some(socket), Some((tls, name))) => {
                 let stream = Box::pin(tls.connect(name.clone(), socket)).await?;
                 let (connection, io) = MultiplexedConnection::new_with_config(&login, Box::new(stream), config).await?;
@@ -152,17 +181,18 @@ impl Connector {
             }
             (None, _) => {
                 let client = redis::Client::open(self.info.clone().set_redis_settings(login))?;
+                let config = config.set_dns_resolver(target.addresses.clone());
                 Ok((client.get_multiplexed_async_connection_with_config(&config).await?, None))
             }
         }
     }
 
     /// Reconnects to find out why the server closes new connections.
-    async fn probe_refusal_reason(&self, tls: Option<&TlsClient>) -> Option<RedisError> {
-        if let Some((tls, name)) = tls {
+    async fn probe_refusal_reason(&self, target: &Target) -> Option<RedisError> {
+        if let Some((tls, name)) = &target.tls {
             // With TLS 1.3, the server rejects a client certificate only after the handshake, by sending an alert. A
             // write could fail before we read that alert, so only read here.
-            let socket = socket::connect(&self.info).await.ok()??;
+            let socket = socket::connect(&self.info, &target.addresses).await.ok()??;
             if let Err(error) = tls.connect(name.clone(), socket).await.ok()?.read_u8().await {
                 return (error.kind() == io::ErrorKind::InvalidData).then(|| error.into());
             }
@@ -170,13 +200,14 @@ impl Connector {
         // The driver pipelines its login commands, and discards the server's error if the other commands get no reply.
         // So send only one command.
         let no_login = RedisConnectionInfo::default().set_skip_set_lib_name();
-        let error = self.connect(tls, no_login.clone().set_protocol(ProtocolVersion::RESP3), config()).await.err()?;
+        let error =
+            self.connect(target, no_login.clone().set_protocol(ProtocolVersion::RESP3), config()).await.err()?;
         if !error.is_connection_dropped() {
             return matches!(failure::code(&error), Some("DENIED" | "MAXCLIENTS")).then_some(error);
         }
         // A proxy such as twemproxy hangs up on a command that it lacks. Unlike a server that is going down, it answers
         // another command on the same connection.
-        let (mut connection, io) = self.connect(tls, no_login, config()).await.ok()?;
+        let (mut connection, io) = self.connect(target, no_login, config()).await.ok()?;
         let hangs_up_on_hello = async {
             connection.send_packed_command(&redis::cmd("PING")).await.ok()?;
             let error = connection.send_packed_command(redis::cmd("HELLO").arg(3)).await.err()?;

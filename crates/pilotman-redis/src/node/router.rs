@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use pilotman_connect::Resolver;
 use pilotman_core::{Error, ErrorKind, Result};
 use redis::aio::{AsyncPushSender, ConnectionLike, MultiplexedConnection};
 use redis::cluster::{ClusterClientBuilder, ClusterConfig};
@@ -63,6 +64,7 @@ impl Router {
 pub(super) struct Dialer {
     id: String,
     spec: RedisNode,
+    resolver: Resolver,
     /// The servers whose last connect failed. The driver discards such errors, or reduces them to text.
     errors: Mutex<BTreeMap<String, Error>>,
     /// How long the first successful connect took.
@@ -70,11 +72,16 @@ pub(super) struct Dialer {
 }
 
 impl Dialer {
-    pub(super) fn new(spec: RedisNode) -> Arc<Self> {
+    pub(super) fn new(spec: RedisNode, resolver: Resolver) -> Arc<Self> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(0);
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed).to_string();
-        let dialer =
-            Arc::new(Self { id: id.clone(), spec, errors: Mutex::default(), first_connect: watch::Sender::new(None) });
+        let dialer = Arc::new(Self {
+            id: id.clone(),
+            spec,
+            resolver,
+            errors: Mutex::default(),
+            first_connect: watch::Sender::new(None),
+        });
         lock(&DIALERS).insert(id, Arc::downgrade(&dialer));
         dialer
     }
@@ -98,7 +105,7 @@ impl Dialer {
             .use_protocol(ProtocolVersion::RESP3)
             .push_sender(push)
             // The engine enforces the real timeouts. This one only keeps lost commands from piling up.
-            .overall_response_timeout(Some(self.spec.connect_timeout))
+            .overall_response_timeout(Some(self.spec.connect_timeout.limit()))
             .retries(4)
             .min_retry_wait(5)
             .max_retry_wait(100)
@@ -110,16 +117,18 @@ impl Dialer {
     /// node could otherwise use up the whole connect timeout. Once any node has connected, the others get a third of
     /// that timeout, or twice as long as that first connect took, whichever is longer.
     async fn with_node_timeout<T>(&self, open: impl Future<Output = Result<T>>) -> Result<T> {
-        let started = Instant::now();
-        let limit = self.spec.connect_timeout;
-        let mut open = pin!(with_timeout(&self.spec, limit, open));
+        let started = self.resolver.now();
+        let limit = self.spec.connect_timeout.limit();
+        let mut open = pin!(with_timeout(&self.spec, &self.resolver, limit, open));
         let mut changes = self.first_connect.subscribe();
         let first_connect = async { *changes.wait_for(Option::is_some).await.ok()? };
         tokio::select! {
             biased;
-            Some(time) = first_connect => with_timeout(&self.spec, (limit / 3).max(time * 2), open).await,
+            Some(time) = first_connect => {
+                with_timeout(&self.spec, &self.resolver, (limit / 3).max(time * 2), open).await
+            }
             opened = &mut open => opened.inspect(|_| {
-                self.first_connect.send_replace(Some(started.elapsed()));
+                self.first_connect.send_replace(Some(self.resolver.now().since(started)));
             }),
         }
     }
@@ -127,7 +136,9 @@ impl Dialer {
     async fn dial(&self, address: ConnectionAddr, config: AsyncConnectionConfig) -> Result<NodeConnection> {
         let server = address.to_string();
         let open = async {
-            let (connection, io) = Connector::for_server(address, &self.spec)?.open_with(config).await?;
+            let connector = Connector::for_server(address, &self.spec, &self.resolver)?;
+            let target = connector.target().await?;
+            let (connection, io) = connector.open_with(&target, config).await?;
             let task = Arc::new(JoinSet::from_iter(io));
             set_name(&connection, &self.spec).await;
             Ok(NodeConnection { connection, _task: task })

@@ -70,7 +70,7 @@ pub(super) async fn connect(
         unreachable!("only called for Sentinels")
     };
     let (sender, pushes) = mpsc::unbounded_channel();
-    let connector = Connector::new(sentinel, &node.spec, username.as_deref(), password.as_ref())?;
+    let connector = Connector::new(sentinel, &node.spec, node.resolver()?, username.as_deref(), password.as_ref())?;
     match connector.open(sender).await {
         Ok(connection) => Ok((connection, pushes)),
         Err(error) if is_login_rejected(&error) => {
@@ -137,7 +137,7 @@ async fn watch_one(weak: &Weak<Node>, sentinel: ConnectionAddr) -> Result<()> {
         node.disconnect_unless_connected_to(&query_primary(&node, &connection).await?.to_string());
         Ok((connection, pushes))
     };
-    let (connection, mut pushes) = with_timeout(&node.spec, node.spec.connect_timeout, subscribe).await?;
+    let (connection, mut pushes) = node.with_connect_timeout(subscribe).await?;
     let health_checked = node.health_checked.clone();
     drop(node);
     loop {
@@ -154,7 +154,8 @@ async fn watch_one(weak: &Weak<Node>, sentinel: ConnectionAddr) -> Result<()> {
             // connection might have gone silent.
             () = health_checked.notified() => {
                 let Some(node) = weak.upgrade() else { return Ok(()) };
-                let primary = with_timeout(&node.spec, node.operation_timeout(), query_primary(&node, &connection)).await?;
+                let query = query_primary(&node, &connection);
+                let primary = with_timeout(&node.spec, node.resolver()?, node.operation_timeout(), query).await?;
                 if node.disconnect_unless_connected_to(&primary.to_string()) {
                     node.renew_all();
                     // Move on to the next Sentinel, in case this one is stale.

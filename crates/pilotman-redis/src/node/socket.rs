@@ -1,10 +1,12 @@
 //! The TCP or Unix socket to a server.
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 
+use redis::io::AsyncDNSResolver;
 use redis::io::tcp::{TcpSettings, socket2};
-use redis::{ConnectionAddr, ConnectionInfo};
+use redis::{ConnectionAddr, ConnectionInfo, RedisFuture};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
@@ -12,10 +14,25 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Send> Stream for T {}
 
+/// The result of a lookup. As the driver's resolver, it keeps the driver from repeating that lookup.
+#[derive(Clone)]
+pub(super) struct Addresses(pub(super) Vec<SocketAddr>);
+
+impl AsyncDNSResolver for Addresses {
+    fn resolve<'a, 'b: 'a>(
+        &'a self,
+        _: &'b str,
+        _: u16,
+    ) -> RedisFuture<'a, Box<dyn Iterator<Item = SocketAddr> + Send + 'a>> {
+        let addresses: Box<dyn Iterator<Item = SocketAddr> + Send> = Box::new(self.0.iter().copied());
+        Box::pin(std::future::ready(Ok(addresses)))
+    }
+}
+
 /// Connects to a server. Returns `None` for a user-supplied client with TLS, as its TLS settings can't be read.
-pub(super) async fn connect(info: &ConnectionInfo) -> io::Result<Option<Pin<Box<dyn Stream>>>> {
+pub(super) async fn connect(info: &ConnectionInfo, addresses: &Addresses) -> io::Result<Option<Pin<Box<dyn Stream>>>> {
     Ok(match info.addr() {
-        ConnectionAddr::Tcp(host, port) => Some(Box::pin(connect_tcp(host, *port, info.tcp_settings()).await?)),
+        ConnectionAddr::Tcp(..) => Some(Box::pin(connect_tcp(addresses, info.tcp_settings()).await?)),
         #[cfg(unix)]
         ConnectionAddr::Unix(path) => Some(Box::pin(tokio::net::UnixStream::connect(path).await?)),
         _ => None,
@@ -23,8 +40,8 @@ pub(super) async fn connect(info: &ConnectionInfo) -> io::Result<Option<Pin<Box<
 }
 
 /// Connects with the driver's settings, which may come from a user-supplied client.
-async fn connect_tcp(host: &str, port: u16, settings: &TcpSettings) -> io::Result<TcpStream> {
-    let stream = pilotman_connect::connect_tcp(host, port).await?;
+async fn connect_tcp(addresses: &Addresses, settings: &TcpSettings) -> io::Result<TcpStream> {
+    let stream = pilotman_connect::connect_addresses(addresses.0.clone()).await?;
     pilotman_connect::optional_setting(stream.set_nodelay(settings.nodelay()));
     let socket = socket2::SockRef::from(&stream);
     if let Some(keepalive) = settings.keepalive() {

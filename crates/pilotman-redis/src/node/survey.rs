@@ -12,7 +12,6 @@ use redis::cluster_routing::{Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr
 use redis::{Cmd, ConnectionAddr, RedisResult, Value};
 
 use super::cluster::{is_unanswered, slot_probe};
-use super::connect::with_timeout;
 use super::router::Router;
 use super::{Conn, Node, exchange, sentinel};
 use crate::failure::{failed, unexpected_reply};
@@ -83,12 +82,12 @@ impl Node {
             return self.primaries_of_cluster().await;
         }
         if let Some(existing) = self.spec.existing() {
-            let (forwarder, _) = with_timeout(&self.spec, self.spec.connect_timeout, existing.connect()).await?;
+            let (forwarder, _) = self.with_connect_timeout(existing.connect()).await?;
             let database = forwarder.database;
             let connection = ServerConnection { server: existing.label(), transport: Transport::Existing(forwarder) };
             return Ok(vec![Primary { connection, tls: None, login: None, database }]);
         }
-        let reached = with_timeout(&self.spec, self.spec.connect_timeout, self.find()).await?;
+        let reached = self.with_connect_timeout(self.find()).await?;
         let settings = reached.connector.info.redis_settings();
         let primary = Primary {
             database: settings.db(),
@@ -137,7 +136,7 @@ impl Node {
         query_each(endpoints, move |endpoint| {
             let node = node.clone();
             async move {
-                let reached = with_timeout(&node.spec, node.spec.connect_timeout, node.reach(endpoint)).await?;
+                let reached = node.with_connect_timeout(node.reach(endpoint)).await?;
                 Ok(reached.identity.is_none_or(|identity| identity.primary))
             }
         })
@@ -146,8 +145,7 @@ impl Node {
 
     /// Connects to the given server of the replica set, using the primary's credentials.
     pub(crate) async fn connect_to_server(self: &Arc<Self>, host: String, port: u16) -> Result<ServerConnection> {
-        let reached =
-            with_timeout(&self.spec, self.spec.connect_timeout, self.reach(ConnectionAddr::Tcp(host, port))).await?;
+        let reached = self.with_connect_timeout(self.reach(ConnectionAddr::Tcp(host, port))).await?;
         Ok(ServerConnection { server: reached.server, transport: Transport::SingleServer(reached.connection) })
     }
 
@@ -160,7 +158,7 @@ impl Node {
             async move {
                 let server = address.to_string();
                 let connecting = async { Ok(sentinel::connect(&node, address).await?.0) };
-                let connection = with_timeout(&node.spec, node.spec.connect_timeout, connecting).await?;
+                let connection = node.with_connect_timeout(connecting).await?;
                 Ok(ServerConnection { server, transport: Transport::SingleServer(connection) })
             }
         })

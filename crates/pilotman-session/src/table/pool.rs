@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use pilotman_connect::ConnectTimeout;
 use pilotman_core::backend::{Backend, Environment, printable};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
@@ -29,6 +30,12 @@ pub trait Connect: Send + Sync + 'static {
 
     /// Returns the hosts, and the time limit for connecting to one.
     fn hosts(&self) -> (&[Host], Duration);
+
+    /// Returns the time limit of [`Self::hosts`], in a form that can exclude DNS lookups.
+    #[doc(hidden)]
+    fn connect_timeout(&self) -> ConnectTimeout {
+        self.hosts().1.into()
+    }
 
     /// Returns the name of the database, or the empty text.
     fn database(&self) -> String;
@@ -131,10 +138,10 @@ impl<C: Connect> Inner<C> {
     }
 
     async fn grow(self: Arc<Self>, environment: Environment) {
-        let (hosts, limit) = self.connector.hosts();
+        let (hosts, _) = self.connector.hosts();
         let inner = self.clone();
         let open = move |host, address| inner.clone().open_primary(host, address);
-        let opened = connect_any(&environment.clock, hosts, limit, open).await;
+        let opened = connect_any(&environment.clock, hosts, self.connector.connect_timeout(), open).await;
         let mut state = self.state();
         let now = environment.clock.now();
         state.is_connecting = false;

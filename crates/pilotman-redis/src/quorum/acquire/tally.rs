@@ -45,7 +45,7 @@ impl QuorumAcquire<'_> {
         if granted >= needed {
             return Progress::Won;
         }
-        let connect_timeout = |index: usize| self.quorum.members[index].node.spec.connect_timeout;
+        let connect_timeout = |index: usize| self.quorum.members[index].node.spec.connect_timeout.limit();
         let is_waiter = self.ticket.is_some();
         let has_failed = |index: usize, node: &NodeState| {
             node.error.as_ref().is_some_and(|error| {
