@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_ok};
 use futures_util::stream::FuturesUnordered;
 use pilotman_connect::Resolver;
 use pilotman_core::{Error, ErrorKind, Result};
@@ -14,7 +14,7 @@ use redis::aio::MultiplexedConnection;
 use redis::{ConnectionAddr, PushInfo, PushKind, RedisResult, Value};
 
 use super::confirm::{ConfirmRequest, Confirmer};
-use super::connector::Connector;
+use super::connector::{Connector, Target};
 use super::dispatch::Dispatcher;
 use super::health::{self, ServerIdentity, text};
 use super::silence::Silence;
@@ -27,6 +27,9 @@ use crate::sync::lock;
 
 /// How long to wait for the other servers after finding a primary, in case one of them also claims to be the primary.
 const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_millis(500);
+/// When to start further logins beside one that has no answer. A load balancer may have passed that one to a dead
+/// server, and waiting for the connect timeout would use up much of a lease.
+const FURTHER_LOGINS_AFTER: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(4)];
 
 /// A new connection that has logged in.
 pub(super) struct NewConnection {
@@ -168,13 +171,35 @@ impl Node {
         Ok(NewConnection { identity: opened.identify().await?, ..opened })
     }
 
+    /// Returns the connection that logs in soonest, and closes the others. Fails only if the first login fails: a
+    /// server may refuse the further ones just because they are too many.
     async fn log_in(self: &Arc<Self>, connector: Connector) -> Result<NewConnection> {
+        let target = connector.target().await?;
+        let log_in = || Box::pin(self.log_in_once(&connector, &target));
+        let log_in_after = |delay| async move {
+            tokio::time::sleep(delay).await;
+            log_in().await.inspect_err(|error| tracing::debug!(%error, "a further login failed"))
+        };
+        let further = select_ok(FURTHER_LOGINS_AFTER.map(|delay| Box::pin(log_in_after(delay))));
+        let (connection, generation) = tokio::select! {
+            biased;
+            first = log_in() => first?,
+            Ok((winner, _)) = further => winner,
+        };
+        Ok(NewConnection { connection, server: connector.server.clone(), identity: None, generation, connector })
+    }
+
+    /// Returns a connection and its generation.
+    async fn log_in_once(
+        self: &Arc<Self>,
+        connector: &Connector,
+        target: &Target,
+    ) -> Result<(MultiplexedConnection, u64)> {
         let server = connector.server.clone();
         let generation = self.generation.fetch_add(1, Ordering::Relaxed) + 1;
         let node = Arc::downgrade(self);
-        let push_source = server.clone();
-        let connection = connector.open(move |push: PushInfo| deliver(&node, &push_source, generation, &push)).await?;
-        Ok(NewConnection { connection, server, identity: None, generation, connector })
+        let on_push = move |push: PushInfo| deliver(&node, &server, generation, &push);
+        Ok((connector.open_target(target, on_push).await?, generation))
     }
 
     /// Checks that a connection leads to a primary, and makes it ready for use.

@@ -30,6 +30,7 @@ mod rejected_waits;
 mod runtimes;
 mod setup;
 mod shared;
+mod slow_logins;
 mod tls;
 mod tokens;
 mod unanswered;
