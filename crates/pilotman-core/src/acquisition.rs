@@ -27,6 +27,7 @@ pub struct Acquisition {
     /// Whether a refusal begins a wait.
     waits: bool,
     retries_unreachable: bool,
+    awaits_new_primary: bool,
     /// Whether the caller only asks for the holders, so that no wait of the engine bridges an outage for it.
     polls: bool,
     /// Whether the last answer was that others hold the lock. Silence leaves that standing, but an error does not.
@@ -39,12 +40,13 @@ impl Acquisition {
     /// Begins an acquire. Sends nothing.
     pub fn new(locks: &Locks, end: Time, waits: bool, polls: bool) -> Self {
         let engine = locks.engine().clone();
-        let retries_unreachable = locks.default_options().retry_unreachable;
+        let options = locks.default_options();
         Self {
             engine,
             end,
             waits,
-            retries_unreachable,
+            retries_unreachable: options.retry_unreachable,
+            awaits_new_primary: options.awaits_new_primary(),
             polls,
             is_refused: Cell::new(false),
             outage: RefCell::new(None),
@@ -70,7 +72,7 @@ impl Acquisition {
                 Some(claim) => claim.attempt(acquire(Duration::ZERO)).await,
                 None => acquire(Duration::ZERO).await,
             };
-            let error = match attempted {
+            let error = match attempted.map_err(|error| self.classify(error)) {
                 Ok(None) if claim.as_ref().is_some_and(|claim| claim.is_skipped()) => return Ok(None),
                 Ok(None) if self.waits => {
                     self.is_refused.set(true);
@@ -112,6 +114,11 @@ impl Acquisition {
         }
     }
 
+    /// Turns the old primary's refusal into an outage, if the caller waits for a new primary.
+    fn classify(&self, error: Error) -> Error {
+        if self.awaits_new_primary && error.is_old_primary() { error.into_outage() } else { error }
+    }
+
     /// Returns whether a first attempt that has failed with `error` is worth more time.
     fn outlasts(&self, error: &Error) -> bool {
         // Enough nodes of a quorum have voted, but no client is known to have won. This repeats the attempt, because a
@@ -133,7 +140,8 @@ impl Acquisition {
         loop {
             // Zero would mean a single attempt, which may block.
             let left = end.since(clock.now()).max(Duration::from_nanos(1));
-            let outage = match acquire(if end == Time::NEVER { Duration::MAX } else { left }).await {
+            let acquired = acquire(if end == Time::NEVER { Duration::MAX } else { left }).await;
+            let outage = match acquired.map_err(|error| self.classify(error)) {
                 Ok(None) => None,
                 Err(error) if clock.now() >= end && is_silence(&error) => {
                     // The last refusal stands only if the rest of the wait was too short for another answer.

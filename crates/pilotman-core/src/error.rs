@@ -115,6 +115,8 @@ pub(crate) enum Cause {
     PoolFull,
     /// The server is a replica, or a primary that has not been opened for writes yet.
     ReadOnly,
+    /// Like `ReadOnly`, but this client has had a session at that address. So a failover is the likely reason.
+    OldPrimary,
     /// The server has become read-only during a wait, so its grant was given back.
     Demoted,
     Silence,
@@ -210,10 +212,21 @@ impl Error {
         self.with_cause(Cause::ReadOnly)
     }
 
+    /// Records that the server is read-only, although this client has had a session at its address.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn old_primary(self) -> Self {
+        self.with_cause(Cause::OldPrimary)
+    }
+
+    pub(crate) fn is_old_primary(&self) -> bool {
+        self.known_cause() == Some(Cause::OldPrimary)
+    }
+
     /// Returns whether the server was read-only.
     #[doc(hidden)]
     pub fn is_read_only(&self) -> bool {
-        self.known_cause() == Some(Cause::ReadOnly)
+        matches!(self.known_cause(), Some(Cause::ReadOnly | Cause::OldPrimary))
     }
 
     /// Records that the server has become read-only during a wait. That wait goes on until a writable server answers.

@@ -311,6 +311,12 @@ impl Locks {
         self.engine.backend.warnings()
     }
 
+    /// Returns [`Backend::stranded_locks_warning`], for the `pilotman` command.
+    #[doc(hidden)]
+    pub fn stranded_locks_warning(&self) -> Option<Finding> {
+        self.engine.backend.stranded_locks_warning()
+    }
+
     fn add_context(&self, error: Error, name: &str) -> Error {
         error.with_lock(name).with_backend(self.engine.kind)
     }

@@ -90,6 +90,9 @@ pub struct LockOptions {
     /// How long such a caller waits in all. Its single attempt must not stand back for that long.
     #[doc(hidden)]
     pub wait_limit: Option<Duration>,
+    /// Whether the caller reports an error and starts over, so that no acquire needs to outlast a read-only server.
+    #[doc(hidden)]
+    pub will_restart: bool,
 }
 
 impl LockOptions {
@@ -102,5 +105,10 @@ impl LockOptions {
     /// Returns whether the holder wants no fencing token, so that a backend can skip creating one.
     pub fn declines_token(&self) -> bool {
         self.without_token && !self.token
+    }
+
+    /// Returns whether an acquire goes on while its address leads to the read-only old primary.
+    pub(crate) fn awaits_new_primary(&self) -> bool {
+        self.retry_unreachable && !self.will_restart
     }
 }

@@ -222,6 +222,10 @@ impl Backend for MySqlBackend {
         Box::pin(self.end_holders(target, Some(holders.to_vec())))
     }
 
+    fn stranded_locks_warning(&self) -> Option<Finding> {
+        self.connector.hold_counts.warning()
+    }
+
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         let max_sessions = self.connector.mysql.sessions.max_sessions;
         Box::pin(async move {

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mysql_async::Conn;
@@ -17,6 +17,7 @@ use crate::login::{Transport, log_out};
 use crate::options::MySql;
 use crate::session::rows_of_each;
 use crate::statements::{check_session, is_on, number, text};
+use crate::stranded::HoldCounts;
 
 /// The `wait_timeout` of sessions, in seconds. About 24 days: the longest value that works on every platform.
 pub(crate) const IDLE_TIMEOUT_SECONDS: usize = 2_147_483;
@@ -43,6 +44,9 @@ pub(crate) struct Connector {
     pub(crate) fallbacks: Mutex<Vec<(Server, Transport)>>,
     /// Whether the latest login failed to read the password.
     pub(crate) is_password_unreadable: AtomicBool,
+    pub(crate) hold_counts: HoldCounts,
+    /// Whether a session has been opened, which shows that the URL doesn't name a replica.
+    had_session: AtomicBool,
 }
 
 /// What this process knows about the token table. All sessions share this state.
@@ -106,6 +110,8 @@ impl Connector {
             snapshot: tokio::sync::Mutex::default(),
             fallbacks: Mutex::default(),
             is_password_unreadable: AtomicBool::new(false),
+            hold_counts: HoldCounts::default(),
+            had_session: AtomicBool::new(false),
         }
     }
 
@@ -146,7 +152,8 @@ impl Connector {
         self.check_version(host, &version, is_mariadb)?;
         if is_on(&row, 2) || is_on(&row, 3) {
             log_out(conn).await;
-            return Err(failure::read_only_error(&host.to_string()));
+            let error = failure::read_only_error(&host.to_string());
+            return Err(if self.had_session.load(Ordering::Relaxed) { error.old_primary() } else { error });
         }
         // Behind a proxy, the connection id differs from the id in the handshake. The handshake contains only the low
         // 32 bits.
@@ -171,6 +178,7 @@ impl Connector {
         let (id, began_seconds) = number(&row, 0).zip(number(&row, 5)).ok_or_else(not_mysql)?;
         let identity =
             Identity { id, client: text(&row, 4).unwrap_or_default(), began_seconds, is_mariadb, is_shared: false };
+        self.had_session.store(true, Ordering::Relaxed);
         Ok((server, conn, identity))
     }
 

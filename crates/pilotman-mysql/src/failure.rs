@@ -95,6 +95,19 @@ pub(crate) fn ends_session(error: &ClientError) -> bool {
     }
 }
 
+/// Returns whether the other side has ended the session. After a timeout or a routing error, it may live on there.
+pub(crate) fn is_closed_by_server(error: &ClientError) -> bool {
+    use std::io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+    match error {
+        ClientError::Server(_) => ends_session(error),
+        ClientError::Driver(DriverError::ConnectionClosed) => true,
+        ClientError::Io(IoError::Io(error)) => {
+            matches!(error.kind(), BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof)
+        }
+        _ => false,
+    }
+}
+
 /// Returns whether the server doesn't support TLS.
 pub(crate) fn has_no_tls(error: &ClientError) -> bool {
     matches!(error, ClientError::Driver(DriverError::NoClientSslFlagFromServer))

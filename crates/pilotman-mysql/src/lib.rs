@@ -55,6 +55,7 @@
 // - `connect`, `proxy`: opens sessions, and refuses unsafe ones
 // - `login`, `tls`, `tunnel`: the login and its encryption
 // - `control`: kills statements and sessions from a separate connection
+// - `stranded`: locks that the server may keep after the process has exited
 // - `session`: the state of one session, and its calls to the server
 // - `locking`: the acquire, wait and release operations that the session pool calls
 // - `tokens`: fencing tokens
@@ -81,6 +82,7 @@ mod records;
 mod request;
 mod session;
 mod statements;
+mod stranded;
 mod table;
 mod tls;
 mod tokens;

@@ -76,7 +76,7 @@ impl MySqlSession {
             error
         })?;
         match answer.as_deref() {
-            Some("1") => Ok(Attempted::Granted(Granted { cookie: (), token: None })),
+            Some("1") => Ok(Attempted::Granted(self.count_grant())),
             Some("0" | ALREADY_HELD) => Ok(Attempted::Contended),
             // Retry in a new session, which reaches the primary or reports why it can't. This session keeps its holds.
             Some(READ_ONLY) => Ok(Attempted::Elsewhere),
@@ -111,7 +111,20 @@ impl MySqlSession {
             self.release_if_held(self.physical_name(request)).await;
             return Err(self.old_primary_error().demoted());
         }
-        Ok(Granted { cookie: (), token: None })
+        Ok(self.count_grant())
+    }
+
+    fn count_grant(&self) -> Granted<()> {
+        self.holds.note_grant();
+        Granted { cookie: (), token: None }
+    }
+
+    /// Releases a counted grant that the caller won't get.
+    async fn undo_grant(&mut self, request: &MySqlRequest) {
+        self.release_if_held(self.physical_name(request)).await;
+        if !self.is_lost {
+            self.holds.note_releases(1);
+        }
     }
 
     /// Returns whether there is only one host, and no new session can be opened on it. That is the case while the host
@@ -141,7 +154,7 @@ impl MySqlSession {
     /// requested. If either step fails, releases the hold.
     async fn complete_grant(&mut self, request: &MySqlRequest) -> Result<Granted<()>> {
         if let Err(error) = self.check_proxy().await {
-            self.release_if_held(self.physical_name(request)).await;
+            self.undo_grant(request).await;
             return Err(error);
         }
         if !request.token {
@@ -150,8 +163,7 @@ impl MySqlSession {
         match tokens::next(self, request.name.as_str()).await {
             Ok(token) => Ok(Granted { cookie: (), token: Some(token) }),
             Err(error) => {
-                let name = self.physical_name(request);
-                self.release_if_held(name).await;
+                self.undo_grant(request).await;
                 Err(error)
             }
         }
@@ -204,6 +216,7 @@ impl Session for MySqlSession {
                 .run_lock_statement(LockStatement::Release, self.physical_name(request))
                 .await
                 .map_err(failure::statement_error)?;
+            self.holds.note_releases(1);
             return Ok(vec![released.as_deref() == Some("1")]);
         }
         let mut released = Vec::with_capacity(holds.len());
@@ -213,6 +226,7 @@ impl Session for MySqlSession {
             let row = rows
                 .first()
                 .ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned no result for a release"))?;
+            self.holds.note_releases(part.len());
             released.extend((0..part.len()).map(|index| text(row, index).as_deref() == Some("1")));
         }
         Ok(released)
@@ -267,12 +281,21 @@ impl Session for MySqlSession {
             // Further logins would be refused too. The session has no holds, and its idle timeout takes back a grant.
             return Box::pin(async { false });
         }
-        Box::pin(control::end_session(self.connector.clone(), self.server.clone(), self.identity.clone()))
+        let end = control::end_session(self.connector.clone(), self.server.clone(), self.identity.clone());
+        let holds = self.holds.clone();
+        Box::pin(async move {
+            let has_ended = end.await;
+            if has_ended {
+                holds.note_end();
+            }
+            has_ended
+        })
     }
 
     async fn end(self) {
         if self.is_usable() {
             log_out(self.conn).await;
+            self.holds.note_end();
         }
     }
 }

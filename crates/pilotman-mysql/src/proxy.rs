@@ -24,6 +24,8 @@ impl MySqlSession {
     pub(crate) fn mark_shared(&mut self) -> Error {
         self.identity.is_shared = true;
         self.mark_lost();
+        // No warning may advise ending a session that other clients use.
+        self.holds.note_end();
         Error::misconfigured("the proxy doesn't keep each connection on its own session, as proxy=session requires")
             .with_advice(
                 "turn off multiplexing and read-write splitting for this user, or connect to the server itself",

@@ -14,6 +14,7 @@ use crate::failure::{self, catch_panic};
 use crate::options::MySql;
 use crate::request::MySqlRequest;
 use crate::statements::{self, READ_ONLY, text};
+use crate::stranded::HoldCount;
 
 /// A session that acquires and releases locks.
 pub(crate) struct MySqlSession {
@@ -21,6 +22,7 @@ pub(crate) struct MySqlSession {
     pub(crate) server: Server,
     pub(crate) conn: Conn,
     pub(crate) identity: Identity,
+    pub(crate) holds: Arc<HoldCount>,
     /// Whether the session is unusable, for example because it is unknown which locks it holds.
     pub(crate) is_lost: bool,
     /// Whether a wait had to end with its session, because the server had no connection left to cancel it.
@@ -57,11 +59,14 @@ pub(crate) async fn rows_of_each(conn: &mut Conn, statements: &[String]) -> Vec<
 impl MySqlSession {
     pub(crate) async fn open(connector: &Arc<Connector>) -> Result<Self> {
         let (server, conn, identity) = connector.connect_to_any_host().await?;
+        // Over a Unix socket, the server can't miss the end of a connection.
+        let holds = if server.address.is_some() { connector.hold_counts.register(identity.id) } else { Arc::default() };
         Ok(Self {
             connector: connector.clone(),
             server,
             conn,
             identity,
+            holds,
             is_lost: false,
             has_left_full_server: false,
             has_issued_token: false,
@@ -96,6 +101,9 @@ impl MySqlSession {
     }
 
     pub(crate) fn mark_lost_if_fatal<T>(&mut self, answer: mysql_async::Result<T>) -> mysql_async::Result<T> {
+        if answer.as_ref().is_err_and(failure::is_closed_by_server) {
+            self.holds.note_end();
+        }
         answer
             .inspect(|_| self.connector.environment.note_answer())
             .inspect_err(|error| self.is_lost |= failure::ends_session(error))

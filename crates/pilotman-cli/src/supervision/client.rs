@@ -92,6 +92,7 @@ impl<'a> Client<'a> {
 
         let mut options = locks.default_options();
         options.retry_unreachable = wait.retries_unreachable;
+        options.will_restart = wait.restarts;
         options.will_wait = wait.limit.is_some();
         options.wait_limit = wait.limit;
         let locks = locks.with_options(options);
@@ -137,6 +138,11 @@ impl<'a> Client<'a> {
         for warning in warnings.iter().filter(is_new) {
             self.reporter.warn(&describe(warning));
         }
+    }
+
+    /// Says what to do about a lock that may outlive this process. Call it only after giving up all holds.
+    pub(crate) fn stranded_locks_warning(&self) -> Option<String> {
+        self.locks.stranded_locks_warning().as_ref().map(describe)
     }
 
     /// Returns why renewals fail, if the backend knows.

@@ -23,6 +23,8 @@ pub(crate) struct WaitPlan {
     /// `None` means a single attempt.
     pub(crate) limit: Option<Duration>,
     pub(super) retries_unreachable: bool,
+    /// Whether another round follows a failure.
+    pub(super) restarts: bool,
     /// The single attempt comes from `--skip-if-held`. It gives up only on other holders, unlike that of `-n`.
     pub(super) outlasts_outages: bool,
     /// How to end if others hold the lock.
@@ -39,6 +41,7 @@ impl WaitPlan {
             start,
             limit: Some(limit).filter(|limit| !limit.is_zero()),
             retries_unreachable: options.retry_unreachable,
+            restarts: false,
             outlasts_outages,
             conflict: Ending::Own(conflict),
         }
@@ -98,7 +101,8 @@ impl Plan {
         let period = tick.filter(|_| !skip_if_held || wait_options.retry_unreachable).and_then(|tick| tick.wait);
         let wait = wait_options.wait.or(period).or(awaits_start.then_some(Duration::MAX));
         let no_wait = wait_options.no_wait && !awaits_start;
-        WaitPlan::new(WaitOptions { wait, no_wait, ..wait_options }, skip_if_held, start)
+        let plan = WaitPlan::new(WaitOptions { wait, no_wait, ..wait_options }, skip_if_held, start);
+        WaitPlan { restarts: self.restarts, ..plan }
     }
 
     /// Refuses contradictory option values, which clap can't detect.

@@ -146,9 +146,14 @@ impl<'a> Cleanup<'a> {
             // Only the slower nodes of a quorum are left, and a hung one must not delay the exit.
             self.close_timeout = CLOSE_TIMEOUT / 10;
         }
-        match answer {
-            Some(answer) => answer.map_err(|error| error.to_string()),
-            None => Err(describe_silence(lease_left, capabilities.lease.is_some())),
+        // A process that stays keeps trying to end a lost session.
+        let stranded = self.client.stranded_locks_warning().filter(|_| is_last);
+        match (answer, stranded) {
+            (Some(Ok(release)), _) => Ok(release),
+            (Some(Err(error)), None) => Err(error.to_string()),
+            (Some(Err(error)), Some(warning)) => Err(format!("{error}; {warning}")),
+            (None, None) => Err(describe_silence(lease_left, capabilities.lease.is_some())),
+            (None, Some(warning)) => Err(format!("the backend did not answer in time; {warning}")),
         }
     }
 
@@ -174,21 +179,27 @@ impl<'a> Cleanup<'a> {
         }
     }
 
-    /// Closes the connection. Reports a lock that an unanswered attempt or an earlier hold may have left,
-    /// unless the wait `is_refused`: then others have the lock.
+    /// Closes the connection. Reports a lock that an unanswered attempt or an earlier hold may have left.
     pub(crate) async fn close(mut self, is_refused: bool) {
-        if self.is_closed {
+        let is_unconfirmed = !self.is_closed && self.disconnect(is_refused).await;
+        // The caller has reported a failed release.
+        if self.has_release_failed {
             return;
         }
-        let Client { locks, reporter, capabilities, .. } = self.client;
+        let client = self.client;
+        let silence = || describe_silence(client.lease(self.request.lease), client.capabilities.lease.is_some());
+        if let Some(reason) = client.stranded_locks_warning().or_else(|| is_unconfirmed.then(silence)) {
+            client.reporter.report(&Event::Unreleased { held: Duration::ZERO, reason: &reason });
+        }
+    }
+
+    /// Returns whether an unanswered request may have left a lock. If the wait `is_refused`, others have that lock.
+    async fn disconnect(&mut self, is_refused: bool) -> bool {
+        let Client { locks, capabilities, .. } = self.client;
         let is_settled = locks.close_and_report(self.time_left().min(self.close_timeout)).await.is_empty();
         // A database may be slow to cancel a wait, but the exit ends its session anyway.
         let is_only_a_wait = is_refused || capabilities.lease.is_none() && self.client.is_contended.get();
-        // The caller has reported a failed release.
-        if !is_settled && !is_only_a_wait && !self.has_release_failed && !self.drain(0).await {
-            let reason = describe_silence(self.client.lease(self.request.lease), capabilities.lease.is_some());
-            reporter.report(&Event::Unreleased { held: Duration::ZERO, reason: &reason });
-        }
+        !is_settled && !is_only_a_wait && !self.has_release_failed && !self.drain(0).await
     }
 }
 

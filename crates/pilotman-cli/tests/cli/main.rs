@@ -70,6 +70,8 @@ mod load;
 mod lost;
 #[cfg(unix)]
 mod mistakes;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "mysql"))]
+mod mysql;
 #[cfg(unix)]
 mod nested;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "os", feature = "postgres", feature = "redis"))]

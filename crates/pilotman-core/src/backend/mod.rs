@@ -387,6 +387,13 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         Vec::new()
     }
 
+    /// Returns a warning if the server may keep a lock for long after the process has exited. The command asks when it
+    /// has given up its holds. Does no I/O.
+    #[doc(hidden)]
+    fn stranded_locks_warning(&self) -> Option<Finding> {
+        None
+    }
+
     /// Checks that the backend is configured safely, without changing anything. A check that can't run is reported as a
     /// note, not as an error. The default implementation only calls [`Self::check`].
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {

@@ -115,6 +115,8 @@ impl Observer {
             }
             self.election.check_open()?;
             let found = self.election.read().await;
+            // In a failover, the address leads to the old primary for a while.
+            let found = found.map_err(|error| if error.is_old_primary() { error.into_outage() } else { error });
             let jitter = self.election.random() % (POLL_INTERVAL.as_nanos() as u64 / 2);
             self.next_poll = clock.now().after(POLL_INTERVAL * 3 / 4 + Duration::from_nanos(jitter));
             let (leader, record_version) = match found {

@@ -23,7 +23,7 @@ pub(super) struct MemberCheck {
 }
 
 impl LockQueue {
-    /// Warns that a waiter has given its grant back to a read-only server.
+    /// Warns that a wait goes on although its server has become read-only.
     pub(super) fn report_demotion(&self, error: &Error) {
         tracing::warn!(
             lock.name = self.spec.target.name.as_str(),

@@ -101,7 +101,8 @@ impl LockQueue {
 
     /// Returns whether the options ask waiters to retry after this error until their timeout.
     pub(crate) fn should_retry(&self, error: &Error) -> bool {
-        self.spec.options.retry_unreachable && error.is_outage()
+        let options = &self.spec.options;
+        options.retry_unreachable && error.is_outage() || options.awaits_new_primary() && error.is_old_primary()
     }
 
     /// Logs the first waiter's wait, unless it has been logged. The others were logged when they joined the queue.

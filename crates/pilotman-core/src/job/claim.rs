@@ -262,7 +262,11 @@ impl JobClaim {
     }
 
     fn may_pass(&self, error: &Error) -> bool {
-        if self.starts.is_empty() { error.is_outage() } else { may_pass_after_start(error) }
+        if self.starts.is_empty() {
+            error.is_outage() || self.job.mutex.should_retry(error)
+        } else {
+            may_pass_after_start(error)
+        }
     }
 
     async fn try_start(&mut self, guard: &Guard) -> Result<Decision<JobRun>> {

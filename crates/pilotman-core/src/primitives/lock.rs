@@ -102,7 +102,8 @@ impl Lock {
     }
 
     /// Retries an unreachable backend until the acquire times out, instead of failing with `Unavailable`. Use this in
-    /// programs that may start before their server does.
+    /// programs that may start before their server does. On MySQL, it also outlasts a primary that has become
+    /// read-only, as in a failover.
     #[must_use]
     pub fn retry_unreachable(self) -> Self {
         self.with_options(|options| options.retry_unreachable = true)

@@ -72,6 +72,9 @@ pub(super) async fn run(
     for unreleased in daemon.client.locks.close_and_report(CLOSE_TIMEOUT).await {
         reporter.warn(&format!("a lock is not released yet: {unreleased}"));
     }
+    if let Some(warning) = daemon.client.stranded_locks_warning() {
+        reporter.warn(&warning);
+    }
     result.map(|()| Ending::Success)
 }
 

@@ -91,6 +91,8 @@ struct Outage {
     retry_until: Time,
     /// When a grant was given back to a read-only server, unless a writable one has answered since.
     demoted_at: Option<Time>,
+    /// Whether the wait has warned that it reaches only the old primary.
+    has_warned: bool,
 }
 
 impl AcquireTask {
@@ -182,6 +184,7 @@ impl AcquireTask {
         if has_seen_rival {
             outage.retry_until = now.after(SHORT_OUTAGE);
             outage.demoted_at = None;
+            outage.has_warned = false;
         }
         if error.known_cause() == Some(Cause::Demoted) {
             outage.demoted_at = Some(now);
@@ -192,6 +195,10 @@ impl AcquireTask {
         let has_had_turn = outage.demoted_at.is_some_and(|demoted_at| demoted_at >= waits_since);
         if has_had_turn && (error.is_read_only() || error.is_outage()) {
             return true;
+        }
+        if error.is_old_primary() && lock_queue.should_retry(error) && !outage.has_warned {
+            outage.has_warned = true;
+            lock_queue.report_demotion(error);
         }
 
         let began = match outage.began {

@@ -178,7 +178,7 @@ impl JobClaim {
     /// Returns an empty reading during an outage. The queue has its own rules for that, and a read follows any grant.
     async fn read_unless_away(&mut self) -> Result<Reading> {
         match self.read_for_skip().await {
-            Err(error) if error.is_outage() => {
+            Err(error) if error.is_outage() || self.job.mutex.should_retry(&error) => {
                 tracing::debug!(%error, "a waiting job can't read its record");
                 Ok(Reading::default())
             }
