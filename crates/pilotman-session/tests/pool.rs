@@ -46,6 +46,8 @@ struct Database {
     shares_sessions: AtomicBool,
     /// Each login takes one permit.
     login_answers: Semaphore,
+    /// Each ping takes one permit.
+    ping_answers: Semaphore,
 }
 
 /// Both the driver and its sessions.
@@ -108,6 +110,7 @@ impl Session for Client {
     }
 
     async fn ping(&mut self) -> Result<()> {
+        self.0.ping_answers.acquire().await.unwrap().forget();
         Ok(())
     }
 
@@ -174,6 +177,7 @@ fn simulate_with_heartbeat(heartbeat: Duration) -> (Locks, Arc<Database>, Arc<Ma
         slow_answers: Semaphore::new(0),
         shares_sessions: true.into(),
         login_answers: Semaphore::new(1000),
+        ping_answers: Semaphore::new(1000),
     };
     let (database, clock) = (Arc::new(database), ManualClock::new());
     let mut options = SessionOptions::default();
@@ -358,5 +362,21 @@ async fn holds_that_need_their_own_sessions_log_in_side_by_side() {
             guards.extend(tokio::time::timeout(TIMEOUT, attempt).await.unwrap().unwrap().ok().flatten());
         }
         assert_eq!((guards.len(), database.logins.load(Ordering::SeqCst)), (sessions, sessions));
+    }
+}
+
+#[tokio::test]
+async fn silent_session_keeps_its_holds_for_nearly_two_heartbeats_unless_they_are_long() {
+    for (heartbeat, lost_after_millis) in [(1, 1950), (5, 9750), (6, 9750), (15, 24_000)] {
+        let (locks, database, clock) = simulate_with_heartbeat(Duration::from_secs(heartbeat));
+        database.ping_answers.forget_permits(usize::MAX);
+        let guard = locks.mutex("held").acquire().await.unwrap();
+        let mut millis = 0;
+        while guard.state() == HoldState::Held && millis < 60_000 {
+            clock.advance(Duration::from_millis(50));
+            millis += 50;
+            settle().await;
+        }
+        assert_eq!(millis, lost_after_millis, "with a heartbeat of {heartbeat} s");
     }
 }

@@ -110,7 +110,7 @@ impl<S: Session> Task<S> {
     async fn receive(&mut self) -> SessionResult {
         let has_holds = self.handle.state().has_holds();
         let pause = if has_holds {
-            // Pinging after half a heartbeat, with a timeout of one heartbeat, detects a loss within two heartbeats.
+            // A ping after half a heartbeat has time to fail within two heartbeats.
             (self.watchdog.guard.heartbeat / 2).min(self.session.longest_silence().unwrap_or(Duration::MAX))
         } else {
             self.idle_timeout().max(MIN_IDLE_TIMEOUT)
@@ -139,7 +139,9 @@ impl<S: Session> Task<S> {
         if !has_holds && registry.upgrade().is_none_or(|registry| registry.reserve_surplus(&self.handle, now)) {
             return Err(EndReason::Requested);
         }
-        self.watchdog.run(self.session.ping()).await?.map_err(|error| {
+        let ping = self.session.ping();
+        let answer = if has_holds { self.watchdog.run_ping(ping).await } else { self.watchdog.run(ping).await };
+        answer?.map_err(|error| {
             tracing::debug!(%error, "a session failed its heartbeat");
             EndReason::Unknown
         })

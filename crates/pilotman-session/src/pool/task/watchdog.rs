@@ -1,6 +1,7 @@
 //! Runs a session's statements, and gives the session up if its connection ends or its server is silent.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use pilotman_core::Result;
 use pilotman_core::backend::BoxFuture;
@@ -9,6 +10,10 @@ use pilotman_core::clock::{Clock, Sleep, Time};
 use crate::callers::note_answer;
 use crate::driver::Session;
 use crate::pool::registry::SessionDropGuard;
+
+/// The longest silence for which a ping gets more time than other statements. It is enough for TCP's fifth
+/// retransmission, after 6.7 s. With more, a long heartbeat could outlast the keepalive of a server or pooler.
+const MAX_EXTENDED_SILENCE: Duration = Duration::from_millis(9750);
 
 pub(super) enum EndReason {
     Requested,
@@ -48,12 +53,33 @@ impl<S: Session> Watchdog<S> {
 
     /// Runs one statement, which the server must answer within a heartbeat.
     pub(super) async fn run<T>(&mut self, statement: impl Future<Output = Result<T>>) -> SessionResult<Result<T>> {
-        let clock = self.clock();
+        self.run_within(self.guard.heartbeat, statement).await
+    }
+
+    /// Runs the ping of a session with holds. The server keeps them through an outage of the network, so the ping may
+    /// use nearly all of the two heartbeats within which a loss is reported.
+    pub(super) async fn run_ping(&mut self, ping: impl Future<Output = Result<()>>) -> SessionResult<Result<()>> {
         let heartbeat = self.guard.heartbeat;
+        let silence = heartbeat.saturating_add(heartbeat - heartbeat / 20).min(MAX_EXTENDED_SILENCE);
+        let deadline = self.last_reply_at.after(silence).before(self.time_to_read());
+        self.run_within(deadline.since(self.clock().now()).max(heartbeat), ping).await
+    }
+
+    /// Returns the time that follows each limit. If this process was suspended, the answer may have arrived unread.
+    fn time_to_read(&self) -> Duration {
+        self.guard.heartbeat / 10
+    }
+
+    async fn run_within<T>(
+        &mut self,
+        limit: Duration,
+        statement: impl Future<Output = Result<T>>,
+    ) -> SessionResult<Result<T>> {
+        let clock = self.clock();
+        let time_to_read = self.time_to_read();
         let timeout = async {
-            Sleep::new(clock.clone(), heartbeat).await;
-            // If this process was suspended, the answer may have arrived unread. Allow a little time to read it.
-            Sleep::new(clock.clone(), heartbeat / 10).await;
+            Sleep::new(clock.clone(), limit).await;
+            Sleep::new(clock.clone(), time_to_read).await;
         };
         let answer = self.watch(statement, timeout).await?;
         if answer.is_ok() {
