@@ -11,6 +11,8 @@ use crate::stagger::{ADDRESS_HEAD_START, race};
 
 /// The shortest keepalive time that the operating system accepts.
 const MIN_KEEPALIVE: Duration = Duration::from_secs(1);
+/// The longest TCP timeout that Linux accepts.
+const MAX_LIMIT: Duration = Duration::from_millis(i32::MAX as u64);
 
 /// Tries all addresses of the host at once, and returns the first connection.
 ///
@@ -50,17 +52,24 @@ fn last_error(mut errors: Vec<io::Error>) -> io::Error {
 
 /// Lets the operating system detect a vanished host, which a waiter that sends nothing would never notice.
 ///
-/// Three probes start after `idle`, half of that time apart. On Linux, the connection also ends when the host has
-/// acknowledged nothing for `limit`.
+/// Probes start after `idle`, and go on until the host has been silent for `limit`. On Linux, that limit also applies
+/// to data that the host doesn't acknowledge.
 ///
 /// # Errors
 ///
 /// None: the settings are [optional](optional_setting). Linux accepts an `idle` of at most 32,767 s.
 pub fn keep_alive(stream: &TcpStream, idle: Duration, limit: Duration) -> io::Result<()> {
     let socket = SockRef::from(stream);
+    let limit = limit.min(MAX_LIMIT);
     let keepalive = TcpKeepalive::new().with_time(idle.max(MIN_KEEPALIVE));
     #[cfg(any(target_os = "linux", target_os = "android", target_os = "freebsd", target_vendor = "apple", windows))]
-    let keepalive = keepalive.with_interval((idle / 2).max(MIN_KEEPALIVE)).with_retries(3);
+    let keepalive = {
+        // Systems count whole seconds, and Linux accepts at most 127 probes.
+        let seconds = limit.saturating_sub(idle).as_secs();
+        let interval = (idle.as_secs() / 2).max(seconds.div_ceil(127)).max(MIN_KEEPALIVE.as_secs());
+        let probes = seconds.div_ceil(interval).clamp(3, 127);
+        keepalive.with_interval(Duration::from_secs(interval)).with_retries(probes as u32)
+    };
     // Keepalive doesn't apply while sent data is unacknowledged. Without this limit, TCP retransmits for 15 minutes.
     #[cfg(any(target_os = "linux", target_os = "android"))]
     optional_setting(socket.set_tcp_user_timeout(Some(limit)));
@@ -88,6 +97,22 @@ mod tests {
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         keep_alive(&stream, Duration::from_secs(32_768), Duration::from_secs(30)).unwrap();
         assert!(SockRef::from(&stream).keepalive().unwrap());
+    }
+
+    /// Other systems have only the probes.
+    #[tokio::test]
+    #[cfg(target_os = "linux")]
+    async fn probes_last_as_long_as_the_limit() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        for (limit, interval, probes) in [(25, 5, 3), (70, 5, 12), (7210, 57, 127), (u64::MAX, 16_910, 127)] {
+            let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let limit = Duration::from_secs(limit);
+            keep_alive(&stream, Duration::from_secs(10), limit).unwrap();
+            let socket = SockRef::from(&stream);
+            assert_eq!(socket.tcp_keepalive_interval().unwrap().as_secs(), interval);
+            assert_eq!(socket.tcp_keepalive_retries().unwrap(), probes);
+            assert_eq!(socket.tcp_user_timeout().unwrap(), Some(limit.min(MAX_LIMIT)));
+        }
     }
 
     #[tokio::test]

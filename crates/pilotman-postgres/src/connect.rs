@@ -22,8 +22,10 @@ use crate::statements::parse_notice_interval;
 use crate::wire::{self, KeyRecorder, SessionKey, SessionKeySlot};
 
 pub(crate) mod client_name;
+pub(crate) mod failover;
 mod setup;
 use client_name::SoleLock;
+use failover::Primaries;
 
 /// The maximum number of bytes that the server keeps of `application_name`.
 pub(crate) const MAX_APPLICATION_NAME: usize = 63;
@@ -34,6 +36,7 @@ pub(crate) struct Connector {
     pub(crate) environment: EnvironmentCell,
     pub(crate) sequence: Sequence,
     pub(crate) sole_lock: SoleLock,
+    pub(crate) primaries: Primaries,
     /// Whether a test has shown that the pooler doesn't share sessions. The test then isn't repeated.
     pub(crate) is_pooler_checked: AtomicBool,
     pub(crate) has_warned_of_lost_cancels: AtomicBool,
@@ -50,6 +53,14 @@ pub(crate) struct Sequence {
     /// Whether the sequence can't be *raised*, that is, advanced to the server's time: the role lacks `UPDATE` on it,
     /// or its maximum is too low.
     pub(crate) is_unraisable: AtomicBool,
+}
+
+/// What a new session is for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Locks,
+    /// To end a broken session, which may be on an old primary.
+    Cleanup,
 }
 
 /// An open connection.
@@ -84,6 +95,8 @@ pub(crate) struct Identity {
     pub(crate) started: String,
     /// The start of the session, in microseconds of the server's clock.
     pub(crate) began_micros: u64,
+    /// Whether transactions were read-only by default, before the session changed that.
+    began_read_only: bool,
     pub(crate) version: i32,
     /// The key that cancels a statement of the session.
     pub(crate) key: Option<SessionKey>,
@@ -106,6 +119,7 @@ impl Connector {
             environment: EnvironmentCell::default(),
             sequence: Sequence::default(),
             sole_lock: SoleLock::default(),
+            primaries: Primaries::default(),
             is_pooler_checked: AtomicBool::new(false),
             has_warned_of_lost_cancels: AtomicBool::new(false),
         }
@@ -114,10 +128,11 @@ impl Connector {
     /// Connects to the first host that accepts a session.
     pub(crate) async fn connect_to_any_host(
         self: &Arc<Self>,
+        purpose: Purpose,
         timer: Option<QueueTimer>,
     ) -> Result<(Host, Connection, Identity)> {
         let connector = self.clone();
-        let open = move |host, address| connector.clone().open(host, address, timer.clone());
+        let open = move |host, address| connector.clone().open(host, address, purpose, timer.clone());
         connect_any(&self.environment.get()?.clock, &self.postgres.hosts, self.postgres.connect_timeout, open).await
     }
 
@@ -125,6 +140,7 @@ impl Connector {
         self: Arc<Self>,
         host: Host,
         address: Option<SocketAddr>,
+        purpose: Purpose,
         timer: Option<QueueTimer>,
     ) -> Result<(Host, Connection, Identity)> {
         let (connection, key, address) = self.dial(&host, address).await?;
@@ -135,6 +151,9 @@ impl Connector {
             identity = self.set_up_session(&host, &connection, key, address) => identity?,
             () = queued => return Err(failure::queued_login(&host)),
         };
+        if purpose == Purpose::Locks {
+            self.refuse_old_primary(&host, &connection.client, &identity).await?;
+        }
         Ok((host, connection, identity))
     }
 

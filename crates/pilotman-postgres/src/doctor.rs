@@ -5,6 +5,7 @@ use pilotman_core::{ErrorKind, Result};
 use pilotman_session::{Attempted, Host, Session};
 use tokio_postgres::error::SqlState;
 
+use crate::connect::failover::READ_ONLY_QUERY;
 use crate::failure;
 use crate::key::PostgresKey;
 use crate::options::{DEFAULT_PORT, Postgres, Scope, TlsMode};
@@ -140,6 +141,7 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
     let standbys = query_if_permitted(session, STANDBYS_QUERY).await?;
     let lacks_standby = query_if_permitted(session, LACKS_STANDBY_QUERY).await?;
     let may_terminate = query_if_permitted(session, MAY_TERMINATE_QUERY).await?;
+    let is_read_only = query_if_permitted(session, READ_ONLY_QUERY).await?.is_some();
     // This test comes last, because it makes a pooler in statement mode close the connection.
     let lock_test = test_lock(session).await;
     let row = crate::statements::first_row(&messages);
@@ -218,7 +220,10 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
             "vanished clients",
             "the locks of a client whose machine vanishes stay until the pooler notices, by default after over 2 hours",
         )
-        .advice("set tcp_keepidle, tcp_keepintvl and tcp_keepcnt at the pooler"),
+        .advice(format!(
+            "set tcp_keepidle, tcp_keepintvl and tcp_keepcnt at the pooler, so that it gives up after {:?} or more",
+            postgres.sessions.dead_peer_timeout()
+        )),
         // Other waits send notices, and the server notices when it can't deliver them.
         "" | "0" if has_plain_waits => Finding::warning(
             "vanished clients",
@@ -245,6 +250,16 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
         )
         .advice("stop the old primary before the new one is promoted"),
     });
+    if is_read_only {
+        findings.push(
+            Finding::warning(
+                "read-only",
+                "the server is read-only, but still grants locks; if it is an old primary, they don't exclude the \
+                 clients of the new one",
+            )
+            .advice("connect to the new primary, and set target_session_attrs=read-write unless the role is read-only"),
+        );
+    }
     if postgres.user.is_none() && postgres.database.is_none() {
         findings.push(
             Finding::warning(

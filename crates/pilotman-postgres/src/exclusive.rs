@@ -48,7 +48,7 @@ impl KeyFunction {
                 [PostgresKey::Pair(..)] => format!("select {}($1::int4,$2::int4)", self.name),
                 _ => batch_sql(self.name, "$1", "$2"),
             };
-            cached.set(Box::pin(client.prepare(&sql)).await);
+            cached.set(Box::pin(client.prepare(&statements::on_primary(&sql))).await);
         }
         if let Some(statement) = cached.get() {
             let (firsts, seconds);
@@ -63,7 +63,7 @@ impl KeyFunction {
             let rows = client.query(statement, parameters).await?;
             return Ok((0..keys.len()).map(|at| rows.get(at)?.try_get(0).ok()).collect());
         }
-        let messages = client.simple_query(&self.sql(keys)).await?;
+        let messages = client.simple_query(&statements::on_primary(&self.sql(keys))).await?;
         let mut rows = statements::rows(&messages);
         let result = |_: usize| match rows.next()?.try_get(0).ok()?? {
             "t" => Some(true),

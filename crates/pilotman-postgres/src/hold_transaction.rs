@@ -45,7 +45,7 @@ impl PostgresSession {
         hold: TransactionHold,
         sql: &str,
     ) -> Result<Vec<SimpleQueryMessage>, Error> {
-        let commit = statements::move_to_new_transaction(&self.identity, hold.key, hold.mode);
+        let commit = statements::move_to_new_transaction(self, hold.key, hold.mode);
         self.query_or_undo(hold, &format!("{SAVEPOINT};{sql};release record;{commit}")).await
     }
 

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::join_all;
 use pilotman_core::backend::{Holder, Inspection, printable};
 use pilotman_core::{Error, Name, NameRule, Primitive, Result, Target};
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
@@ -20,17 +21,14 @@ use crate::statements;
 use crate::waiting::WaitQueue;
 
 /// The columns of a lock `l` and its session `a`. Values that the server hides from this role are null. Only a lock in
-/// a transaction has a known start time.
+/// a transaction has a known start time. The next column is the session's number of advisory locks, or null.
 const COLUMNS: &str = "l.pid, l.mode, l.granted, a.application_name, \
                        coalesce(pg_catalog.host(a.client_addr), \
                        case when a.client_port=-1 then 'the server''s host' end), \
                        case when a.state='idle in transaction' then floor(extract(epoch from a.xact_start))::int8 end";
 /// Joins a lock with its session.
 const SESSION_JOIN: &str = "left join pg_catalog.pg_stat_activity a on a.pid=l.pid";
-/// Joins a lock with its session's number of advisory locks, `o.in_session`. That column or null follows [`COLUMNS`].
-const COUNT_JOIN: &str = "left join (select pid, count(*) as in_session from pg_catalog.pg_locks \
-                          where locktype='advisory' and granted group by pid) o on o.pid=l.pid";
-/// Precedes each query with a join. Without it, the planner expects a single row and chooses a nested loop, which
+/// Precedes each query that joins many rows. Without it, the planner expects a single row and chooses a nested loop, which
 /// reads the joined view again for each row.
 const AVOID_NESTED_LOOPS: &str = "set local enable_nestloop=off;";
 /// The `kind` of rows that represent a waiter. Such a row can be granted, because waiters hold helper locks that keep
@@ -290,9 +288,9 @@ pub(crate) struct KilledHolders {
     pub(crate) conditions: Vec<String>,
 }
 
-/// Ends the sessions that hold these locks, and reports how many other locks end with each. A single statement both
-/// finds and ends a lock's holders, so a session that acquires the lock afterwards is spared. If `shown` lists the
-/// holders from an earlier inspection, ends only their sessions, and doesn't report their other locks.
+/// Ends the sessions that hold these locks, and reports how many other locks end with each. A session that has
+/// released or acquired the lock meanwhile is spared. If `shown` lists the holders from an earlier inspection, ends
+/// only their sessions, and doesn't report their other locks.
 pub(crate) async fn end_holders(
     session: &mut PostgresSession,
     locks: &[Lock],
@@ -300,29 +298,25 @@ pub(crate) async fn end_holders(
 ) -> Result<KilledHolders> {
     let mut found = batch::find(session, locks).await?;
     found.retain(|found| found.is_holder() && shown.as_ref().is_none_or(|shown| found.holder().is_among(shown)));
-    let processes: Vec<_> = found.iter().filter_map(|found| Some(found.process?.to_string())).collect();
+    let processes: BTreeSet<_> = found.iter().filter_map(|found| found.process).collect();
     if processes.is_empty() && !found.is_empty() {
         return Err(Error::unsupported("a prepared transaction holds the lock, so there is no session to end")
             .with_advice("find it in pg_prepared_xacts, and run COMMIT PREPARED or ROLLBACK PREPARED"));
     }
-    let pid_filter = if shown.is_some() { format!("pid=any('{{{}}}')", processes.join(",")) } else { "true".into() };
     let mut killed = KilledHolders::default();
     for lock in locks {
-        let sql = format!(
-            "{AVOID_NESTED_LOOPS}select {COLUMNS}, o.in_session, pg_catalog.pg_terminate_backend(l.pid) \
-             from (select * from pg_catalog.pg_locks \
-             where granted and pid<>pg_catalog.pg_backend_pid() and {pid_filter} and {}) l \
-             {SESSION_JOIN} {COUNT_JOIN}",
-            lock.holder_condition()
-        );
-        let messages = session.query(&sql).await.map_err(|error| {
+        let requests: Vec<_> = processes.iter().map(|process| end_holder_sql(lock, *process)).collect();
+        // The driver pipelines the requests.
+        let answers = join_all(requests.iter().map(|sql| session.query(sql))).await;
+        let answers = answers.into_iter().collect::<Result<Vec<_>, _>>().map_err(|error| {
             let advice =
                 "use the holder's role or one with pg_signal_backend; only a superuser can end a superuser's session";
-            // The statement may have ended other holders before it reached this one.
+            // The other requests may have ended their holders.
             failure::statement_error_with_advice(error, advice.to_owned()).may_have_taken_effect()
         })?;
         let mut processes = Vec::new();
-        for row in statements::rows(&messages).filter(|row| row.get(7) == Some("t")) {
+        for row in answers.iter().flat_map(|messages| statements::rows(messages)).filter(|row| row.get(7) == Some("t"))
+        {
             let found = LockRow::read(lock.kind, row, &session.connector.postgres.application_name);
             let mut holder = found.holder();
             if found.locks_in_session > 1 && shown.is_none() {
@@ -336,6 +330,17 @@ pub(crate) async fn end_holders(
         killed.conditions.push(format!("pid=any('{{{}}}') and {}", processes.join(","), lock.holder_condition()));
     }
     Ok(killed)
+}
+
+/// Returns a statement that ends the session of `process` if it still holds the lock.
+fn end_holder_sql(lock: &Lock, process: i32) -> String {
+    let granted = format!("pg_catalog.pg_locks where granted and pid={process}");
+    format!(
+        "select {COLUMNS}, (select count(*) from {granted} and locktype='advisory'), {} \
+         from (select * from {granted} and pid<>pg_catalog.pg_backend_pid() and {}) l {SESSION_JOIN}",
+        statements::terminate(process),
+        lock.holder_condition()
+    )
 }
 
 /// Describes a killed session that still holds its lock. `pg_terminate_backend` only sends a signal.

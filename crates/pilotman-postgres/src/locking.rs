@@ -12,7 +12,7 @@ use pilotman_core::{Error, ErrorKind, LossReason, Result};
 use pilotman_session::{Attempted, Driver, Granted, QueueTimer, Session, Stop};
 use tokio_postgres::error::SqlState;
 
-use crate::connect::{Connector, Identity};
+use crate::connect::{Connector, Identity, Purpose};
 use crate::exclusive::MAX_CALLS;
 use crate::failure;
 use crate::hold_transaction::TransactionHold;
@@ -39,7 +39,7 @@ impl Driver for PostgresDriver {
     type Session = PostgresSession;
 
     fn connect(&self) -> BoxFuture<'_, Result<PostgresSession>> {
-        Box::pin(PostgresSession::open(&self.0))
+        Box::pin(PostgresSession::open(&self.0, Purpose::Locks, None))
     }
 
     fn current_password(&self) -> BoxFuture<'static, Option<Vec<u8>>> {
@@ -50,7 +50,7 @@ impl Driver for PostgresDriver {
     fn connect_unless_queued(&self, timer: QueueTimer) -> BoxFuture<'_, Result<PostgresSession>> {
         // A hold that needs its own session can't do with the open ones, so it keeps its place in the pooler's queue.
         let leaves_queue = self.0.postgres.trusts_pooler && self.shares_sessions();
-        Box::pin(PostgresSession::open_unless_queued(&self.0, leaves_queue.then_some(timer)))
+        Box::pin(PostgresSession::open(&self.0, Purpose::Locks, leaves_queue.then_some(timer)))
     }
 
     fn shares_sessions(&self) -> bool {
@@ -146,7 +146,7 @@ impl PostgresSession {
             }
             mode => format!("select case when {} then 0 end", statements::attempt(key, Scope::Transaction, mode)),
         };
-        let found = self.query(&format!("{};{attempt}", statements::begin(&self.identity))).await;
+        let found = self.query(&format!("{};{attempt}", statements::begin(self))).await;
         match found.map(|messages| permits::parse_outcome(&messages, mode)) {
             Ok(PermitOutcome::Granted(cookie)) => {
                 let key = if matches!(mode, Mode::Permit(_)) { key.permit(cookie) } else { key };
@@ -331,6 +331,7 @@ impl Session for PostgresSession {
     }
 
     fn terminate(&self) -> BoxFuture<'static, bool> {
+        self.connector.primaries.note_lost_session();
         let Identity { process, started, .. } = &self.identity;
         let connector = self.connector.clone();
         let process = *process;
@@ -343,7 +344,7 @@ impl Session for PostgresSession {
         Box::pin(async move {
             let mut pause = Duration::from_millis(250);
             for _ in 0..TERMINATE_TRIES {
-                match Self::open(&connector).await {
+                match Self::open(&connector, Purpose::Cleanup, None).await {
                     Ok(other) if other.terminate_session(process, &started).await.unwrap_or(false) => return true,
                     // Retrying a refused login could make the server lock the account.
                     Err(error) if error.kind() == ErrorKind::Misconfigured => break,
@@ -363,6 +364,9 @@ impl Session for PostgresSession {
     }
 
     async fn end(self) {
+        if *self.connection.closed.borrow() {
+            self.connector.primaries.note_lost_session();
+        }
         self.close().await;
     }
 }

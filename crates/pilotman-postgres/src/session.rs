@@ -11,7 +11,7 @@ use pilotman_session::{Host, QueueTimer, Stop};
 use tokio::sync::Notify;
 use tokio_postgres::SimpleQueryMessage;
 
-use crate::connect::{Connection, Connector, Identity};
+use crate::connect::{Connection, Connector, Identity, Purpose};
 use crate::exclusive::KeyFunction;
 use crate::failure;
 use crate::hold_transaction::TransactionHold;
@@ -70,12 +70,9 @@ enum CancelFailure {
 pub(crate) type Cookie = u32;
 
 impl PostgresSession {
-    pub(crate) async fn open(connector: &Arc<Connector>) -> Result<Self> {
-        Self::open_unless_queued(connector, None).await
-    }
-
-    pub(crate) async fn open_unless_queued(connector: &Arc<Connector>, timer: Option<QueueTimer>) -> Result<Self> {
-        let (host, connection, identity) = connector.connect_to_any_host(timer).await?;
+    /// Opens a session. With `timer`, gives up if a pooler queues it.
+    pub(crate) async fn open(connector: &Arc<Connector>, purpose: Purpose, timer: Option<QueueTimer>) -> Result<Self> {
+        let (host, connection, identity) = connector.connect_to_any_host(purpose, timer).await?;
         Ok(Self {
             connector: connector.clone(),
             host,
@@ -133,7 +130,8 @@ impl PostgresSession {
 
     /// Runs statements, and returns all their rows.
     pub(crate) async fn query(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
-        self.connection.client.simple_query(sql).await.inspect(|_| self.connector.environment.note_answer())
+        let sql = statements::on_primary(sql);
+        self.connection.client.simple_query(&sql).await.inspect(|_| self.connector.environment.note_answer())
     }
 
     /// Runs statements, and returns the first column of the last row.
@@ -203,7 +201,8 @@ impl PostgresSession {
         stop: &mut Stop,
         has_notices: bool,
     ) -> Result<(), WaitFailure> {
-        let mut work = pin!(self.connection.client.simple_query(sql));
+        let sql = statements::on_primary(sql);
+        let mut work = pin!(self.connection.client.simple_query(&sql));
         let mut silence = pin!(self.notices_stopped());
         loop {
             let done = tokio::select! {
@@ -368,8 +367,8 @@ impl PostgresSession {
     pub(crate) async fn terminate_session(&self, process: i32, started: &str) -> Result<bool, tokio_postgres::Error> {
         let started = started.replace('\'', "''");
         let sql = format!(
-            "select pg_catalog.pg_terminate_backend(pid) from pg_catalog.pg_stat_activity \
-             where pid={process} and backend_start::text='{started}'"
+            "select {} from pg_catalog.pg_stat_activity where pid={process} and backend_start::text='{started}'",
+            statements::terminate(process)
         );
         // The function only sends a signal.
         for _ in 0..10 {

@@ -1,13 +1,17 @@
 //! The SQL statements, and how their results are read.
 
+use std::borrow::Cow;
 use std::time::Duration;
 
+use pilotman_session::SessionOptions;
+use pilotman_session::sql::ON_PRIMARY;
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
-use crate::connect::Identity;
 use crate::key::{PERMIT_KEYS, PostgresKey};
 use crate::options::Scope;
 use crate::request::Mode;
+use crate::session::PostgresSession;
+use crate::wire::KEEPALIVE;
 
 pub(crate) const VERSION_14: i32 = 140_000;
 pub(crate) const VERSION_17: i32 = 170_000;
@@ -31,41 +35,61 @@ pub(crate) fn parse_notice_interval(message: &str) -> Option<Duration> {
 /// How many permits beyond the caller's limit to check for holders.
 const PERMIT_LOOKAHEAD: u32 = 32;
 
+/// The longest interval between keepalives that Linux accepts.
+const MAX_KEEPALIVE_SECONDS: u128 = 32_767;
+
+/// Puts [`ON_PRIMARY`] before a request that could be mistaken for a read.
+pub(crate) fn on_primary(sql: &str) -> Cow<'_, str> {
+    if sql.starts_with("select") { [ON_PRIMARY, sql].concat().into() } else { sql.into() }
+}
+
+/// Returns the call that ends a session. It must be in a request with one statement, and its argument must be a
+/// literal. Otherwise Pgpool-II mistakes the session's end for a shutdown, and drops the server for all its clients.
+pub(crate) fn terminate(process: i32) -> String {
+    format!("pg_catalog.pg_terminate_backend({process})")
+}
+
 /// Returns the statements that let the server detect a dead client, each after a semicolon. `set` is their command.
 ///
 /// TCP sends no keepalives while data, such as a notice sent during a wait, is unacknowledged. `tcp_user_timeout`
 /// detects a dead client in that case.
-pub(crate) fn keepalives(set: &str) -> String {
+pub(crate) fn keepalives(set: &str, sessions: &SessionOptions) -> String {
+    let timeout_millis = sessions.dead_peer_timeout().as_millis().min(i32::MAX as u128);
+    let idle = KEEPALIVE.as_secs();
+    // The interval grows with the timeout, because not every system lets the server set the number of probes.
+    let interval = (timeout_millis - KEEPALIVE.as_millis()).div_ceil(3 * 1000).min(MAX_KEEPALIVE_SECONDS);
     format!(
-        ";{set} tcp_keepalives_idle=10;{set} tcp_keepalives_interval=5;{set} tcp_keepalives_count=3;\
-         {set} tcp_user_timeout=25000"
+        ";{set} tcp_keepalives_idle={idle};{set} tcp_keepalives_interval={interval};{set} tcp_keepalives_count=3;\
+         {set} tcp_user_timeout={timeout_millis}"
     )
 }
 
 /// Returns the SQL that begins the transaction of a hold.
-pub(crate) fn begin(identity: &Identity) -> String {
-    format!("begin isolation level read committed read write;{}", hold_settings(identity))
+pub(crate) fn begin(session: &PostgresSession) -> String {
+    format!("begin isolation level read committed read write;{}", hold_settings(session))
 }
 
 /// Returns the SQL that commits the transaction of a hold, and continues the hold in a new one.
 ///
 /// The session holds the lock in between. The server grants a lock at once to a session that has it, even if others
 /// wait. A pooler can't give the session to another client meanwhile, because the session is always in a transaction.
-pub(crate) fn move_to_new_transaction(identity: &Identity, key: PostgresKey, mode: Mode) -> String {
+pub(crate) fn move_to_new_transaction(session: &PostgresSession, key: PostgresKey, mode: Mode) -> String {
     format!(
         "select {};commit and chain;{};select {};select {}",
         wait(key, Scope::Session, mode),
-        hold_settings(identity),
+        hold_settings(session),
         wait(key, Scope::Transaction, mode),
         unlock(key, mode)
     )
 }
 
 /// Returns the settings for the transaction of a hold. They are local, so that a pooler's other clients don't see them.
-fn hold_settings(identity: &Identity) -> String {
+fn hold_settings(session: &PostgresSession) -> String {
+    let PostgresSession { identity, connector, .. } = session;
     let settings_17 = if identity.version >= VERSION_17 { ";set local transaction_timeout=0" } else { "" };
     // The pooler's machine can vanish too. Without a pooler, the session already has these settings.
-    let keepalives = if identity.is_pooled() { keepalives("set local") } else { String::new() };
+    let keepalives =
+        if identity.is_pooled() { keepalives("set local", &connector.postgres.sessions) } else { String::new() };
     format!(
         "set local lock_timeout=0;set local statement_timeout=0;\
          set local idle_in_transaction_session_timeout=0{settings_17}{keepalives}"

@@ -6,7 +6,7 @@ use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::TokenFloor;
 use tokio_postgres::SimpleQueryMessage;
 
-use crate::connect::{Connector, Sequence};
+use crate::connect::{Connector, Purpose, Sequence};
 use crate::failure;
 use crate::hold_transaction::TransactionHold;
 use crate::key::PostgresKey;
@@ -139,7 +139,7 @@ impl PostgresSession {
     /// Continues the session's hold in a new transaction. Writing to the sequence has given the old one a transaction
     /// id, which would stop `VACUUM` for as long as the hold lasts.
     async fn move_to_new_transaction(&self, hold: TransactionHold) -> Result<()> {
-        let sql = statements::move_to_new_transaction(&self.identity, hold.key, hold.mode);
+        let sql = statements::move_to_new_transaction(self, hold.key, hold.mode);
         let Err(error) = self.query(&sql).await else { return Ok(()) };
         Err(self.undo_after_error(error, &hold.abort_sql()).await)
     }
@@ -183,7 +183,7 @@ impl PostgresSession {
             // Use another session. A race with another client that creates the sequence would abort the hold's
             // transaction.
             _ => {
-                let other = Self::open(&self.connector).await?;
+                let other = Self::open(&self.connector, Purpose::Locks, None).await?;
                 let created = other.ensure_sequence().await;
                 other.close().await;
                 created

@@ -151,7 +151,7 @@ pub(crate) fn convert_error(error: tokio_postgres::Error) -> Error {
 }
 
 async fn query_bool(client: &Client, sql: &str) -> Result<bool> {
-    let messages = client.simple_query(sql).await.map_err(convert_error)?;
+    let messages = client.simple_query(&statements::on_primary(sql)).await.map_err(convert_error)?;
     Ok(statements::first_row(&messages).and_then(|row| row.get(0)) == Some("t"))
 }
 
@@ -160,7 +160,7 @@ async fn query_bool(client: &Client, sql: &str) -> Result<bool> {
 async fn is_held(client: &Client, key: PostgresKey) -> Result<bool> {
     let is_own = key.own_lock_condition(1);
     let sql = format!("select {SERVER_KIND}, exists(select from pg_catalog.pg_locks where granted and {is_own})");
-    let messages = client.simple_query(&sql).await.map_err(convert_error)?;
+    let messages = client.simple_query(&statements::on_primary(&sql)).await.map_err(convert_error)?;
     let column = |index: usize| statements::first_row(&messages).and_then(|row| row.get(index)).unwrap_or_default();
     failure::check_server_kind(column(0), "the server")?;
     Ok(column(1) == "t")
@@ -190,7 +190,7 @@ async fn wait_in_new_savepoint(client: &Client, key: PostgresKey, scope: Scope, 
 async fn read_timeouts(client: &Client) -> Result<[String; 2]> {
     let sql = "select (select setting from pg_catalog.pg_settings where name='lock_timeout'), \
                (select setting from pg_catalog.pg_settings where name='statement_timeout')";
-    let messages = client.simple_query(sql).await.map_err(convert_error)?;
+    let messages = client.simple_query(&statements::on_primary(sql)).await.map_err(convert_error)?;
     let row = statements::first_row(&messages);
     Ok([0, 1].map(|index| row.and_then(|row| row.get(index)).unwrap_or("0").to_owned()))
 }
@@ -222,7 +222,7 @@ async fn wait_outside_transaction(client: &Client, key: PostgresKey, millis: u32
     let [lock_timeout, statement_timeout] = read_timeouts(client).await?;
     client.batch_execute(&format!("set lock_timeout={millis};set statement_timeout=0")).await.map_err(convert_error)?;
     let wait = statements::wait(key, Scope::Session, Mode::Exclusive);
-    let locked = client.simple_query(&format!("select {wait}")).await;
+    let locked = client.simple_query(&statements::on_primary(&format!("select {wait}"))).await;
     let restored = client
         .batch_execute(&format!("set lock_timeout={lock_timeout};set statement_timeout={statement_timeout}"))
         .await;

@@ -22,9 +22,7 @@ const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 const CANCEL_REQUEST: [u8; 8] = [0, 0, 0, 16, 4, 210, 22, 46];
 
 /// How long a connection is idle before TCP sends keepalives.
-const KEEPALIVE: Duration = Duration::from_secs(10);
-/// The TCP timeout for a vanished host.
-const DEAD_PEER_TIMEOUT: Duration = Duration::from_secs(25);
+pub(crate) const KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// The start of the error that the server sends, instead of any reply, if it can't start a process.
 const FORK_FAILURE: &[u8] = b"could not fork new process";
@@ -115,7 +113,7 @@ async fn open_stream(
             };
             let stream = connected.map_err(failed)?;
             pilotman_connect::optional_setting(stream.set_nodelay(true));
-            keep_alive(&stream, KEEPALIVE, DEAD_PEER_TIMEOUT).map_err(failed)?;
+            keep_alive(&stream, KEEPALIVE, postgres.sessions.dead_peer_timeout()).map_err(failed)?;
             (name, stream)
         }
         #[cfg(unix)]

@@ -35,6 +35,13 @@ impl SessionOptions {
     pub fn cancel_connect_timeout(&self) -> Duration {
         self.heartbeat - self.heartbeat / 4
     }
+
+    /// Returns how long TCP must bear with a silent peer, on both ends of a session. The server frees the locks after
+    /// that time, so a holder that is cut off gets two heartbeats to notice, and 10 s to stop its work.
+    #[doc(hidden)]
+    pub fn dead_peer_timeout(&self) -> Duration {
+        self.heartbeat.saturating_mul(2).saturating_add(Duration::from_secs(10)).max(Duration::from_secs(25))
+    }
 }
 
 impl Default for SessionOptions {

@@ -142,6 +142,9 @@ pub(crate) const FAKETIME: Program =
 pub(crate) const PGBOUNCER: Program =
     Program { command: "pgbouncer", package: Package::Debian("pgbouncer"), also_in: &["/usr/sbin"] };
 
+/// A pooler for PostgreSQL that spreads queries over a primary and its standbys.
+pub const PGPOOL: Program = Program { command: "pgpool", package: Package::Debian("pgpool2"), also_in: &["/usr/sbin"] };
+
 /// The test prerequisites of all backends.
 pub const BACKENDS: &[BackendNeeds] = &[
     BackendNeeds {
@@ -215,7 +218,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
             "pilotman-cli",
         ],
         programs: if cfg!(target_os = "linux") { &[PGBOUNCER] } else { &[] },
-        full_tier_programs: &[],
+        full_tier_programs: if cfg!(target_os = "linux") { &[PGPOOL] } else { &[] },
         servers: if cfg!(unix) { &["postgres"] } else { &[] },
         full_tier_servers: if cfg!(target_os = "linux") {
             &["postgres-oldest", "postgres-newest", "pgbouncer"]

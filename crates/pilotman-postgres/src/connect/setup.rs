@@ -13,7 +13,7 @@ use tokio_postgres::Client;
 
 use super::{Connection, Connector, Identity};
 use crate::options::Scope;
-use crate::statements::{VERSION_14, VERSION_17, first_row, keepalives};
+use crate::statements::{VERSION_14, VERSION_17, first_row, keepalives, on_primary};
 use crate::wire::SessionKey;
 use crate::{failure, pooler};
 
@@ -98,12 +98,13 @@ impl Connector {
             return Err(Error::new(ErrorKind::Internal, format!("{host} returned no data about its session")));
         };
         failure::check_server_kind(column(0), host)?;
-        if self.postgres.skips_read_only && column(5) == "on" {
+        let began_read_only = column(5) == "on";
+        if self.postgres.skips_read_only && began_read_only {
             return Err(failure::not_primary(format!("{host} is read-only, but target_session_attrs is read-write")));
         }
         let started = column(4).to_owned();
         let began_micros = column(3).parse().unwrap_or(0);
-        let identity = Identity { process, started, began_micros, version, key, address };
+        let identity = Identity { process, started, began_micros, began_read_only, version, key, address };
         if self.postgres.scope == Scope::Session && identity.is_pooled() && !self.postgres.trusts_pooler {
             return Err(Error::misconfigured(format!(
                 "{host} is behind a pooler, which may give a session's locks to others"
@@ -121,7 +122,8 @@ impl Connector {
     async fn configure(&self, client: &Client, version: i32, guard: &str) -> Result<(), tokio_postgres::Error> {
         let settings_14 = if version >= VERSION_14 { ";set idle_session_timeout=0" } else { "" };
         let settings_17 = if version >= VERSION_17 { ";set transaction_timeout=0" } else { "" };
-        let settings = format!("{guard}{SETTINGS}{}{settings_14}{settings_17}", keepalives("set"));
+        let keepalives = keepalives("set", &self.postgres.sessions);
+        let settings = format!("{guard}{SETTINGS}{keepalives}{settings_14}{settings_17}");
         let optional_setting = async {
             // Not all operating systems support this setting.
             let sql = format!("{guard}set client_connection_check_interval=2000");
@@ -135,7 +137,7 @@ impl Connector {
             // If the sequence is missing or unsuitable, the first token request checks again, and deals with that.
             if self.sequence.is_wanted.load(Ordering::Relaxed)
                 && !self.sequence.is_validated.load(Ordering::Acquire)
-                && let Ok(found) = client.simple_query(&format!("{guard}{}", self.sequence_query())).await
+                && let Ok(found) = client.simple_query(&on_primary(&format!("{guard}{}", self.sequence_query()))).await
             {
                 self.sequence.validate(&found);
             }
@@ -147,7 +149,7 @@ impl Connector {
     async fn is_server_process_shared(&self, host: &Host, address: Option<SocketAddr>, process: i32) -> Result<bool> {
         let other = async {
             let (other, ..) = self.dial(host, address).await.ok()?;
-            let messages = other.client.simple_query("select pg_catalog.pg_backend_pid()").await.ok()?;
+            let messages = other.client.simple_query(&on_primary("select pg_catalog.pg_backend_pid()")).await.ok()?;
             first_row(&messages)?.get(0)?.parse::<i32>().ok()
         };
         // A pooler without a free session makes the second connection wait, so a timeout counts as "not shared".

@@ -183,13 +183,14 @@ async fn user_defaults_to_postgres_with_a_warning() {
     }
 }
 
-/// Each finding, what triggers it, and what clears it. Some are tested in `pooler.rs` and `versions.rs`.
-const TESTED_FINDINGS: [(&str, &str, &str); 12] = [
+/// Each finding, what triggers it, and what clears it. Some are tested in the other modules.
+const TESTED_FINDINGS: [(&str, &str, &str); 13] = [
     ("connections", "alter role … connection limit 9", "connection limit -1"),
     ("environment", "PGSSLMODE is set, but sslmode is not", "sslmode is set"),
     ("failover", "always reported, with or without a standby", "never"),
     ("locks", "no permission to run the lock functions or to read pg_locks (otherwise it is a note)", "the grant"),
     ("pooler", "PgBouncer in transaction mode, or pooler=session", "a direct connection"),
+    ("read-only", "the server has default_transaction_read_only=on", "only the role or the URL has it"),
     ("records", "no permission to use or create the record table, or wrong columns", "grants as advised"),
     ("silent sessions", "no permission to run pg_terminate_backend, or a switch of roles", "grants as advised"),
     ("tls", "ca-file with sslmode=prefer, or verify-ca without ca-file", "verify-ca with ca-file"),

@@ -165,7 +165,7 @@ async fn wait_for_a_permit_replaces_its_silent_connection() {
     let lock = waiter.semaphore(&name, 1);
     let wait = tokio::spawn(async move { lock.acquire().await });
     let polls =
-        format!("select 1 from pg_stat_activity where application_name='{name}' and query like 'select (select i %'");
+        format!("select 1 from pg_stat_activity where application_name='{name}' and query like '%/select (select i %'");
     eventually("the waiter polls for a permit", || async { value(&admin, &polls).await.is_some() }).await;
     proxy.stall_existing();
     guard.release().await.unwrap();
@@ -216,7 +216,7 @@ async fn holds_survive_a_full_lock_table() {
     // Notifying a waiter needs entries too.
     let permit = ours.semaphore("one", 1).acquire().await.unwrap();
     let waiter = tokio::spawn(async move { theirs.semaphore("one", 1).acquire().await.map(drop) });
-    let polls = "select 1 from pg_stat_activity where application_name='other' and query like 'select (select i %'";
+    let polls = "select 1 from pg_stat_activity where application_name='other' and query like '%/select (select i %'";
     eventually("the waiter has the gate", || async { value(&admin, polls).await.is_some() }).await;
     fill_except(0).await;
     let released = permit.release().await.unwrap();
@@ -236,7 +236,7 @@ async fn holds_survive_a_blocked_notification() {
     let waiter = tokio::spawn(async move { theirs.semaphore("one", 1).acquire().await.map(drop) });
     let sql = "set synchronous_commit=on;create table orders();notify orders";
     tokio::spawn(async move { application.batch_execute(sql).await });
-    for state in ["application_name='other' and query like 'select (select i %'", "wait_event='SyncRep'"] {
+    for state in ["application_name='other' and query like '%/select (select i %'", "wait_event='SyncRep'"] {
         let sql = format!("select 1 from pg_stat_activity where {state}");
         eventually(state, || async { value(&admin, &sql).await.is_some() }).await;
     }
@@ -338,4 +338,18 @@ async fn wait_ends_although_a_cancel_request_is_lost() {
     eventually("the wait has ended", || async { !has_session("state<>'idle'").await }).await;
     assert!(has_session("true").await, "the session is kept");
     guard.release().await.unwrap();
+}
+
+/// Otherwise the server would free the locks of a holder that is cut off, before the holder knows.
+#[tokio::test(flavor = "multi_thread")]
+async fn server_bears_with_a_silent_client_for_two_heartbeats_and_ten_seconds() {
+    let server = Cluster::start(&["log_statement=all"]).unwrap();
+    for (heartbeat, interval, timeout) in [(5, 5, 25_000), (30, 20, 70_000), (u64::MAX, 32_767, i32::MAX)] {
+        let sessions = session_options(|options| options.heartbeat = Duration::from_secs(heartbeat));
+        let locks = locks(options_for_port(server.port()).sessions(sessions));
+        locks.mutex("m").acquire().await.unwrap().finish().await.unwrap();
+        let log = std::fs::read_to_string(server.log()).unwrap();
+        let settings = format!("interval={interval};set tcp_keepalives_count=3;set tcp_user_timeout={timeout}");
+        assert!(log.contains(&settings) && !log.contains("setsockopt"), "{log}");
+    }
 }

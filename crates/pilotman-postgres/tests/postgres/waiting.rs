@@ -280,7 +280,7 @@ async fn wait_without_access_to_pg_locks_leaves_no_helper_lock() {
     let waiter = locks(options_for_port(server.port()).user("plain").password("x").application_name("waiter"));
     let (read, lock) = (holder.rw_lock("m").read().await.unwrap(), waiter.rw_lock("m"));
     let wait = tokio::spawn(async move { lock.write().await });
-    let plain_wait = "select 1 from pg_stat_activity where wait_event='advisory' and query like 'select %'";
+    let plain_wait = "select 1 from pg_stat_activity where wait_event='advisory' and query like '/*%*/select %'";
     eventually("it waits without slices", || async { value(&admin, plain_wait).await.is_some() }).await;
     read.release().await.unwrap();
     within("the lock is acquired", TIMEOUT, wait).await.unwrap().unwrap().release().await.unwrap();

@@ -18,5 +18,5 @@ pub use crate::client::{Client, Connection, Database, Failure, Pool, Rows};
 pub use crate::table::user_pool::{table_backend, table_backend_named};
 pub use advisory::{AdvisoryGuard, AdvisoryLock, Wait, advisory_lock_in, advisory_lock_on};
 #[doc(hidden)]
-pub use advisory::{SERVER_KIND, cockroach_error, lock_key_in};
+pub use advisory::{ON_PRIMARY, SERVER_KIND, cockroach_error, lock_key_in};
 pub use fence::{admit, create_table};

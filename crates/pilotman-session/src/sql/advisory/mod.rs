@@ -13,7 +13,7 @@ use crate::client::failure::unexpected_reply;
 use crate::client::{Client, Connection, Database, Failure, Loan, Request};
 use crate::names;
 
-pub use postgres::{SERVER_KIND, cockroach_error};
+pub use postgres::{ON_PRIMARY, SERVER_KIND, cockroach_error};
 
 /// How long to wait for a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -24,10 +24,14 @@ const LATE_TIMEOUT: Option<&str> = Some("55P03");
 pub const SERVER_KIND: &str = "case when pg_catalog.pg_is_in_recovery() then 'standby' \
                                when pg_catalog.version() like 'CockroachDB%' then 'cockroach' end";
 
+/// Begins a request that Pgpool-II must send to the primary. Without it, a lone `select` can go to a standby, which has
+/// advisory locks of its own.
+pub const ON_PRIMARY: &str = "/*NO LOAD BALANCE*/";
+
 /// Returns the error for CockroachDB, whose `pg_try_advisory_lock` always returns true.
 pub fn cockroach_error() -> Error {
     Error::misconfigured("the server is CockroachDB, which grants an advisory lock to every client at once")
-        .with_advice("use the lock table (scope=lease or table_backend), or another backend")
+        .with_advice("use another backend; the lock table (scope=lease) doesn't support CockroachDB either")
         .no_effect(true)
 }
 
@@ -135,14 +139,14 @@ impl Lock {
 
 /// Reads a condition as 1 or 0.
 fn select(condition: &str) -> Request {
-    Request::query(format!("select ({condition})::int4::text"))
+    Request::query(format!("{ON_PRIMARY}select ({condition})::int4::text"))
 }
 
 /// Yields the outcome, `deadlock_timeout` in milliseconds, and expressions that restore the caller's timeouts.
 fn attempt(is_own: &str, try_lock: &str) -> Request {
     // The server would grant the lock again to a connection that holds it.
     Request::query(format!(
-        "select coalesce({SERVER_KIND},case when {is_own} then 'own' else {try_lock}::int4::text end),\
+        "{ON_PRIMARY}select coalesce({SERVER_KIND},case when {is_own} then 'own' else {try_lock}::int4::text end),\
          (extract(epoch from pg_catalog.current_setting('deadlock_timeout')::interval)*1000)::int8::text,\
          pg_catalog.format('pg_catalog.set_config(''lock_timeout'',%L,true),\
          pg_catalog.set_config(''statement_timeout'',%L,true)',\

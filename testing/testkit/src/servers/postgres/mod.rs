@@ -1,14 +1,16 @@
-//! Starts PostgreSQL and PgBouncer. Most tests share one server; fault tests start their own.
+//! Starts PostgreSQL and its poolers. Most tests share one server; fault tests start their own.
 //!
 //! If the tests run as root, the servers run as the user `nobody`, because PostgreSQL refuses to run as root.
 
 mod installation;
 mod pgbouncer;
+mod pgpool;
 mod server;
 
 use std::io;
 
 pub use pgbouncer::{PgBouncer, Pooling};
+pub use pgpool::Pgpool;
 pub use server::{Encryption, Postgres};
 
 use super::{Scratch, ServerKind, Started};
