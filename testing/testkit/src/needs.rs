@@ -145,6 +145,10 @@ pub(crate) const PGBOUNCER: Program =
 /// A pooler for PostgreSQL that spreads queries over a primary and its standbys.
 pub const PGPOOL: Program = Program { command: "pgpool", package: Package::Debian("pgpool2"), also_in: &["/usr/sbin"] };
 
+/// The replication library of a Galera cluster.
+pub const GALERA: Program =
+    Program { command: "libgalera_smm.so", package: Package::Debian("galera-4"), also_in: &["/usr/lib/galera"] };
+
 /// The test prerequisites of all backends.
 pub const BACKENDS: &[BackendNeeds] = &[
     BackendNeeds {
@@ -253,7 +257,7 @@ pub const BACKENDS: &[BackendNeeds] = &[
             "pilotman-cli",
         ],
         programs: &[],
-        full_tier_programs: &[],
+        full_tier_programs: if cfg!(target_os = "linux") { &[GALERA] } else { &[] },
         servers: if cfg!(target_os = "linux") { &["mariadb"] } else { &[] },
         full_tier_servers: if cfg!(target_os = "linux") { &["mysql", "mysql-oldest"] } else { &[] },
     },

@@ -3,6 +3,7 @@
 //! If the tests run as root, the servers run as the user `nobody`, because they refuse to run as root.
 
 mod flavour;
+mod galera;
 mod server;
 
 use std::io;

@@ -37,7 +37,7 @@ pub struct MySql {
     // Drop order matters: the process must exit before its directory is removed.
     process: Process,
     programs: Programs,
-    extra_args: Vec<String>,
+    pub(super) extra_args: Vec<String>,
     encryption: Encryption,
     directory: PathBuf,
     port: u16,
@@ -207,7 +207,7 @@ impl MySql {
     }
 }
 
-fn data_directory(directory: &Path) -> PathBuf {
+pub(super) fn data_directory(directory: &Path) -> PathBuf {
     directory.join("data")
 }
 
