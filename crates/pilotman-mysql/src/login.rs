@@ -18,6 +18,8 @@ use crate::tls;
 
 /// How long a connection is idle before TCP sends keepalives.
 pub(crate) const KEEPALIVE: Duration = Duration::from_secs(10);
+/// The longest keepalive time that Linux accepts. The driver fails to connect if it is refused.
+const MAX_KEEPALIVE: Duration = Duration::from_secs(32_767);
 /// The largest packet that the driver sends and accepts. If unset, the driver asks the server for the limit.
 const MAX_PACKET: usize = 16 << 20;
 
@@ -137,7 +139,8 @@ impl Connector {
                 let (Host::Tcp(host, _) | Host::Unix(host)) = &server.host;
                 let config = mysql.certificates.config(tls::certificate_check(mysql)?, rustls::ALL_VERSIONS)?;
                 let name = mysql.tls_name.as_ref().unwrap_or(host);
-                catch_panic(Box::pin(crate::tunnel::log_in(options, address, name, config))).await
+                let tcp_timeout = mysql.sessions.dead_peer_timeout().max(KEEPALIVE * 3);
+                catch_panic(Box::pin(crate::tunnel::log_in(options, address, name, config, tcp_timeout))).await
             }
         })
     }
@@ -148,6 +151,8 @@ impl Connector {
         self.is_password_unreadable.store(password.is_err(), Ordering::Relaxed);
         let password = password?;
         *sent = password.clone().unwrap_or_default();
+        // The driver can't set the probes, which add only 10 s on Windows. So this time covers the two heartbeats.
+        let keepalive = mysql.sessions.heartbeat.saturating_mul(2).clamp(KEEPALIVE, MAX_KEEPALIVE);
         let builder = OptsBuilder::default()
             .user(Some(mysql.user_name()))
             .pass(password)
@@ -156,7 +161,7 @@ impl Connector {
             .connect_attribute(LABELS_ATTRIBUTE, self.environment.get()?.labels())
             .prefer_socket(false)
             .stmt_cache_size(0)
-            .tcp_keepalive(Some(KEEPALIVE))
+            .tcp_keepalive(Some(keepalive))
             .max_allowed_packet(Some(MAX_PACKET))
             .wait_timeout(Some(IDLE_TIMEOUT_SECONDS));
         Ok(match &server.host {

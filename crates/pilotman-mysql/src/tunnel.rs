@@ -9,6 +9,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mysql_async::consts::CapabilityFlags;
 use mysql_async::{Conn, DriverError, OptsBuilder, Result, TlsError};
@@ -30,14 +31,20 @@ const TLS_REQUEST_LENGTH: usize = 32;
 const TLS_FLAG: u8 = CapabilityFlags::CLIENT_SSL.bits().to_le_bytes()[1];
 
 /// Logs in to the server at `address`, whose certificate is checked against `name`.
-pub(crate) async fn log_in(options: OptsBuilder, address: SocketAddr, name: &str, tls: ClientConfig) -> Result<Conn> {
+pub(crate) async fn log_in(
+    options: OptsBuilder,
+    address: SocketAddr,
+    name: &str,
+    tls: ClientConfig,
+    tcp_timeout: Duration,
+) -> Result<Conn> {
     let name = ServerName::try_from(name.to_owned()).map_err(TlsError::InvalidDnsName)?;
     // Only the current OS user can reach the socket, which is removed after the login.
     let directory =
         tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir().map_err(tunnel_socket_error)?;
     let path = directory.path().join("tls");
     let listener = UnixListener::bind(&path).map_err(tunnel_socket_error)?;
-    let relay = async { start_relay(listener.accept().await?.0, address, name, tls).await };
+    let relay = async { start_relay(listener.accept().await?.0, address, name, tls, tcp_timeout).await };
     let (conn, ()) = tokio::try_join!(Conn::new(options.socket(Some(path.to_string_lossy()))), relay)?;
     Ok(conn)
 }
@@ -48,10 +55,11 @@ async fn start_relay(
     address: SocketAddr,
     name: ServerName<'static>,
     tls: ClientConfig,
+    tcp_timeout: Duration,
 ) -> Result<()> {
     let mut server = TcpStream::connect(address).await?;
     pilotman_connect::optional_setting(server.set_nodelay(true));
-    pilotman_connect::keep_alive(&server, KEEPALIVE, KEEPALIVE * 3)?;
+    pilotman_connect::keep_alive(&server, KEEPALIVE, tcp_timeout)?;
     let greeting = forward(&mut server, &mut driver, 0).await?;
     let (_, mut login) = read_packet(&mut driver).await?;
     if !offers_tls(&greeting) || login.len() < TLS_REQUEST_LENGTH {
