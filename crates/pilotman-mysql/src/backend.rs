@@ -162,7 +162,7 @@ impl Backend for MySqlBackend {
         capabilities.physical_names = true;
         capabilities.may_ignore_case = true;
         capabilities.unverified = Some(
-            "Galera, Group Replication, TiDB, Vitess, Aurora, ProxySQL and MaxScale are untested. Tested only with \
+            "Group Replication, TiDB, Vitess, Aurora, ProxySQL and MaxScale are untested. Tested only with \
              MariaDB 10.11, MySQL 5.7 and MySQL 9.",
         );
         capabilities
@@ -220,6 +220,10 @@ impl Backend for MySqlBackend {
 
     fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(self.end_holders(target, Some(holders.to_vec())))
+    }
+
+    fn warnings(&self) -> Vec<Finding> {
+        self.connector.galera.warning().into_iter().collect()
     }
 
     fn stranded_locks_warning(&self) -> Option<Finding> {

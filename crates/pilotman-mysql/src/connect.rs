@@ -5,14 +5,15 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
+use mysql_async::{Conn, Row};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, Host, Tokens, connect_any};
 
 use crate::control::shared::{self, SharedControl};
 use crate::failure::{self, catch_panic};
+use crate::galera::{self, Galera};
 use crate::login::{Transport, log_out};
 use crate::options::MySql;
 use crate::session::rows_of_each;
@@ -28,7 +29,7 @@ pub(crate) const SET_NO_ROW_LIMIT: &str = "SET SESSION sql_select_limit=42949672
 const STOP_AUTOCOMMIT: &str = "SET SESSION autocommit=0";
 const IDENTITY_QUERY: &str = "SELECT CONNECTION_ID(), VERSION(), @@global.read_only, @@global.innodb_read_only, \
                         (SELECT HOST FROM information_schema.PROCESSLIST WHERE ID=CONNECTION_ID()), \
-                        UNIX_TIMESTAMP() LIMIT 1";
+                        UNIX_TIMESTAMP(), @@global.server_id, @@global.hostname LIMIT 1";
 
 /// The state that sessions share.
 pub(crate) struct Connector {
@@ -45,6 +46,7 @@ pub(crate) struct Connector {
     /// Whether the latest login failed to read the password.
     pub(crate) is_password_unreadable: AtomicBool,
     pub(crate) hold_counts: HoldCounts,
+    pub(crate) galera: Galera,
     /// Whether a session has been opened, which shows that the URL doesn't name a replica.
     had_session: AtomicBool,
 }
@@ -95,6 +97,8 @@ pub(crate) struct Identity {
     pub(crate) client: String,
     /// The start of the session, in seconds since 1970 by the server's clock.
     pub(crate) began_seconds: u64,
+    /// The server's `server_id` and `hostname`, which distinguish the servers behind one address.
+    pub(crate) server_name: [Option<String>; 2],
     pub(crate) is_mariadb: bool,
     /// Whether a proxy was found to give the session to other clients.
     pub(crate) is_shared: bool,
@@ -111,6 +115,7 @@ impl Connector {
             fallbacks: Mutex::default(),
             is_password_unreadable: AtomicBool::new(false),
             hold_counts: HoldCounts::default(),
+            galera: Galera::default(),
             had_session: AtomicBool::new(false),
         }
     }
@@ -137,9 +142,10 @@ impl Connector {
             // The check keeps the settings from the other clients of a proxy.
             sql.push(check_session(conn.id().into()));
             sql.extend(early_settings.clone());
+            sql.extend(self.galera.probe());
         }
         let mut results = rows_of_each(&mut conn, &sql).await.into_iter();
-        let row = results.next().transpose().map_err(failed)?.and_then(|rows| rows.into_iter().next());
+        let row = next_row(&mut results).map_err(failed)?;
         let not_mysql = || {
             Error::misconfigured(format!("{host} is not a MySQL or MariaDB server"))
                 .with_advice("check the port")
@@ -168,16 +174,21 @@ impl Connector {
             .no_effect(true));
         }
         let settings = self.settings(version_numbers(&version), is_mariadb);
-        if settings != early_settings || !matches!(results.nth(settings.len()), Some(Ok(_))) {
+        let has_early_settings = matches!(results.nth(settings.len()), Some(Ok(_)));
+        if settings != early_settings || !has_early_settings {
             catch_panic(conn.query_drop(settings.join(";"))).await.map_err(failed)?;
         }
         if self.mysql.trusts_proxy {
             // Read the identity again: a proxy might not assign a session until the client changes a setting.
-            row = catch_panic(conn.query_first(IDENTITY_QUERY)).await.map_err(failed)?.ok_or_else(not_mysql)?;
+            let sql = [vec![IDENTITY_QUERY.to_owned()], self.galera.probe()].concat();
+            results = rows_of_each(&mut conn, &sql).await.into_iter();
+            row = next_row(&mut results).map_err(failed)?.ok_or_else(not_mysql)?;
         }
+        self.galera.note_size(galera::cluster_size(results));
         let (id, began_seconds) = number(&row, 0).zip(number(&row, 5)).ok_or_else(not_mysql)?;
-        let identity =
-            Identity { id, client: text(&row, 4).unwrap_or_default(), began_seconds, is_mariadb, is_shared: false };
+        let client = text(&row, 4).unwrap_or_default();
+        let server_name = [text(&row, 6), text(&row, 7)];
+        let identity = Identity { id, client, began_seconds, server_name, is_mariadb, is_shared: false };
         self.had_session.store(true, Ordering::Relaxed);
         Ok((server, conn, identity))
     }
@@ -214,6 +225,11 @@ impl Connector {
             .with_advice(format!("use version {major}.{minor}.{patch} or newer"))
             .no_effect(true))
     }
+}
+
+/// Returns the first row of the next result.
+fn next_row(results: &mut impl Iterator<Item = mysql_async::Result<Vec<Row>>>) -> mysql_async::Result<Option<Row>> {
+    Ok(results.next().transpose()?.and_then(|rows| rows.into_iter().next()))
 }
 
 /// Returns the numbers at the start of a version. Some servers add the prefix `5.5.5-` for old clients.

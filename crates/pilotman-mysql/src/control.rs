@@ -94,15 +94,22 @@ impl ControlConnection {
     /// Returns whether the session exists. The id alone doesn't prove that: after a restart, or on another server with
     /// the same name, the id may belong to another session.
     async fn exists(&mut self, identity: &Identity) -> Result<bool> {
-        let Identity { id, client, began_seconds, .. } = identity;
-        let rows = self.rows(&format!("SELECT HOST FROM information_schema.PROCESSLIST WHERE ID={id}")).await?;
-        if rows.first().and_then(|row| text(row, 0)).as_ref() != Some(client) {
+        let Identity { id, client, began_seconds, server_name, .. } = identity;
+        let sql = format!(
+            "SELECT HOST, @@global.server_id, @@global.hostname FROM information_schema.PROCESSLIST WHERE ID={id}"
+        );
+        let rows = self.rows(&sql).await?;
+        let Some(row) = rows.first().filter(|row| text(row, 0).as_ref() == Some(client)) else { return Ok(false) };
+        if client.contains(':') {
+            return Ok(true);
+        }
+        // Clients of a Unix socket have no port to tell them apart. So the server must be the same, without a restart.
+        if [text(row, 1), text(row, 2)] != *server_name {
             return Ok(false);
         }
-        // Clients of a Unix socket have no port to tell them apart, so check that the server hasn't restarted.
         let uptime_query =
             format!("SHOW GLOBAL STATUS WHERE Variable_name='Uptime' AND Value+{began_seconds}>=UNIX_TIMESTAMP()");
-        Ok(client.contains(':') || !self.rows(&uptime_query).await?.is_empty())
+        Ok(!self.rows(&uptime_query).await?.is_empty())
     }
 }
 

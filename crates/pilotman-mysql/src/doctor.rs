@@ -1,6 +1,7 @@
 //! Checks whether a server is configured safely for locks. It changes nothing.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use mysql_async::Row;
 use mysql_async::prelude::Queryable;
@@ -14,7 +15,7 @@ use crate::login::log_out;
 use crate::options::TlsMode;
 use crate::session::MySqlSession;
 use crate::statements::{is_on, number, text};
-use crate::{failure, tokens};
+use crate::{failure, galera, tokens};
 
 const SETTINGS_QUERY: &str = "SELECT @@global.max_connections, @@global.wait_timeout, @@session.wait_timeout, \
                               VERSION(), @@global.read_only, @@global.innodb_flush_log_at_trx_commit, \
@@ -58,12 +59,11 @@ pub(crate) async fn diagnose(session: &mut MySqlSession, max_sessions: usize) ->
     });
     findings.push(connections_finding(session, number(0), number(6), max_sessions as u64).await);
     findings.push(idle_timeout_finding(number(1), number(2)));
-    findings
-        .push(vanished_clients_finding(show_number(session, "SHOW GLOBAL VARIABLES LIKE 'tcp_keepalive_time'").await));
+    findings.push(vanished_clients_finding(session).await);
     findings.push(kill_rights_finding(session, &text(row, 7).unwrap_or_default(), &version).await);
     // MariaDB also flushes on commit with `innodb_flush_log_at_trx_commit=3`.
     findings.push(tokens_finding(session, matches!(number(5), 1 | 3) && (!is_on(row, 8) || number(9) == 1)).await);
-    let galera = show_number(session, "SHOW GLOBAL STATUS LIKE 'wsrep_cluster_size'").await;
+    let galera = galera::cluster_size(session.rows_of_each(&galera::PROBE.map(String::from)).await);
     let group = session.rows("SHOW GLOBAL VARIABLES LIKE 'group_replication_single_primary_mode'").await;
     let has_single_primary = group.ok().and_then(|rows| text(rows.first()?, 1)).is_none_or(|value| value != "OFF");
     findings.push(failover_finding(galera.unwrap_or(0), has_single_primary));
@@ -140,18 +140,35 @@ async fn is_replicating(session: &mut MySqlSession) -> bool {
     false
 }
 
-fn vanished_clients_finding(keepalive_seconds: Option<u64>) -> Finding {
-    match keepalive_seconds {
-        Some(seconds @ 1..=600) => {
-            Finding::fine("vanished clients", format!("the server probes a silent client after {seconds} s"))
-        }
-        _ => Finding::note(
-            "vanished clients",
-            "if a holder's machine vanishes, its locks stay until the server's TCP keepalive fails: two hours by \
-             default",
-        )
-        .advice("lower tcp_keepalive_time in MariaDB or the server's operating system, or use release --force"),
+/// Checks the server's TCP keepalive, which frees the locks of a holder that is cut off.
+async fn vanished_clients_finding(session: &mut MySqlSession) -> Finding {
+    let rows = session.rows("SHOW GLOBAL VARIABLES LIKE 'tcp_keepalive%'").await.unwrap_or_default();
+    // Zero stands for the operating system's value, which is unknown here.
+    let [time, interval, probes] =
+        ["tcp_keepalive_time", "tcp_keepalive_interval", "tcp_keepalive_probes"].map(|name| {
+            let row = rows.iter().find(|row| text(row, 0).as_deref() == Some(name));
+            row.and_then(|row| number(row, 1)).unwrap_or(0)
+        });
+    let total = time.saturating_add(interval.saturating_mul(probes));
+    let needed = session.mysql().sessions.heartbeat.saturating_mul(2).saturating_add(Duration::from_secs(10));
+    let rule = format!("at least two heartbeats plus 10 s, which is {} s", needed.as_secs_f64().ceil());
+
+    if ![time, interval, probes].contains(&0) && Duration::from_secs(total) < needed {
+        let text = format!("the server frees the locks of a silent client after {total} s, when it may still work");
+        return Finding::warning("vanished clients", text)
+            .advice(format!("raise tcp_keepalive_time until the keepalive lasts {rule}"));
     }
+    if (1..=needed.as_secs().max(600)).contains(&time) {
+        return Finding::fine("vanished clients", format!("the server probes a silent client after {time} s"));
+    }
+    Finding::note(
+        "vanished clients",
+        "if a holder's machine vanishes, its locks stay until the server's TCP keepalive fails: two hours by default",
+    )
+    .advice(format!(
+        "lower tcp_keepalive_time in MariaDB or the server's operating system, or use release --force; \
+         the keepalive must last {rule}"
+    ))
 }
 
 async fn connections_finding(
@@ -276,15 +293,14 @@ async fn definition_finding(session: &mut MySqlSession, table: &str) -> Option<F
 
 /// Warns if other servers of a cluster have the same data, but separate locks.
 fn failover_finding(galera_size: u64, has_single_primary: bool) -> Finding {
-    let cluster = match (galera_size, has_single_primary) {
-        (0 | 1, true) => {
-            return Finding::note("failover", "locks end with this server; a replacement doesn't know them");
-        }
-        (0 | 1, false) => "a replication group with several primaries".to_owned(),
-        (members, _) => format!("a Galera cluster of {members}"),
-    };
-    Finding::warning("failover", format!("this is one server of {cluster}, and each server has its own locks"))
-        .advice("use the same server everywhere")
+    if galera_size > 1 {
+        return galera::finding(galera_size);
+    }
+    if has_single_primary {
+        return Finding::note("failover", "locks end with this server; a replacement doesn't know them");
+    }
+    let text = "this is one server of a replication group with several primaries, and each server has its own locks";
+    Finding::warning("failover", text).advice("use the same server everywhere")
 }
 
 /// Runs a `SHOW` statement, and returns the value in its first row as a number.

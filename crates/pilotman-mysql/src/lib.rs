@@ -53,6 +53,7 @@
 // - `backend`: the backend's interface to the engine
 // - `request`: a request for one lock
 // - `connect`, `proxy`: opens sessions, and refuses unsafe ones
+// - `galera`: warns of a cluster whose members have separate locks
 // - `login`, `tls`, `tunnel`: the login and its encryption
 // - `control`: kills statements and sessions from a separate connection
 // - `stranded`: locks that the server may keep after the process has exited
@@ -72,6 +73,7 @@ mod control;
 mod doctor;
 mod failure;
 pub mod fence;
+mod galera;
 mod inspect;
 mod list;
 mod locking;

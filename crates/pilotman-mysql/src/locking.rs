@@ -65,6 +65,7 @@ impl MySqlSession {
     /// Closes the session if the statement may have failed after the grant. The client can't release the lock
     /// afterwards: the session may have another hold whose name the server treats as equal to this one.
     fn read_attempt(&mut self, answer: mysql_async::Result<Option<String>>) -> Result<Attempted<()>> {
+        self.connector.galera.warn_once();
         // MySQL 5.7 looks for a deadlock even if the attempt won't wait. Finding one shows that the lock has a holder.
         if answer.as_ref().is_err_and(failure::is_deadlock) {
             return Ok(Attempted::Contended);
@@ -193,6 +194,7 @@ impl Session for MySqlSession {
     }
 
     async fn lock(&mut self, request: &MySqlRequest, mut stop: Stop) -> Result<Option<Granted<()>>> {
+        self.connector.galera.warn_once();
         // The session's task sets no time limit during a wait, so the steps before and after need their own limit.
         let clock = self.connector.environment.get()?.clock.clone();
         let limit = self.mysql().sessions.heartbeat;

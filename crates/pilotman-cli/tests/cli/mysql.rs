@@ -1,4 +1,4 @@
-//! Tests what only MySQL and MariaDB do in a failover or an outage.
+//! Tests what only MySQL and MariaDB do in a failover, an outage or a cluster.
 
 use std::fs::File;
 use std::process::Stdio;
@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::mysql::{DATABASE, Flavour, LOCKER, MySql, PASSWORD};
 use pilotman_testkit::servers::shared;
-use pilotman_testkit::unique;
+use pilotman_testkit::{harness, unique};
 
 use crate::common::*;
 
@@ -168,4 +168,46 @@ fn exit_names_no_remedy_if_no_lock_can_stay() {
     server.kill().unwrap();
     logs.push(holder.exits_with(LOST));
     assert!(!logs.concat().contains(REMEDY), "{logs:#?}");
+}
+
+#[test]
+#[ignore = "long: starts a Galera cluster"]
+fn galera_gets_one_warning_on_sessions_and_none_on_leases() {
+    harness::skip_if_missing(|| {
+        let mut members = MySql::start_galera(3).unwrap();
+        let urls: Vec<_> = members.iter().map(MySql::url).collect();
+        let call =
+            |member: usize, options: &str, arguments: &str| Call::start(&(urls[member].clone() + options), arguments);
+        let assert_one_warning = |log: String| {
+            let log = log.split_whitespace().collect::<Vec<_>>().join(" ");
+            for text in ["Galera cluster of 3", "scope=lease", "all machines must change together"] {
+                assert_eq!(log.matches(text).count(), 1, "{log}");
+            }
+        };
+
+        let mut holder = call(0, "", "run -v --tick 1 x -- cat").after("acquired");
+        assert_one_warning(call(0, "", "run -n x -- true").exits_with(75));
+        for options in ["", "?proxy=session"] {
+            assert_one_warning(call(1, options, "run -n x -- true").exits_with(0));
+        }
+        holder.end_job();
+        assert_one_warning(holder.exits_with(0));
+        assert_eq!(call(0, "", "run -q x -- true").exits_with(0), "");
+        assert_eq!(call(0, "", "jobs -q --max-age 1h").exits_with(0), "");
+        assert_one_warning(out(&pilotman_command(&["doctor", "--backend", &urls[0]]).output().unwrap()));
+
+        let mut holder = call(0, "?scope=lease", "run -v x -- cat").after("acquired");
+        for member in [1, 2] {
+            assert!(!call(member, "?scope=lease", "run -n x -- true").exits_with(75).contains("warning"));
+        }
+        holder.end_job();
+        assert!(!holder.exits_with(0).contains("warning"));
+        assert_eq!(call(1, "?scope=lease", "run x -- true").exits_with(0), "");
+
+        for member in &mut members[1..] {
+            member.terminate().unwrap();
+        }
+        until("one member", || members[0].sql("SHOW STATUS LIKE 'wsrep_cluster_size'").unwrap().contains("\t1"));
+        assert_eq!(call(0, "", "run x -- true").exits_with(0), "");
+    });
 }

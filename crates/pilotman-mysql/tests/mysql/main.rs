@@ -9,6 +9,7 @@ mod doctor;
 mod faults;
 mod fence;
 mod init_connect;
+mod keepalive;
 mod list;
 mod names;
 mod physical;

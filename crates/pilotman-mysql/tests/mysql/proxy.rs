@@ -1,5 +1,6 @@
 //! Tests in which a proxy observes or rewrites statements on their way to the server.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
@@ -8,10 +9,13 @@ use pilotman_core::{ErrorKind, NameRule, Primitive};
 use pilotman_mysql::{MySql, TlsMode};
 use pilotman_testkit::proxy::{Client, Proxy, Traffic};
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
+use tokio::net::{TcpListener, UnixStream};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::common::{SqlSession, assert_error, locks_with, mariadb, mysql, options, unique, with_timeout};
+use crate::common::{
+    SqlSession, assert_error, locks_with, mariadb, mysql, options, server_ports, unique, until, with_timeout,
+};
 use crate::doctor::finding;
 
 /// Starts a proxy that passes each statement through `rewrite`, and returns options that connect to it.
@@ -155,4 +159,71 @@ async fn failed_attempt_does_not_release_a_hold_unnoticed() {
     should_fail.store(true, Ordering::SeqCst);
     drop(locks.mutex(name.to_uppercase()).try_acquire().await);
     with_timeout("the loss is reported", guard.lost()).await;
+}
+
+#[tokio::test]
+async fn only_a_successful_probe_with_several_members_warns_of_galera() {
+    const ON: &str = "SELECT 'wsrep_on', 'ON'";
+    const THREE: &str = "SELECT 'wsrep_cluster_size', 3";
+    const FAILURE: &str = "SELECT @@unknown";
+    const REAL: &str = "SHOW VARIABLES LIKE 'wsrep_on'";
+    for port in server_ports() {
+        for (switch, size, warnings) in [(ON, THREE, 1), (REAL, THREE, 0), (FAILURE, THREE, 0), (ON, FAILURE, 0)] {
+            let rewrite = move |sql: String| {
+                let sql = sql.replace(REAL, switch).replace("SHOW GLOBAL STATUS LIKE 'wsrep_cluster_size'", size);
+                std::future::ready(sql)
+            };
+            let options = start_rewriting_proxy(port, rewrite).await;
+            for trusts_proxy in [false, true] {
+                let locks = locks_with(options.clone().trust_proxy(trusts_proxy));
+                locks.mutex(unique("galera")).acquire().await.unwrap().finish().await.unwrap();
+                assert_eq!(locks.warnings().len(), warnings, "{switch}; {size}; {trusts_proxy}");
+            }
+        }
+    }
+}
+
+/// Forwards each connection to the Unix socket that `target` names at that time. Returns the proxy's port.
+async fn start_socket_proxy(target: watch::Receiver<PathBuf>) -> u16 {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let port = listener.local_addr().unwrap().port();
+    tokio::spawn(async move {
+        loop {
+            let (mut client, _) = listener.accept().await.unwrap();
+            let path = target.borrow().clone();
+            let mut server = UnixStream::connect(path).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+        }
+    });
+    port
+}
+
+#[tokio::test]
+async fn cancelled_wait_spares_a_stranger_with_its_id_on_the_new_primary() {
+    let [new, old] = ["--server-id=2", "--server-id=1"].map(|id| Server::start(Flavour::MariaDb, &[id]).unwrap());
+    let target = watch::Sender::new(old.socket());
+    let port = start_socket_proxy(target.subscribe()).await;
+    // These logins put the old server's ids ahead of the new one's.
+    for _ in 0..10 {
+        SqlSession::admin(old.port()).await;
+    }
+    let mut holder = SqlSession::admin(old.port()).await;
+    holder.value("DO GET_LOCK('m',0)").await;
+    let locks = locks_with(options(port).tls(TlsMode::Disable));
+    let mutex = locks.mutex("m");
+    let wait = tokio::spawn(async move { mutex.acquire().await });
+    let find_waiter = "SELECT ID FROM information_schema.PROCESSLIST WHERE STATE='User lock'";
+    until("it waits", async || holder.number(find_waiter).await > 0).await;
+    let id = holder.number(find_waiter).await;
+
+    let strangers_port = start_socket_proxy(watch::channel(new.socket()).1).await;
+    let mut stranger = SqlSession::user(strangers_port).await;
+    while u64::from(stranger.0.id()) < id {
+        stranger = SqlSession::user(strangers_port).await;
+    }
+    assert_eq!(u64::from(stranger.0.id()), id);
+    target.send_replace(new.socket());
+    wait.abort();
+    assert_eq!(stranger.value("SELECT SLEEP(2)").await.as_deref(), Some("0"));
+    until("the wait ends", async || holder.number(find_waiter).await == 0).await;
 }
