@@ -23,6 +23,7 @@
 // Modules:
 // - `host`: parses hosts, and connects to the first that answers
 // - `resolver`: looks up names, and keeps that time out of the default connect timeout
+// - `pool_lookups`: keeps it out of the operation timeout too, for callers that wait for a pool
 // - `stagger`: tries hosts and addresses without waiting for unresponsive ones
 // - `tcp`: opens a TCP connection, and keeps it alive
 // - `panics`: turns a panic of a driver or the resolver into an error
@@ -37,6 +38,7 @@ mod certificate;
 mod diagnosis;
 mod host;
 mod panics;
+mod pool_lookups;
 #[cfg(feature = "tls")]
 mod provider;
 mod resolver;
@@ -52,6 +54,8 @@ mod verifier;
 pub use diagnosis::{tls_cause, tls_error};
 pub use host::{Host, connect_any, connect_timed_out, host_and_port};
 pub use panics::{catch_connect_panic, catch_panic};
+#[doc(hidden)]
+pub use pool_lookups::PoolLookups;
 #[cfg(feature = "tls")]
 pub use provider::{crypto_provider, install_crypto_provider};
 #[doc(hidden)]

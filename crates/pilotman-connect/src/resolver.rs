@@ -14,6 +14,7 @@ use pilotman_core::clock::{Clock, Time};
 use pilotman_core::{Error, Result};
 
 use crate::Host;
+use crate::pool_lookups::PoolLookup;
 
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time limit for a lookup, unless the user has set a connect timeout.
@@ -113,6 +114,7 @@ impl Resolver {
     async fn time_lookup<T>(&self, host: &Host, lookup: impl Future<Output = io::Result<T>>) -> Result<T> {
         self.lookups().pending.push(host.clone());
         let _guard = LookupGuard { resolver: self, host };
+        let _pool_lookup = PoolLookup::begin();
         let limit = self.timeout.total.unwrap_or(LOOKUP_TIMEOUT);
         let answer = within(&self.clock, limit, lookup).await.ok_or_else(|| lookup_timed_out(host, limit))?;
         answer.map_err(|error| unresolved(host).with_source(error))
@@ -251,6 +253,27 @@ mod tests {
             sleep(resolver, NEVER).await
         };
         assert_eq!(run(ConnectTimeout::default(), connect), (8000, "timed out"));
+    }
+
+    #[test]
+    fn pool_restarts_its_callers_only_during_its_own_slow_lookups() {
+        let restarts = std::cell::Cell::new(0);
+        run(ConnectTimeout::default(), async |resolver| {
+            let pool = crate::PoolLookups::default();
+            let connect = async {
+                pool.count(look_up(resolver, 50)).await?;
+                look_up(resolver, 1000).await?;
+                assert_eq!(restarts.get(), 0);
+                pool.count(look_up(resolver, 5050)).await?;
+                pool.count(sleep(resolver, NEVER)).await
+            };
+            tokio::select! {
+                biased;
+                connected = connect => connected,
+                never = pool.while_pending(&resolver.clock, || restarts.set(restarts.get() + 1)) => match never {},
+            }
+        });
+        assert_eq!(restarts.get(), 50);
     }
 
     #[test]

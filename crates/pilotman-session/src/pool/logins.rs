@@ -72,7 +72,8 @@ impl<D: Driver> Pool<D> {
                 permit.admit_next();
             }
 
-            match catch_connect_panic(async { pool.driver.connect_unless_queued(pool.queue_timer()).await }).await {
+            let connect = async { pool.driver.connect_unless_queued(pool.queue_timer()).await };
+            match pool.lookups.count(catch_connect_panic(connect)).await {
                 Ok(session) => pool.add(session).map(|()| None),
                 Err(error) => {
                     permit.record_failure(&error);
@@ -187,8 +188,17 @@ impl<D: Driver> Pool<D> {
         }
     }
 
-    /// Gives the caller time for the round trips of a login, which the drivers don't report.
+    /// Gives the caller time for the DNS lookup and the round trips of a login, which the drivers don't report.
     pub(crate) async fn allow_for_login(&self) -> Infallible {
+        let Ok(environment) = self.environment.get() else { return std::future::pending().await };
+        tokio::select! {
+            biased;
+            never = self.allow_for_round_trips() => never,
+            never = Box::pin(self.lookups.extend_call(&environment.clock)) => never,
+        }
+    }
+
+    async fn allow_for_round_trips(&self) -> Infallible {
         let round_trip = Duration::from_nanos(self.round_trip.load(Ordering::Relaxed));
         for _ in 0..LOGIN_ROUND_TRIPS {
             if let Ok(pause) = self.environment.sleep(round_trip) {

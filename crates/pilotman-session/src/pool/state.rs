@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use pilotman_connect::PoolLookups;
 use pilotman_core::backend::{AttemptId, Budget, next_pause};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, ErrorKind, Primitive, Result};
@@ -43,6 +44,7 @@ pub(crate) struct Pool<D: Driver> {
     pub(crate) waiters: Arc<()>,
     pub(crate) visit_turns: VisitTurns,
     pub(crate) connect_gate: ConnectGate,
+    pub(crate) lookups: PoolLookups,
     /// How long the server took to answer the latest attempt, in nanoseconds.
     pub(crate) round_trip: AtomicU64,
     /// The [`Time`] of the latest grant.
@@ -67,6 +69,7 @@ impl<D: Driver> Pool<D> {
             environment: EnvironmentCell::default(),
             last_grant: AtomicU64::new(0),
             connect_gate: ConnectGate::default(),
+            lookups: PoolLookups::default(),
             round_trip: AtomicU64::new(0),
             closed: AtomicBool::new(false),
             runtime: OnceLock::new(),

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pilotman_connect::ConnectTimeout;
-use pilotman_core::backend::{Backend, Environment, printable};
+use pilotman_connect::{ConnectTimeout, PoolLookups};
+use pilotman_core::backend::{Backend, Budget, Environment, printable};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use tokio::sync::Notify;
@@ -80,6 +80,7 @@ struct Inner<C: Connect> {
     connector: C,
     state: Mutex<State<C::Connection>>,
     changed: Notify,
+    lookups: PoolLookups,
 }
 
 struct State<T> {
@@ -98,12 +99,28 @@ impl<C: Connect> ConnectionPool<C> {
         }
         let state = State { idle: Vec::new(), in_use: 0, is_connecting: false, failures: 0, last_failure: None };
         Ok(Self {
-            inner: Arc::new(Inner { connector, state: Mutex::new(state), changed: Notify::new() }),
+            inner: Arc::new(Inner {
+                connector,
+                state: Mutex::new(state),
+                changed: Notify::new(),
+                lookups: PoolLookups::default(),
+            }),
             limit: options.max_sessions.min(MAX_CONNECTIONS),
             // A new connection must last until its caller takes it.
             idle_timeout: options.idle.max(Duration::from_secs(1)),
             queue: tokio::sync::Mutex::default(),
         })
+    }
+
+    async fn take_in_order(&self, environment: &Environment) -> Result<C::Connection> {
+        let earlier_failures = self.inner.state().failures;
+        let _first = self.queue.lock().await;
+        loop {
+            if let Some(taken) = self.try_take(environment, earlier_failures) {
+                return taken;
+            }
+            self.inner.changed.notified().await;
+        }
     }
 
     /// Returns an idle connection, or the error of a connect that has failed since the caller arrived. Otherwise sees
@@ -141,7 +158,8 @@ impl<C: Connect> Inner<C> {
         let (hosts, _) = self.connector.hosts();
         let inner = self.clone();
         let open = move |host, address| inner.clone().open_primary(host, address);
-        let opened = connect_any(&environment.clock, hosts, self.connector.connect_timeout(), open).await;
+        let connect = connect_any(&environment.clock, hosts, self.connector.connect_timeout(), open);
+        let opened = self.lookups.count(connect).await;
         let mut state = self.state();
         let now = environment.clock.now();
         state.is_connecting = false;
@@ -195,13 +213,13 @@ impl<C: Connect> Connections for ConnectionPool<C> {
     }
 
     async fn take(&self, environment: &Environment) -> Result<C::Connection> {
-        let earlier_failures = self.inner.state().failures;
-        let _first = self.queue.lock().await;
-        loop {
-            if let Some(taken) = self.try_take(environment, earlier_failures) {
-                return taken;
-            }
-            self.inner.changed.notified().await;
+        // Boxed only once it is polled, because most callers find an idle connection.
+        let extend_call = async { Box::pin(self.inner.lookups.extend_call(&environment.clock)).await };
+        tokio::select! {
+            biased;
+            taken = self.take_in_order(environment) => taken,
+            // A renewal must fail in time to warn its holder. The engine repeats it.
+            never = extend_call, if !Budget::current().is_urgent() => match never {},
         }
     }
 

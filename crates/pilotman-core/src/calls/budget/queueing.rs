@@ -307,7 +307,9 @@ impl Budget {
         }
     }
 
-    pub(crate) fn is_urgent(&self) -> bool {
+    /// Returns whether the call continues a hold or a wait, as a renewal does.
+    #[doc(hidden)]
+    pub fn is_urgent(&self) -> bool {
         self.0.as_ref().is_some_and(|call| call.waits.queueing.is_urgent)
     }
 
