@@ -8,9 +8,15 @@ use pilotman_connect::{tls_cause, tls_error};
 use pilotman_core::{Error, ErrorKind};
 use redis::RedisError;
 
+use crate::options::RedisNode;
+
+/// The advice for a cluster node that is addressed as a single server.
+pub(crate) const CLUSTER_ADVICE: &str = "use redis-cluster://, or rediss-cluster:// with TLS";
+
 /// Error codes that guarantee that the command had no effect.
-const NO_EFFECT_CODES: [&str; 12] = [
+const NO_EFFECT_CODES: [&str; 13] = [
     "CLUSTERDOWN",
+    "CROSSSLOT",
     "LOADING",
     "MASTERDOWN",
     "MISCONF",
@@ -146,7 +152,7 @@ pub(crate) fn failed(error: RedisError) -> Error {
             "use a smaller one, or raise `databases` in its configuration; a cluster has database 0 only",
         ),
         "NOCLUSTER" => {
-            (Misconfigured, "this server is not part of a Redis Cluster", "use redis:// instead of redis-cluster://")
+            (Misconfigured, "this server is not part of a Redis Cluster", "use redis://, or rediss:// with TLS")
         }
         "NOFILE" => (
             Misconfigured,
@@ -156,12 +162,10 @@ pub(crate) fn failed(error: RedisError) -> Error {
         "CROSSSLOT" => (
             Misconfigured,
             "this server is part of a Redis Cluster, or has several shards behind one endpoint",
-            "on a cluster, use redis-cluster:// instead of redis://; behind one endpoint, as on Redis \
+            "on a cluster, use redis-cluster://, or rediss-cluster:// with TLS; behind one endpoint, as on Redis \
              Enterprise, Redis Cloud or Azure Managed Redis, set prefix={app}: to keep all keys on one shard",
         ),
-        "MOVED" | "ASK" => {
-            (Misconfigured, "this server is part of a Redis Cluster", "use redis-cluster:// instead of redis://")
-        }
+        "MOVED" | "ASK" => (Misconfigured, "this server is part of a Redis Cluster", CLUSTER_ADVICE),
         "READONLY" => (
             Unavailable,
             "this Redis is a read-only replica",
@@ -221,7 +225,8 @@ fn from_error_kind(error: RedisError) -> Error {
         Parse => (
             ErrorKind::Unavailable,
             "the server doesn't speak the Redis protocol",
-            "check host and port, and whether the port speaks TLS (then use rediss://)",
+            "check host and port, and whether the port speaks TLS (then use rediss://, rediss-cluster:// or \
+             rediss-sentinel://)",
         ),
         Server(_) => (ErrorKind::Unavailable, "Redis refused a command", "check its log"),
         ClusterConnectionNotFound => (
@@ -259,12 +264,24 @@ pub(crate) fn connect_error(error: RedisError, server: &str, tls: bool) -> Error
     let advice = if tls && was_closed {
         "check that the server runs, that the port speaks TLS, and whether it requires cert-file and key-file"
     } else if !tls && was_closed {
-        "check that the server runs, and whether this port speaks TLS (then use rediss://)"
+        "check that the server runs, and whether this port speaks TLS (then use rediss://, rediss-cluster:// or \
+         rediss-sentinel://)"
     } else {
         "check that the server runs and can be reached from here"
     };
     let refused = Error::unavailable(format!("can't connect to Redis at {server}")).with_advice(advice);
     with_source(refused, error).no_effect(true)
+}
+
+/// Replaces the error of a failed connect if the host may be the end of a password, as in
+/// `redis://host:6379,password=a@b`. That is also a valid URL for the user `host`, so it can't be refused.
+pub(crate) fn hide_doubtful_host(spec: &RedisNode, error: Error) -> Error {
+    if !spec.resembles_connection_string || error.kind() != ErrorKind::Unavailable {
+        return error;
+    }
+    Error::unavailable("can't connect to Redis at the host after the URL's @, which may be part of a password")
+        .with_advice("write a connection string without a scheme; in a URL, write each comma before the @ as %2C")
+        .no_effect(true)
 }
 
 /// Returns the error for a key that appears to hold data rather than a lock. The value is never shown.

@@ -70,6 +70,8 @@ pub struct RedisNode {
     pub(crate) leave_free: u32,
     pub(crate) dotnet_rw: bool,
     pub(crate) dotnet_semaphore: bool,
+    /// Whether the URL has `,password=` before its `@`. Its host may then be the end of that password.
+    pub(crate) resembles_connection_string: bool,
 }
 
 /// A password that is fixed, or read again for each connection.
@@ -128,6 +130,7 @@ impl RedisNode {
             leave_free: 0,
             dotnet_rw: false,
             dotnet_semaphore: false,
+            resembles_connection_string: false,
         }
     }
 
@@ -467,6 +470,9 @@ impl RedisNode {
 impl fmt::Debug for RedisNode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut shown = f.debug_struct("RedisNode");
+        if self.resembles_connection_string {
+            return shown.finish_non_exhaustive();
+        }
         match &self.topology {
             Topology::Endpoints(endpoints) => shown.field("endpoints", &format_addresses(endpoints)),
             Topology::Sentinel { sentinels, service, .. } => {

@@ -96,6 +96,7 @@ pilotman_core::url_options! {
     /// `no-expiry`: treats a string without an expiry as the lock of another program.
     FOREIGN = "foreign";
     /// The time limit for connecting.
+    /// The default excludes DNS lookups, which get 7.5 s each.
     CONNECT_TIMEOUT = "connect-timeout", default "5 s";
     /// A shorter time limit for this server's answers.
     RESPONSE_TIMEOUT = "response-timeout", default "`operation-timeout`";
@@ -133,7 +134,8 @@ fn parse(text: &str) -> Result<Address> {
 
 /// Returns the node that an address describes.
 fn node(address: &mut Address) -> Result<RedisNode> {
-    let (node, path_db) = topology(address)?;
+    let (mut node, path_db) = topology(address)?;
+    node.resembles_connection_string = connection_string::is_in_login(address);
     let scheme = address.url.scheme();
     let is_tls = scheme.starts_with("rediss") || scheme == "valkeys";
     with_options(node, address, path_db, is_tls)

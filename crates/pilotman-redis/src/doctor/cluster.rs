@@ -83,7 +83,7 @@ pub(super) fn check_scheme(spec: &RedisNode, server_info: &ServerInfo) -> Option
     } else {
         Finding::problem("cluster", "this server is a cluster node, so locks are refused (CROSSSLOT)")
     };
-    Some(finding.advice("use redis-cluster:// instead of redis://"))
+    Some(finding.advice(crate::failure::CLUSTER_ADVICE))
 }
 
 fn report(info: &HashMap<String, String>, primaries: usize) -> Vec<Finding> {

@@ -46,11 +46,30 @@ pub(super) fn check(setup: Setup<'_>, server_info: &ServerInfo) -> Option<Findin
         .map(|(_, (major, minor), feature)| format!("{major}.{minor} for {feature}"))
         .collect();
     Some(if missing.is_empty() {
-        Finding::fine("version", format!("{shown} supports all configured features"))
+        let fine = || Finding::fine("version", format!("{shown} supports all configured features"));
+        weaker_product(server_info).unwrap_or_else(fine)
     } else {
         Finding::problem("version", format!("{shown} is too old: you need {}", missing.join(", and ")))
             .advice("upgrade the server, or turn these features off")
     })
+}
+
+/// Warns of a server that reports a Redis version, but promises less than Redis.
+fn weaker_product(server_info: &ServerInfo) -> Option<Finding> {
+    let products = [
+        (
+            "garnet_version",
+            "Garnet is untested, and can give two holders unless its scripts are atomic",
+            "check that it runs with --lua-transaction-mode",
+        ),
+        (
+            "upstash_version",
+            "Upstash is untested, and can give two holders: in a network partition, both sides may accept writes",
+            "use another server where a second holder would do harm",
+        ),
+    ];
+    let (_, message, advice) = products.into_iter().find(|(field, ..)| server_info.info(field).is_some())?;
+    Some(Finding::warning("version", message).advice(advice))
 }
 
 #[cfg(test)]
@@ -70,6 +89,17 @@ mod tests {
         {
             let server_info = ServerInfo::from_parts(&format!("redis_version:{version}"), &[]);
             assert_eq!(scripts_ignore_min_replicas(&server_info), ignore, "{version}");
+        }
+    }
+
+    #[test]
+    fn garnet_and_upstash_get_a_warning() {
+        let spec = &RedisNode::endpoint("h").unwrap();
+        for (field, product) in [("garnet_version", "Garnet"), ("upstash_version", "Upstash")] {
+            let server_info = ServerInfo::from_parts(&format!("redis_version:7.2.5 {field}:1.0.0"), &[]);
+            let finding = check(Setup { spec, role: Role::Single }, &server_info).unwrap();
+            assert_eq!(finding.severity, Severity::Warning, "{finding}");
+            assert!(finding.what.contains(product), "{finding}");
         }
     }
 

@@ -19,7 +19,7 @@ use super::dispatch::Dispatcher;
 use super::health::{self, ServerIdentity, text};
 use super::silence::Silence;
 use super::{Conn, Exchange, Live, Node, Session, exchange, sentinel};
-use crate::failure::{code, connect_error, failed};
+use crate::failure::{CLUSTER_ADVICE, code, connect_error, failed, hide_doubtful_host};
 use crate::incident::IncidentKind;
 use crate::options::{RedisNode, Topology};
 use crate::scripts::Script;
@@ -80,7 +80,10 @@ impl Node {
         work: impl Future<Output = Result<T>>,
     ) -> impl Future<Output = Result<T>> {
         let work = Box::pin(work);
-        async move { with_timeout(&self.spec, self.resolver()?, self.spec.connect_timeout.limit(), work).await }
+        async move {
+            let connected = with_timeout(&self.spec, self.resolver()?, self.spec.connect_timeout.limit(), work).await;
+            connected.map_err(|error| hide_doubtful_host(&self.spec, error))
+        }
     }
 
     /// Finds the primary, and connects to it.
@@ -143,7 +146,8 @@ impl Node {
         match &reached.identity {
             Some(identity) if identity.mode == "sentinel" => {
                 Err(Error::misconfigured(format!("the server at {} is a Sentinel", reached.server)).with_advice(
-                    "use redis-sentinel://host:port/service, with the name of the service that it watches",
+                    "use redis-sentinel://host:port/service, with the name of the service that it watches, or \
+                     rediss-sentinel:// with TLS",
                 ))
             }
             // With a hash tag in the prefix, all keys have one slot, so a promotion can make this server work.
@@ -303,8 +307,7 @@ impl Node {
 }
 
 fn part_of_cluster(server: &str) -> Error {
-    Error::misconfigured(format!("{server} is part of a Redis Cluster"))
-        .with_advice("use redis-cluster:// instead of redis://")
+    Error::misconfigured(format!("{server} is part of a Redis Cluster")).with_advice(CLUSTER_ADVICE)
 }
 
 /// Preloads scripts, and returns whether the server has loaded all. Any other is loaded on first use.

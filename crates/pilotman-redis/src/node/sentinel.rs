@@ -87,7 +87,7 @@ async fn query_primary(node: &Node, connection: &MultiplexedConnection) -> Resul
     cmd.arg("GET-MASTER-ADDR-BY-NAME").arg(service);
     let answer = exchange(connection, &cmd).await.map_err(|error| match code(&error) {
         Some("NOCOMMAND") => Error::misconfigured("this server is not a Sentinel")
-            .with_advice("list the Sentinels (usually on port 26379), or use redis://"),
+            .with_advice("list the Sentinels (usually on port 26379), or use redis:// or rediss://"),
         Some("NOPERM") => failed(error).with_advice("grant the Sentinel user +sentinel|get-master-addr-by-name"),
         _ => failed(error),
     })?;

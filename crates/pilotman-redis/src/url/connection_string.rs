@@ -29,6 +29,13 @@ pub(super) fn read(list: &EndpointList<'_>) -> Result<Address> {
     options.address(&list.endpoints)
 }
 
+/// Returns whether a URL's user or password looks like the start of a connection string with a password.
+pub(super) fn is_in_login(address: &Address) -> bool {
+    let login = [address.url.username(), address.url.password().unwrap_or_default()];
+    // The parser encodes spaces and `=`, but leaves commas as they were written.
+    login.iter().any(|part| part.to_ascii_lowercase().replace("%20", "").contains(",password%3d"))
+}
+
 /// Returns where the locks of a connection string are. Without options, that is what a URL with these hosts says.
 pub(super) fn identity(list: &EndpointList<'_>) -> Identity {
     let host =

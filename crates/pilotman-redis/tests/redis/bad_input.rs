@@ -259,3 +259,19 @@ async fn socket_that_can_never_be_opened_is_misconfigured() {
     let missing = at_socket("missing").mutex("m").try_acquire().await.unwrap_err();
     assert_error(&missing, ErrorKind::Unavailable, &["can't connect"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_string_behind_a_scheme_shows_no_part_of_its_password() {
+    // The name is invalid, so it never reaches a name server.
+    for login in ["host:6379,password=a", "host:6379,ssl=false, Password=a", "host,password=a:b"] {
+        let locks = locks(RedisNode::from_url(&format!("redis://{login}@secret..tail")).unwrap());
+        for error in [acquire_error(&locks).await, locks.diagnose().await.unwrap_err()] {
+            assert_error(&error, ErrorKind::Unavailable, &["connection string"]);
+        }
+    }
+
+    let node = Node::start(&[]).unwrap();
+    node.cli(&["ACL", "SETUSER", "host", "on", ">6379,password=a", "~*", "&*", "+@all"]).unwrap();
+    let url = format!("redis://host:6379,password=a@127.0.0.1:{}", node.port());
+    locks(RedisNode::from_url(&url).unwrap()).check().await.unwrap();
+}

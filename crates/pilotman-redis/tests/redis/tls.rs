@@ -163,3 +163,17 @@ async fn internal_error_alert_is_unavailable() {
     let error = lock_once(at(port).tls(true)).await.unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, &["server runs"]);
 }
+
+#[tokio::test]
+#[ignore = "long: it starts a server"]
+async fn wrong_schemes_for_a_cluster_with_tls_lead_to_the_right_one() {
+    keep_defaults();
+    let Tls { node, certificates } = &tls_cluster().await;
+    let as_server = at(node.port()).ca(std::fs::read(&certificates.server).unwrap());
+    let error = lock_once(as_server).await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["rediss-cluster://"]);
+    assert!(error.has_no_effect(), "there is nothing to release: {error:?}");
+
+    let error = lock_once(cluster_at(node.port())).await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, &["rediss-cluster://"]);
+}
