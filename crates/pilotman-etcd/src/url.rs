@@ -36,6 +36,7 @@ pilotman_core::url_options! {
     /// The name in the certificates of all members.
     SERVER_NAME = "server-name", default "each host";
     /// The time limit for connecting to one member.
+    /// The default excludes DNS lookups, which get 7.5 s each.
     CONNECT_TIMEOUT = "connect-timeout", default "5 s";
 }
 

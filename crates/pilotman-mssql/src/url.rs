@@ -37,6 +37,7 @@ pilotman_core::url_options! {
     /// The name that the server's certificate must have.
     SERVER_NAME = "server-name" | "tls-name", default "the host";
     /// The time limit for connecting, including TLS and login.
+    /// The default excludes DNS lookups, which get 7.5 s each.
     CONNECT_TIMEOUT = "connect-timeout", default "5 s";
     /// The `program_name` of the sessions.
     APPLICATION_NAME = "application-name", default "`pilotman`";

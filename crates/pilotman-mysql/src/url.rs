@@ -43,6 +43,7 @@ pilotman_core::url_options! {
     /// The name that the server's certificate must have.
     SERVER_NAME = "server-name" | "tls-name", default "the host";
     /// The time limit for connecting to one host, including TLS and login.
+    /// The default excludes DNS lookups, which get 7.5 s each.
     CONNECT_TIMEOUT = "connect-timeout", default "5 s";
     /// What owns a hold on the server: `session`, or a `lease` in a table.
     SCOPE = "scope", default "`session`";

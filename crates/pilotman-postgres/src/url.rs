@@ -49,6 +49,7 @@ pilotman_core::url_options! {
     /// The name that the server's certificate must have.
     SERVER_NAME = "server-name", default "the host";
     /// The time limit for connecting to one host. The next address is tried after 250 ms, the next host after a second.
+    /// The default excludes DNS lookups, which get 7.5 s each.
     CONNECT_TIMEOUT = "connect-timeout", default "5 s";
     /// What owns a hold on the server: `session`, `transaction`, or a `lease` in a table. The last two work behind a
     /// transaction pooler.
