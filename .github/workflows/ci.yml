@@ -76,6 +76,16 @@ jobs:
         if: ${{ !cancelled() }}
         run: bash .ci/run guide scripts
 
+  network:
+    name: Dropped packets and DNS
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - uses: Swatinem/rust-cache@v2
+      - run: bash .ci/run network
+
   # The job `test` has the own suites of the remaining backends.
   own-suite:
     name: Own suite of ${{ matrix.backend }}

@@ -11,6 +11,7 @@
 //! | `outcome` | the checks and figures of a cell |
 //! | `table` | the table in the output |
 //! | `fleet` | a separate kind of run, with `pilotman cron` and its own checkers |
+//! | `network` | another kind of run, with the command, dropped packets and name servers |
 
 #![cfg(unix)]
 #![forbid(unsafe_code)]
@@ -19,14 +20,16 @@ mod backends;
 mod cell;
 mod fleet;
 mod journal;
+mod network;
 mod outcome;
 mod table;
 mod worker;
 
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
+use std::{env, thread};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, ValueEnum};
 
@@ -52,8 +55,19 @@ struct Options {
     /// Run as a worker with this assignment.
     #[arg(long, hide = true)]
     worker: Option<String>,
+    /// The `pilotman` that --fleet or --network tests (default: the workspace's).
+    #[arg(long, requires = "of_command", value_name = "PATH")]
+    command: Option<PathBuf>,
     #[command(flatten)]
     fleet: fleet::FleetOptions,
+    #[command(flatten)]
+    network: network::NetworkOptions,
+}
+
+/// Returns the full path of the `pilotman` to test.
+fn find_command(chosen: Option<PathBuf>) -> Result<PathBuf> {
+    let command = chosen.unwrap_or(env::current_exe()?.with_file_name("pilotman"));
+    command.canonicalize().with_context(|| format!("can't find {}", command.display()))
 }
 
 fn selectable() -> impl Iterator<Item = &'static Backend> {
@@ -94,7 +108,10 @@ pub fn run() -> Result<()> {
         return worker::run(serde_json::from_str(assignment)?);
     }
     if options.fleet.fleet {
-        return fleet::run(&options.fleet, &options.backend);
+        return fleet::run(&options.fleet, &options.backend, options.command);
+    }
+    if options.network.network {
+        return network::run(&options.network, &options.backend, find_command(options.command)?);
     }
     let mut selected = if options.backend.is_empty() {
         cells(BACKENDS.iter())

@@ -20,9 +20,9 @@ mod servers;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use std::{env, fs, thread};
+use std::{fs, thread};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::Args;
 
 use history::History;
@@ -35,14 +35,11 @@ const MAX_SHOWN: usize = 3;
 #[command(next_help_heading = "A fleet")]
 pub(crate) struct FleetOptions {
     /// Run three instances of `pilotman cron` instead, on redis, quorum, postgres, postgres-lease and etcd.
-    #[arg(long, conflicts_with_all = ["fault", "quick", "jobs"])]
+    #[arg(long, group = "of_command", conflicts_with_all = ["fault", "quick", "jobs"])]
     pub(crate) fleet: bool,
     /// For how long new faults begin.
     #[arg(long, requires = "fleet", default_value_t = 15, value_parser = clap::value_parser!(u16).range(1..))]
     minutes: u16,
-    /// The `pilotman` to test (default: the workspace's).
-    #[arg(long, requires = "fleet", value_name = "PATH")]
-    command: Option<PathBuf>,
     /// Decides the order of the faults (default: the time).
     #[arg(long, requires = "fleet")]
     seed: Option<u64>,
@@ -51,15 +48,14 @@ pub(crate) struct FleetOptions {
     judge: Option<PathBuf>,
 }
 
-pub(crate) fn run(options: &FleetOptions, names: &[String]) -> Result<()> {
+pub(crate) fn run(options: &FleetOptions, names: &[String], command: Option<PathBuf>) -> Result<()> {
     let backends = Backend::select(names)?;
     if let Some(directory) = &options.judge {
         ensure!(judge_all(&backends, directory), "a fleet has failed");
         return Ok(());
     }
 
-    let command = options.command.clone().unwrap_or(env::current_exe()?.with_file_name("pilotman"));
-    let command = command.canonicalize().with_context(|| format!("can't find {}", command.display()))?;
+    let command = crate::find_command(command)?;
     let seed = options.seed.unwrap_or_else(|| history::now() as u64);
     let length = Duration::from_secs(60 * u64::from(options.minutes));
     let directory = tempfile::Builder::new().prefix("pilotman-fleet-").tempdir()?.keep();
