@@ -35,7 +35,7 @@ impl fmt::Display for Host {
     }
 }
 
-/// Calls `open` for the addresses of these hosts, and returns the first session that opens. `limit` is the `Duration`
+/// Calls `open` for the addresses of these hosts, and returns the first session that opens. `limit` is the time
 /// that each host gets for its lookup and all its addresses. For a Unix socket, the address is `None`.
 ///
 /// # Errors
@@ -45,14 +45,27 @@ impl fmt::Display for Host {
 pub async fn connect_any<S, F>(
     clock: &Arc<dyn Clock>,
     hosts: &[Host],
-    limit: impl Into<ConnectTimeout>,
+    limit: Duration,
     open: impl Fn(Host, Option<SocketAddr>) -> F + Clone + Send + Sync + 'static,
 ) -> Result<S>
 where
     S: Send + 'static,
     F: Future<Output = Result<S>> + Send + 'static,
 {
-    let timeout: ConnectTimeout = limit.into();
+    connect_any_within(clock, hosts, limit.into(), open).await
+}
+
+/// Like [`connect_any`], with a timeout that may exclude the lookups.
+pub async fn connect_any_within<S, F>(
+    clock: &Arc<dyn Clock>,
+    hosts: &[Host],
+    timeout: ConnectTimeout,
+    open: impl Fn(Host, Option<SocketAddr>) -> F + Clone + Send + Sync + 'static,
+) -> Result<S>
+where
+    S: Send + 'static,
+    F: Future<Output = Result<S>> + Send + 'static,
+{
     let try_host = |host: Host| {
         let clock = clock.clone();
         let open = open.clone();

@@ -52,6 +52,8 @@ mod verifier;
 
 #[cfg(feature = "tls")]
 pub use diagnosis::{tls_cause, tls_error};
+#[doc(hidden)]
+pub use host::connect_any_within;
 pub use host::{Host, connect_any, connect_timed_out, host_and_port};
 pub use panics::{catch_connect_panic, catch_panic};
 #[doc(hidden)]
