@@ -110,6 +110,7 @@ impl Backend for AzureBackend {
         fn prune(older_than: Duration, is_dry_run: bool) -> Reply<'_, Vec<Leftover>>;
         fn prune_page(age: Duration, is_dry_run: bool, cursor: Option<String>) -> Reply<'_, Page<Leftover>>;
         fn warnings() -> Vec<Finding>;
+        fn stranded_locks_warning() -> Option<Finding>;
         fn diagnose() -> Reply<'_, Vec<Finding>>;
         fn identity(url: &str) -> Result<Identity>;
         fn unsupported(primitive: Primitive) -> Option<Error>;
