@@ -145,6 +145,23 @@ fn holder_that_is_cut_off_names_the_remedy_at_its_exit() {
 }
 
 #[test]
+#[ignore = "long: the daemon keeps trying to record the end of the run"]
+fn daemon_that_is_cut_off_names_the_remedy_at_its_exit() {
+    let server = MySql::start(Flavour::MariaDb, &[]).unwrap();
+    let network = Proxy::in_front_of(server.port()).unwrap();
+    let scratch = Scratch::new();
+    let crontab = scratch.write("crontab", "# pilotman: job\n* * * * * * * echo WORKS | tr A-Z a-z; sleep 60\n");
+    let url = url_of(network.port()) + "?heartbeat=2s";
+    let daemon = Call::start(&url, &format!("cron {}", crontab.display())).after("works");
+    let pid = daemon.child.id() as i32;
+    network.requests(Flow::Drop);
+    signal(pid, Signal::SIGTERM);
+    let daemon = daemon.after("after holding");
+    signal(pid, Signal::SIGTERM);
+    daemon.after(REMEDY).exits_with(0);
+}
+
+#[test]
 fn exit_names_no_remedy_if_no_lock_can_stay() {
     let mut server = MySql::start(Flavour::MariaDb, &[]).unwrap();
     let network = Proxy::in_front_of(server.port()).unwrap();

@@ -221,3 +221,19 @@ async fn wait_for_a_writable_server_ends_as_an_outage_in_real_time() {
     let error = with_timeout("the next wait ends", waiter.mutex("m").acquire()).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, "is read-only");
 }
+
+#[tokio::test]
+async fn retrying_wait_takes_the_old_primary_for_an_outage() {
+    let server = Server::start(Flavour::MariaDb, &[]).unwrap();
+    let client = locks(server.port());
+    client.check().await.unwrap();
+    server.sql("SET GLOBAL read_only=1").unwrap();
+    let newcomer = locks(server.port()).mutex("m").retry_unreachable();
+    let error = with_timeout("the wait ends", newcomer.acquire()).await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, "is read-only");
+
+    let mutex = client.mutex("m").retry_unreachable();
+    assert_eq!(mutex.acquire_timeout(Duration::from_secs(2)).await.unwrap_err().kind(), ErrorKind::Unavailable);
+    server.sql("SET GLOBAL read_only=0").unwrap();
+    with_timeout("the lock is acquired", mutex.acquire()).await.unwrap().finish().await.unwrap();
+}
