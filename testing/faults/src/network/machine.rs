@@ -17,7 +17,7 @@ use super::namespace::{Link, Namespace};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Keeps dozens of commands from logging in at once.
-const START_INTERVAL: Duration = Duration::from_millis(100);
+const START_INTERVAL: Duration = Duration::from_millis(250);
 /// Only a failing case waits this long.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The length of a job that outlasts its case, in seconds.

@@ -34,7 +34,7 @@ pub(crate) struct NetworkOptions {
     pub(crate) network: bool,
     /// The cases to run (default: all that apply).
     #[arg(long, requires = "network", value_delimiter = ',')]
-    #[arg(value_parser = PossibleValuesParser::new(CHECKS.iter().chain(MEASUREMENTS).map(|case| case.name)))]
+    #[arg(value_parser = PossibleValuesParser::new(all_cases().map(|case| case.name)))]
     case: Vec<String>,
     /// This process already has its namespace.
     #[arg(long, requires = "network", hide = true)]
@@ -92,11 +92,25 @@ impl Case {
     }
 }
 
-const CHECKS: &[Case] = &[
+/// These run one after another, so that the many jobs of the outages don't delay the cases that bound a time.
+const GROUPS: &[(&str, &[Case])] = &[
+    ("Losses and lookups", CHECKS),
+    ("Outages that must end no job", OUTAGES),
+    ("The longest outage that `run` survives by default", MEASUREMENTS),
+];
+
+fn all_cases() -> impl Iterator<Item = &'static Case> {
+    GROUPS.iter().flat_map(|(_, cases)| *cases)
+}
+
+const OUTAGES: &[Case] = &[
     Case::new("short-drop", SESSIONS, |target| outages::survives(target, Dropped, 6)),
     Case::new("short-silence", Scope::Only(&["redis"]), |target| outages::survives(target, Silent, 12)),
     Case::new("long-drop", ALL, |target| outages::setting_survives_20_seconds(target, Dropped)),
     Case::new("long-silence", LEASES, |target| outages::setting_survives_20_seconds(target, Silent)),
+];
+
+const CHECKS: &[Case] = &[
     Case::new("loss", SESSIONS, outages::loss_is_reported_within_two_heartbeats),
     Case::new("long-heartbeat", Scope::Only(&["postgres"]), outages::long_heartbeat_gives_no_second_holder),
     Case::new("stranded-lock", Scope::Only(&["mariadb"]), outages::stranded_lock_is_reported),
@@ -138,7 +152,7 @@ pub(crate) fn run(options: &NetworkOptions, names: &[String], program: PathBuf) 
     let is_selected = |case: &Case, backend: &Backend| {
         case.applies_to(backend) && selects(&options.case, case.name) && selects(names, backend.name)
     };
-    let has_case = |backend: &&Backend| CHECKS.iter().chain(MEASUREMENTS).any(|case| is_selected(case, backend));
+    let has_case = |backend: &&Backend| all_cases().any(|case| is_selected(case, backend));
     let backends = Vec::from_iter(BACKENDS.iter().filter(has_case));
     ensure!(!backends.is_empty(), "none of these cases applies to these backends");
     if !options.in_namespace {
@@ -154,7 +168,7 @@ pub(crate) fn run(options: &NetworkOptions, names: &[String], program: PathBuf) 
     let targets = Vec::from_iter(backends.into_iter().zip(urls).map(|(backend, url)| Target { network, backend, url }));
 
     let mut failed = 0;
-    for (title, cases) in [("Checks", CHECKS), ("The longest outage that `run` survives by default", MEASUREMENTS)] {
+    for (title, cases) in GROUPS {
         let cells = cases.iter().flat_map(|case| targets.iter().map(move |target| (case, target)));
         let cells = Vec::from_iter(cells.filter(|(case, target)| is_selected(case, target.backend)));
         if !cells.is_empty() {
