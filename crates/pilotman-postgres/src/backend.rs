@@ -13,7 +13,6 @@ use pilotman_session::names::postgres::for_lock;
 use pilotman_session::{Sessions, VisitKind, delegate_records, delegate_to_sessions};
 
 use crate::connect::Connector;
-use crate::inspect::KilledHolders;
 use crate::inspect::batch::Questions;
 use crate::key::PostgresKey;
 use crate::locking::PostgresDriver;
@@ -83,20 +82,9 @@ impl PostgresBackend {
 
     /// Ends the sessions that hold `target`. If `only` is set, ends just the sessions of those holders.
     async fn end_holders(&self, target: &Target, only: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
-        let locks = inspect::filter_by_primitive(inspect::locks(target, |target| self.key(target))?, target.primitive);
-        let killed = self
-            .sessions
-            .visit(move |session| Box::pin(async move { inspect::end_holders(session, &locks, only).await }));
-        let KilledHolders { holders, conditions } = killed.await?;
-        if !holders.is_empty() {
-            let advice = "the server frees the lock when that process exits; check whether it is stopped, or waits for \
-                          a disk";
-            let ended = self.sessions.until_holds_end(advice, move |session| {
-                Box::pin(async move { inspect::find_remaining_holder(session, &conditions).await })
-            });
-            ended.await?;
-        }
-        Ok(holders)
+        let locks = inspect::locks(target, |target| self.key(target))?;
+        let Some(lock) = inspect::find_by_primitive(locks, target.primitive) else { return Ok(Vec::new()) };
+        inspect::force_release::end_holders(&self.sessions, lock, only).await
     }
 }
 

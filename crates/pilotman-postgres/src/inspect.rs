@@ -1,14 +1,14 @@
 //! Finds holders and waiters in `pg_locks` and `pg_stat_activity`.
 
 pub(crate) mod batch;
+pub(crate) mod force_release;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU32;
 use std::time::{Duration, SystemTime};
 
-use futures_util::future::join_all;
 use pilotman_core::backend::{Holder, Inspection, printable};
-use pilotman_core::{Error, Name, NameRule, Primitive, Result, Target};
+use pilotman_core::{Name, NameRule, Primitive, Result, Target};
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
 use crate::connect::MAX_APPLICATION_NAME;
@@ -37,6 +37,7 @@ const WAITER: &str = "waiter";
 
 /// The mutex, reader-writer lock or semaphore of a name: its kind, its range of keys, and the key at which waiters
 /// queue.
+#[derive(Clone, Copy)]
 pub(crate) struct Lock {
     kind: &'static str,
     first_key: PostgresKey,
@@ -90,14 +91,14 @@ pub(crate) fn locks(target: &Target, key: impl Fn(&Target) -> Result<PostgresKey
     Ok(locks)
 }
 
-/// Keeps only the lock of this primitive.
-pub(crate) fn filter_by_primitive(locks: Vec<Lock>, primitive: Primitive) -> Vec<Lock> {
+/// Returns the lock of this primitive.
+pub(crate) fn find_by_primitive(locks: Vec<Lock>, primitive: Primitive) -> Option<Lock> {
     let kind = match primitive {
         Primitive::Mutex => "mutex",
         Primitive::Read | Primitive::UpgradeableRead | Primitive::Write => "rw",
         Primitive::Permit(_) => "permit",
     };
-    locks.into_iter().filter(|lock| lock.kind == kind).collect()
+    locks.into_iter().find(|lock| lock.kind == kind)
 }
 
 /// Returns whether `shown`, a session's `application_name`, is our `application`, ignoring any labels. The server
@@ -278,80 +279,6 @@ fn has_key(postgres: &Postgres, name: &str, key: PostgresKey) -> bool {
     key == key_of(Primitive::Mutex)
         || key == key_of(Primitive::Read) && !postgres.dotnet_rw
         || (gate.permit(0)..=gate.permit(PERMIT_KEYS - 1)).contains(&key)
-}
-
-/// The holders whose sessions were told to end.
-#[derive(Default)]
-pub(crate) struct KilledHolders {
-    pub(crate) holders: Vec<Holder>,
-    /// For each lock, the condition for the rows of these holders in `pg_locks`.
-    pub(crate) conditions: Vec<String>,
-}
-
-/// Ends the sessions that hold these locks, and reports how many other locks end with each. A session that has
-/// released or acquired the lock meanwhile is spared. If `shown` lists the holders from an earlier inspection, ends
-/// only their sessions, and doesn't report their other locks.
-pub(crate) async fn end_holders(
-    session: &mut PostgresSession,
-    locks: &[Lock],
-    shown: Option<Vec<Holder>>,
-) -> Result<KilledHolders> {
-    let mut found = batch::find(session, locks).await?;
-    found.retain(|found| found.is_holder() && shown.as_ref().is_none_or(|shown| found.holder().is_among(shown)));
-    let processes: BTreeSet<_> = found.iter().filter_map(|found| found.process).collect();
-    if processes.is_empty() && !found.is_empty() {
-        return Err(Error::unsupported("a prepared transaction holds the lock, so there is no session to end")
-            .with_advice("find it in pg_prepared_xacts, and run COMMIT PREPARED or ROLLBACK PREPARED"));
-    }
-    let mut killed = KilledHolders::default();
-    for lock in locks {
-        let requests: Vec<_> = processes.iter().map(|process| end_holder_sql(lock, *process)).collect();
-        // The driver pipelines the requests.
-        let answers = join_all(requests.iter().map(|sql| session.query(sql))).await;
-        let answers = answers.into_iter().collect::<Result<Vec<_>, _>>().map_err(|error| {
-            let advice =
-                "use the holder's role or one with pg_signal_backend; only a superuser can end a superuser's session";
-            // The other requests may have ended their holders.
-            failure::statement_error_with_advice(error, advice.to_owned()).may_have_taken_effect()
-        })?;
-        let mut processes = Vec::new();
-        for row in answers.iter().flat_map(|messages| statements::rows(messages)).filter(|row| row.get(7) == Some("t"))
-        {
-            let found = LockRow::read(lock.kind, row, &session.connector.postgres.application_name);
-            let mut holder = found.holder();
-            if found.locks_in_session > 1 && shown.is_none() {
-                let others = found.locks_in_session - 1;
-                let noun = if others == 1 { "lock" } else { "locks" };
-                holder.owner += &format!(", with {others} other {noun} that ended too");
-            }
-            killed.holders.push(holder);
-            processes.extend(found.process.map(|process| process.to_string()));
-        }
-        killed.conditions.push(format!("pid=any('{{{}}}') and {}", processes.join(","), lock.holder_condition()));
-    }
-    Ok(killed)
-}
-
-/// Returns a statement that ends the session of `process` if it still holds the lock.
-fn end_holder_sql(lock: &Lock, process: i32) -> String {
-    let granted = format!("pg_catalog.pg_locks where granted and pid={process}");
-    format!(
-        "select {COLUMNS}, (select count(*) from {granted} and locktype='advisory'), {} \
-         from (select * from {granted} and pid<>pg_catalog.pg_backend_pid() and {}) l {SESSION_JOIN}",
-        statements::terminate(process),
-        lock.holder_condition()
-    )
-}
-
-/// Describes a killed session that still holds its lock. `pg_terminate_backend` only sends a signal.
-pub(crate) async fn find_remaining_holder(
-    session: &mut PostgresSession,
-    conditions: &[String],
-) -> Result<Option<String>> {
-    let sql = format!("select pid from pg_catalog.pg_locks where granted and ({}) limit 1", conditions.join(" or "));
-    let messages = session.query(&sql).await.map_err(failure::statement_error)?;
-    let process = statements::first_row(&messages).and_then(|row| row.try_get(0).ok().flatten());
-    Ok(process.map(|process| format!("pid {process} of the database server")))
 }
 
 /// Checks that the session runs statements.

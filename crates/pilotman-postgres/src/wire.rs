@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use pilotman_connect::{connect_tcp, keep_alive, tls_cause, tls_error};
 use pilotman_core::{Error, Result};
-use pilotman_session::Host;
+use pilotman_session::{Host, SessionOptions};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 
-use crate::options::{Postgres, TlsMode};
+use crate::options::{Postgres, Scope, TlsMode};
 
 /// The length and code of a TLS request.
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
@@ -113,7 +113,7 @@ async fn open_stream(
             };
             let stream = connected.map_err(failed)?;
             pilotman_connect::optional_setting(stream.set_nodelay(true));
-            keep_alive(&stream, KEEPALIVE, postgres.sessions.dead_peer_timeout()).map_err(failed)?;
+            keep_alive(&stream, KEEPALIVE, dead_peer_timeout(postgres)).map_err(failed)?;
             (name, stream)
         }
         #[cfg(unix)]
@@ -173,6 +173,13 @@ async fn open_stream(
         None => ConnectError::Other(failed(error)),
     };
     Ok(Connected::new(connected.map_err(refused)?, address, true))
+}
+
+/// Returns the TCP timeout for a vanished host. It grows with the heartbeat only if the other end's does too. A pooler
+/// keeps its own timeout, and a holder that waited longer would work on after the pooler has freed its lock.
+fn dead_peer_timeout(postgres: &Postgres) -> Duration {
+    let may_be_pooled = postgres.scope != Scope::Session || postgres.trusts_pooler;
+    if may_be_pooled { SessionOptions::default().dead_peer_timeout() } else { postgres.sessions.dead_peer_timeout() }
 }
 
 /// Returns whether the next bytes are `text`. Stops at the first difference, because after a shorter reply, a further
@@ -350,6 +357,14 @@ mod tests {
             ScanResult::Key(key) => Some(key.process()),
             ScanResult::NoKey => None,
         })
+    }
+
+    #[test]
+    fn long_heartbeat_extends_the_tcp_timeout_only_without_a_pooler() {
+        for (option, seconds) in [("scope=session", 130), ("pooler=session", 25), ("scope=transaction", 25)] {
+            let postgres = Postgres::from_url(&format!("postgres://db?heartbeat=60s&{option}")).unwrap();
+            assert_eq!(dead_peer_timeout(&postgres), Duration::from_secs(seconds), "{option}");
+        }
     }
 
     #[test]

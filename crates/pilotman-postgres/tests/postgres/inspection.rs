@@ -127,3 +127,15 @@ async fn thirty_thousand_locks_are_listed() {
     let options = options_for_port(server.port()).sessions(session_options(|options| options.heartbeat = TIMEOUT));
     assert_eq!(within("the list", TIMEOUT, locks(options).list()).await.unwrap().len(), 30_000);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn force_release_stops_at_the_first_refusal() {
+    let server = Cluster::start(&[]).unwrap();
+    server.sql("create role plain login password 'x'").unwrap();
+    let [first, second] = [(); 2].map(|()| locks(options_for_port(server.port())).rw_lock("l"));
+    let _guards = (first.read().await.unwrap(), second.read().await.unwrap());
+    let breaker = locks(options_for_port(server.port()).user("plain").password("x"));
+    let error = breaker.force_release("l", Primitive::Write).await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["pg_signal_backend"]);
+    assert_eq!(std::fs::read_to_string(server.log()).unwrap().matches("ERROR:").count(), 1);
+}
