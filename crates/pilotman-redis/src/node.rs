@@ -3,7 +3,7 @@
 
 use std::collections::HashSet;
 use std::fmt;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -66,6 +66,7 @@ pub(crate) struct Node {
     connecting: Mutex<Option<ConnectResult>>,
     /// Numbers the connections, so that an event of an old connection doesn't affect the current one.
     generation: AtomicU64,
+    has_connected: AtomicBool,
     health: Health,
     unanswered: UnansweredAcquires,
     /// The server-side identity of the latest connection.
@@ -206,6 +207,7 @@ impl Node {
             live: Mutex::default(),
             connecting: Mutex::default(),
             generation: AtomicU64::new(0),
+            has_connected: AtomicBool::new(false),
             health: Health::default(),
             unanswered: UnansweredAcquires::default(),
             last_session: Mutex::default(),
@@ -348,6 +350,7 @@ impl Node {
             };
             if let Ok(live) = &result {
                 *lock(&node.live) = Some(live.clone());
+                node.has_connected.store(true, Ordering::Relaxed);
                 node.notice(Notice::Connected);
                 node.renew_all();
                 // If the node was closed meanwhile, nothing would ever close this connection.

@@ -188,7 +188,8 @@ impl Node {
         let (connection, generation) = tokio::select! {
             biased;
             first = log_in() => first?,
-            Ok((winner, _)) = further => winner,
+            // Before the first connection, no lease is at stake, and a slow server needs no more load.
+            Ok((winner, _)) = further, if self.has_connected.load(Ordering::Relaxed) => winner,
         };
         Ok(NewConnection { connection, server: connector.server.clone(), identity: None, generation, connector })
     }

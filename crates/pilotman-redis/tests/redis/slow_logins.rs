@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
-use pilotman_core::{Locks, Result};
+use pilotman_core::Locks;
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::net::free_address;
 use pilotman_testkit::servers::redis::Node;
@@ -20,6 +20,8 @@ enum Action {
     Close,
     ForwardAfter(u64),
 }
+
+const PROMPT: Action = Action::ForwardAfter(0);
 
 /// A load balancer before a server. It ends with the test's runtime.
 struct Balancer {
@@ -62,9 +64,23 @@ impl Balancer {
         self.open.fetch_sub(1, SeqCst);
     }
 
-    async fn connect(&self) -> Result<Locks> {
+    async fn connect(&self) -> Locks {
         let locks = locks(at(self.port).connect_timeout(LONG / 2));
-        locks.check().await.map(|()| locks)
+        locks.check().await.unwrap();
+        locks
+    }
+
+    /// Connects, loses that connection, and connects again.
+    async fn reconnect(&self) -> Locks {
+        let locks = self.connect().await;
+        self.node.cli(&["CONFIG", "RESETSTAT"]).unwrap();
+        self.node.cli(&["CLIENT", "KILL", "TYPE", "pubsub"]).unwrap();
+        // The first call may still use the broken connection, but no login may fail.
+        if let Err(error) = locks.check().await {
+            assert!(!error.to_string().contains("can't connect"), "{error}");
+            locks.check().await.unwrap();
+        }
+        locks
     }
 
     async fn assert_only_the_winner_is_left(&self, locks: &Locks) {
@@ -77,30 +93,37 @@ impl Balancer {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn third_login_gets_past_two_silent_ones() {
-    let balancer = Balancer::start(&[Action::Ignore, Action::Ignore, Action::ForwardAfter(0)]).await;
-    let locks = balancer.connect().await.unwrap();
+    let balancer = Balancer::start(&[PROMPT, Action::Ignore, Action::Ignore, PROMPT]).await;
+    let locks = balancer.reconnect().await;
     balancer.assert_only_the_winner_is_left(&locks).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn slow_server_is_left_with_one_connection() {
-    let balancer = Balancer::start(&[Action::ForwardAfter(3000)]).await;
-    let locks = balancer.connect().await.unwrap();
+    let balancer = Balancer::start(&[PROMPT, Action::ForwardAfter(3000)]).await;
+    let locks = balancer.reconnect().await;
     balancer.assert_only_the_winner_is_left(&locks).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_further_logins_do_not_end_the_first() {
-    let balancer = Balancer::start(&[Action::ForwardAfter(5000), Action::Close]).await;
-    let locks = balancer.connect().await.unwrap();
-    assert!(balancer.accepted.load(SeqCst) > 1);
+    let balancer = Balancer::start(&[PROMPT, Action::ForwardAfter(5000), Action::Close]).await;
+    let locks = balancer.reconnect().await;
+    assert!(balancer.accepted.load(SeqCst) > 2);
     balancer.assert_only_the_winner_is_left(&locks).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn prompt_server_sees_one_login_in_real_time() {
-    let balancer = Balancer::start(&[Action::ForwardAfter(1000)]).await;
-    let _locks = balancer.connect().await.unwrap();
+    let balancer = Balancer::start(&[PROMPT, Action::ForwardAfter(1000)]).await;
+    let _locks = balancer.reconnect().await;
     sleep(ms(1500)).await;
+    assert_eq!(balancer.accepted.load(SeqCst), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_client_sends_one_login_to_a_slow_server() {
+    let balancer = Balancer::start(&[Action::ForwardAfter(3000)]).await;
+    let _locks = balancer.connect().await;
     assert_eq!(balancer.accepted.load(SeqCst), 1);
 }
