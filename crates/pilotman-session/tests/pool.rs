@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Prepared};
 use pilotman_core::clock::ManualClock;
-use pilotman_core::{Capabilities, Error, ErrorKind, HoldState, LockOptions, Locks, Result, Target, Waiting};
+use pilotman_core::{Capabilities, Error, ErrorKind, Guard, HoldState, LockOptions, Locks, Result, Target, Waiting};
 use pilotman_session::{Attempted, Driver, Granted, Request, Session, SessionOptions, Sessions, Stop};
 use tokio::sync::Semaphore;
 
@@ -371,12 +371,39 @@ async fn silent_session_keeps_its_holds_for_nearly_two_heartbeats_unless_they_ar
         let (locks, database, clock) = simulate_with_heartbeat(Duration::from_secs(heartbeat));
         database.ping_answers.forget_permits(usize::MAX);
         let guard = locks.mutex("held").acquire().await.unwrap();
-        let mut millis = 0;
-        while guard.state() == HoldState::Held && millis < 60_000 {
-            clock.advance(Duration::from_millis(50));
-            millis += 50;
-            settle().await;
-        }
+        let millis = millis_until_lost(&guard, &clock, drop).await;
         assert_eq!(millis, lost_after_millis, "with a heartbeat of {heartbeat} s");
     }
+}
+
+/// Returns after how many milliseconds the guard loses its lock. `at` is called for each step of the clock.
+async fn millis_until_lost(guard: &Guard, clock: &ManualClock, mut at: impl FnMut(u64)) -> u64 {
+    let mut millis = 0;
+    while guard.state() == HoldState::Held && millis < 60_000 {
+        clock.advance(Duration::from_millis(50));
+        millis += 50;
+        at(millis);
+        settle().await;
+    }
+    millis
+}
+
+#[tokio::test]
+async fn silence_counts_from_the_last_request_that_was_answered() {
+    let (locks, database, clock) = simulate_with_heartbeat(Duration::from_secs(5));
+    database.ping_answers.forget_permits(usize::MAX);
+    let guard = locks.mutex("held").acquire().await.unwrap();
+    // The first ping goes out after 2.5 s.
+    let answer_late = |millis| database.ping_answers.add_permits(usize::from(millis == 3000));
+    assert_eq!(millis_until_lost(&guard, &clock, answer_late).await, 2500 + 9750);
+}
+
+#[tokio::test]
+async fn ping_gets_no_extra_time_while_a_release_waits() {
+    let (locks, database, clock) = simulate_with_heartbeat(Duration::from_secs(5));
+    database.ping_answers.forget_permits(usize::MAX);
+    let guard = locks.mutex("held").acquire().await.unwrap();
+    let mut other = locks.mutex("other").try_acquire().await.unwrap();
+    let release = |millis| drop(other.take_if(|_| millis == 3000));
+    assert_eq!(millis_until_lost(&guard, &clock, release).await, 2500 + 5500);
 }

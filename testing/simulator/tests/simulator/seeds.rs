@@ -48,6 +48,14 @@ fn known_failures_fail_as_listed() {
 }
 
 #[test]
+fn seeds_with_an_unanswered_ping_pass() {
+    // The session ends while its last answer is on the way.
+    assert_clean([Run::new(50_014_203)]);
+    // A release waits behind the ping.
+    assert_clean([50_004_333, 50_007_770, 50_019_153].map(Run::new));
+}
+
+#[test]
 fn seeds_at_the_limits_of_the_guarantees_pass() {
     // Sessions fall silent one after another during `close`.
     assert_clean([240_160, 286_318, 1_798_717_199_450].map(Run::new));

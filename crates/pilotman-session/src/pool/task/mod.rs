@@ -140,7 +140,13 @@ impl<S: Session> Task<S> {
             return Err(EndReason::Requested);
         }
         let ping = self.session.ping();
-        let answer = if has_holds { self.watchdog.run_ping(ping).await } else { self.watchdog.run(ping).await };
+        let mut next = None;
+        let answer = if has_holds {
+            self.watchdog.run_ping(ping, async { next = self.commands.recv().await }).await
+        } else {
+            self.watchdog.run(ping).await
+        };
+        self.fill_backlog(next);
         answer?.map_err(|error| {
             tracing::debug!(%error, "a session failed its heartbeat");
             EndReason::Unknown

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::Result;
-use pilotman_core::backend::BoxFuture;
+use pilotman_core::backend::{BoxFuture, within};
 use pilotman_core::clock::{Clock, Sleep, Time};
 
 use crate::callers::note_answer;
@@ -34,11 +34,13 @@ pub(super) struct Watchdog<S: Session> {
     pub(super) closed: BoxFuture<'static, ()>,
     /// When the server last answered.
     pub(super) last_reply_at: Time,
+    /// When the last answered statement was sent. The session may have ended while the answer was on its way.
+    alive_at: Time,
 }
 
 impl<S: Session> Watchdog<S> {
     pub(super) fn new(guard: SessionDropGuard<S>, closed: BoxFuture<'static, ()>) -> Self {
-        Self { last_reply_at: guard.environment.clock.now(), guard, closed }
+        Self { last_reply_at: guard.environment.clock.now(), alive_at: Time::ZERO, guard, closed }
     }
 
     pub(super) fn clock(&self) -> Arc<dyn Clock> {
@@ -53,16 +55,26 @@ impl<S: Session> Watchdog<S> {
 
     /// Runs one statement, which the server must answer within a heartbeat.
     pub(super) async fn run<T>(&mut self, statement: impl Future<Output = Result<T>>) -> SessionResult<Result<T>> {
-        self.run_within(self.guard.heartbeat, statement).await
+        self.run_until(Sleep::new(self.clock(), self.guard.heartbeat), statement).await
     }
 
     /// Runs the ping of a session with holds. The server keeps them through an outage of the network, so the ping may
-    /// use nearly all of the two heartbeats within which a loss is reported.
-    pub(super) async fn run_ping(&mut self, ping: impl Future<Output = Result<()>>) -> SessionResult<Result<()>> {
+    /// use nearly all of the two heartbeats within which a loss is reported. That extra time ends with the
+    /// `next_command`, because a release must not wait longer for a silent session to be ended.
+    pub(super) async fn run_ping(
+        &mut self,
+        ping: impl Future<Output = Result<()>>,
+        next_command: impl Future<Output = ()>,
+    ) -> SessionResult<Result<()>> {
+        let clock = self.clock();
         let heartbeat = self.guard.heartbeat;
         let silence = heartbeat.saturating_add(heartbeat - heartbeat / 20).min(MAX_EXTENDED_SILENCE);
-        let deadline = self.last_reply_at.after(silence).before(self.time_to_read());
-        self.run_within(deadline.since(self.clock().now()).max(heartbeat), ping).await
+        let extended = self.alive_at.after(silence).before(self.time_to_read());
+        let limit = async {
+            Sleep::new(clock.clone(), heartbeat).await;
+            within(&clock, extended.since(clock.now()), next_command).await;
+        };
+        self.run_until(limit, ping).await
     }
 
     /// Returns the time that follows each limit. If this process was suspended, the answer may have arrived unread.
@@ -70,19 +82,21 @@ impl<S: Session> Watchdog<S> {
         self.guard.heartbeat / 10
     }
 
-    async fn run_within<T>(
+    async fn run_until<T>(
         &mut self,
-        limit: Duration,
+        limit: impl Future<Output = ()>,
         statement: impl Future<Output = Result<T>>,
     ) -> SessionResult<Result<T>> {
         let clock = self.clock();
+        let sent_at = clock.now();
         let time_to_read = self.time_to_read();
         let timeout = async {
-            Sleep::new(clock.clone(), limit).await;
+            limit.await;
             Sleep::new(clock.clone(), time_to_read).await;
         };
         let answer = self.watch(statement, timeout).await?;
         if answer.is_ok() {
+            self.alive_at = sent_at;
             self.last_reply_at = clock.now();
             note_answer(self.last_reply_at);
         }
