@@ -31,9 +31,11 @@ pub(crate) struct Script {
     hang_attempts: AtomicBool,
     hang_waits: AtomicBool,
     lose_before_release: AtomicBool,
+    lose_before_renewal: AtomicBool,
     refuse_abandons: AtomicBool,
     record_faults: Mutex<Vec<RecordFault>>,
     release_delay: Mutex<Duration>,
+    grant_delay: Mutex<Option<Duration>>,
     granted_lease: Mutex<Option<Duration>>,
     log: Mutex<Vec<&'static str>>,
     prepared: Mutex<Vec<Weak<dyn Any + Send + Sync>>>,
@@ -46,6 +48,8 @@ pub(crate) enum RecordFault {
     Fail(Error),
     /// The lock is force-released.
     BreakLock,
+    /// A record with the same version and this text takes its place, and the write's reply is lost.
+    Replace(&'static str),
     /// The token is cancelled, and the write's reply is lost.
     Cancel(CancelToken),
 }
@@ -59,6 +63,11 @@ impl Script {
     /// Makes the next release find its hold gone, without any earlier sign of the loss.
     pub(crate) fn lose_before_release(&self) {
         self.lose_before_release.store(true, Ordering::SeqCst);
+    }
+
+    /// Makes the next renewal find its hold gone, without any earlier sign of the loss.
+    pub(crate) fn lose_before_renewal(&self) {
+        self.lose_before_renewal.store(true, Ordering::SeqCst);
     }
 
     /// Makes all further waits (`enqueue`) hang. Single attempts (`try_acquire`) still work.
@@ -109,6 +118,11 @@ impl Script {
     /// Makes all further waits end with a grant that lasts only for `lease`.
     pub(crate) fn shorten_grants(&self, lease: Duration) {
         *self.granted_lease.lock().unwrap() = Some(lease);
+    }
+
+    /// Delays the grants of all further single attempts by `time`. They then don't say when their lease began.
+    pub(crate) fn delay_grants(&self, time: Duration) {
+        *self.grant_delay.lock().unwrap() = Some(time);
     }
 
     /// Delays all further background releases by `time`.
@@ -231,7 +245,12 @@ impl Backend for Scripted {
         Box::pin(async move {
             self.script.maybe_panic("try_acquire");
             self.script.maybe_hang_or_refuse(attempt).await?;
-            let outcome = Backend::try_acquire(&self.inner, attempt).await?;
+            let mut outcome = Backend::try_acquire(&self.inner, attempt).await?;
+            let delay = *self.script.grant_delay.lock().unwrap();
+            if let (Outcome::Granted(grant), Some(delay)) = (&mut outcome, delay) {
+                grant.valid_from = None;
+                tokio::time::sleep(delay).await;
+            }
             self.script.maybe_drop_reply()?;
             Ok(outcome)
         })
@@ -259,7 +278,12 @@ impl Backend for Scripted {
     }
 
     fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {
-        self.inner.renew(holds)
+        Box::pin(async move {
+            if self.script.lose_before_renewal.swap(false, Ordering::SeqCst) {
+                Backend::release(&self.inner, holds).await;
+            }
+            self.inner.renew(holds).await
+        })
     }
 
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
@@ -325,6 +349,10 @@ impl RecordStore for Scripted {
                 Some(RecordFault::Fail(error)) => return Err(error),
                 Some(RecordFault::BreakLock) => {
                     self.force_release(&Target { name: key.name.clone(), primitive: Primitive::Mutex }).await?;
+                }
+                Some(RecordFault::Replace(text)) => {
+                    self.inner.write(key, &NewRecord { value: text.into(), ..*record }).await?;
+                    return Err(Error::unavailable("the reply was lost"));
                 }
                 Some(RecordFault::Cancel(token)) => {
                     token.cancel();

@@ -8,6 +8,7 @@ mod election;
 mod engine;
 mod fairness;
 mod fence;
+mod grants;
 mod idle;
 mod jobs;
 mod leaks;
