@@ -4,11 +4,14 @@
 
 mod busy;
 mod closing;
+mod conversions;
 mod direct;
 mod late;
 mod leases;
 mod limits;
 mod outage;
+mod paused;
+mod restored;
 mod unsettled;
 mod waiting;
 mod work;

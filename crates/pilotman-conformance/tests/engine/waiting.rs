@@ -526,3 +526,23 @@ fn hold_that_expires_during_its_hand_off_is_not_handed_over() {
     assert!(waiter.is_finished());
     world.run(waiter).unwrap().unwrap().ensure_held().unwrap();
 }
+
+#[test]
+fn a_waiter_that_inherits_a_request_gets_a_newer_token_than_earlier_permits() {
+    let world = world();
+    let acquire = |lease| {
+        let semaphore = world.locks.semaphore("a", 2).lease(lease);
+        world.spawn(async move { semaphore.acquire().await.unwrap().token().unwrap() })
+    };
+    world.faults.delay_replies(Operation::Enqueue, 100 * MILLI);
+    let leaving = acquire(LEASE);
+    world.faults.heal();
+    // With other options, this caller has its own queue, like another process.
+    let earlier = world.result(acquire(2 * LEASE));
+    world.advance(10 * MILLI);
+    let heir = acquire(LEASE);
+    leaving.abort();
+    world.advance(100 * MILLI);
+    let later = world.result(heir);
+    assert!(later > earlier, "token {later} follows token {earlier}");
+}

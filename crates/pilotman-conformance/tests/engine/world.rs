@@ -83,6 +83,14 @@ impl World {
         task
     }
 
+    /// Returns the result of a task, which must end without any advance of the clock.
+    #[track_caller]
+    pub(crate) fn result<T>(&self, task: JoinHandle<T>) -> T {
+        self.settle();
+        assert!(task.is_finished(), "the task is still waiting");
+        self.run(task).unwrap()
+    }
+
     /// Acquires the mutex `name` with [`LEASE`].
     pub(crate) fn take(&self, name: &str) -> Guard {
         self.run(self.locks.mutex(name).lease(LEASE).acquire()).unwrap()
