@@ -1,7 +1,9 @@
 //! What the conformance suite and the simulator don't check: request counts, fairness, and a store's oddities.
 
 mod clocks;
+mod holds;
 mod memory;
+mod records;
 mod retries;
 mod rounds;
 mod simulated;
@@ -343,4 +345,18 @@ async fn a_cancelled_detach_releases_the_lock() {
     }
     locks.close().await;
     assert!(store.locks().mutex("x").try_acquire().await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn tokens_rise_after_the_stores_clock_is_set_back() {
+    let store = Memory::default();
+    let mut tokens = Vec::new();
+    for hours in [3, 1, 2] {
+        store.server().time = hours * HOUR;
+        store.locks().prune(Duration::ZERO).await.unwrap();
+        let guard = store.locks().mutex("x").acquire().await.unwrap();
+        tokens.push(guard.token().unwrap());
+        guard.finish().await.unwrap();
+    }
+    assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
 }

@@ -27,6 +27,10 @@ pub(crate) struct Server {
     pub(crate) next_text: Option<&'static str>,
     /// What another process writes right before each put. `{n}` is a number that rises.
     pub(crate) rival_text: Option<&'static str>,
+    /// What another process writes right before the next put.
+    pub(crate) overtaking_text: Option<String>,
+    /// Whether another process writes right after a write whose reply is lost, and keeps all entries.
+    pub(crate) rewrites_after_lost_reply: bool,
     /// A client's clock, on which each request takes a second.
     pub(crate) client_clock: Option<Arc<ManualClock>>,
     pub(crate) ignores_conditions: bool,
@@ -123,6 +127,9 @@ impl Store for Memory {
             return std::future::pending().await;
         }
         let write = |server: &mut Server| {
+            if let Some(text) = server.overtaking_text.take() {
+                server.write(key, &text, None);
+            }
             if let Some(error) = server.put_errors.pop() {
                 return Err(error);
             }
@@ -138,6 +145,9 @@ impl Store for Memory {
             if std::mem::take(&mut server.loses_next_reply) {
                 if let Some(text) = server.next_text.take() {
                     server.write(key, text, None);
+                }
+                if server.rewrites_after_lost_reply {
+                    server.write(key, &put.body.replace(r#""nonce":""#, r#""nonce":"after-"#), None);
                 }
                 Err(Error::unavailable("the connection was reset"))
             } else {

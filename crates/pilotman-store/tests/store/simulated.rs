@@ -10,6 +10,7 @@ use pilotman_store::{Family, Put, PutOutcome, Snapshot, Store, StoreBackend};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 
+use crate::HOUR;
 use crate::memory::{Memory, Server};
 
 pub(crate) const fn ms(millis: u64) -> Duration {
@@ -20,7 +21,7 @@ pub(crate) const fn ms(millis: u64) -> Duration {
 pub(crate) struct Simulation {
     pub(crate) clock: Arc<ManualClock>,
     pub(crate) runtime: Runtime,
-    memory: Memory,
+    pub(crate) memory: Memory,
     seeds: SeededRandom,
     idle: Arc<Notify>,
 }
@@ -45,6 +46,21 @@ impl Simulation {
             .random(Arc::new(self.random()))
             .runtime(self.runtime.handle().clone())
             .build()
+    }
+
+    /// Runs the tasks until `work` has ended.
+    pub(crate) fn run(&self, work: impl Future<Output = ()> + Send + 'static) {
+        let (clock, task) = (&self.clock, self.runtime.spawn(work));
+        let end = clock.now().after(24 * HOUR);
+        self.runtime.block_on(async {
+            self.idle.notified().await;
+            while !task.is_finished() {
+                assert!(clock.now() < end, "the work hangs");
+                clock.advance(clock.next_alarm().expect("a task sleeps").since(clock.now()));
+                self.idle.notified().await;
+            }
+            task.await.unwrap();
+        });
     }
 
     /// Runs the tasks until the clock has moved on by `time`.
