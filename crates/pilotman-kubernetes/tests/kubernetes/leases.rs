@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pilotman_core::Primitive;
+use pilotman_core::{Primitive, Release};
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -67,6 +67,26 @@ async fn takeover_by_another_program_ends_the_hold_and_is_left_alone() {
     timeout(TEST_TIMEOUT, guard.lost()).await.unwrap();
     guard.release().await.unwrap();
     assert_eq!(namespace.lease("a")["spec"], spec);
+}
+
+#[tokio::test]
+async fn late_release_spares_the_hold_of_another_program() {
+    let Some(namespace) = Namespace::new() else { return };
+    let locks = pilotman_testkit::locks!(namespace.options().into_backend().unwrap());
+    let guard = locks.mutex("a").lease(Duration::from_secs(600)).acquire().await.unwrap();
+    let spec = json!({ "holderIdentity": "go-1", "leaseDurationSeconds": 600 });
+    namespace.edit("a", |lease| lease["spec"] = spec.clone());
+    assert!(matches!(guard.release().await.unwrap(), Release::AlreadyLost(_)));
+    assert_eq!(namespace.lease("a")["spec"], spec);
+}
+
+#[tokio::test]
+async fn hold_keeps_others_out_after_its_annotation_is_removed() {
+    let Some(namespace) = Namespace::new() else { return };
+    let [holder, rival] = [(); 2].map(|()| pilotman_testkit::locks!(namespace.options().into_backend().unwrap()));
+    let _guard = holder.mutex("a").lease(Duration::from_secs(600)).acquire().await.unwrap();
+    namespace.edit("a", |lease| lease["metadata"]["annotations"] = json!({}));
+    assert!(rival.mutex("a").try_acquire().await.unwrap().is_none(), "two holders");
 }
 
 #[tokio::test]

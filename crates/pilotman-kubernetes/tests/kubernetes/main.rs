@@ -5,4 +5,5 @@ mod access;
 mod common;
 mod leases;
 mod network;
+mod races;
 mod requests;
