@@ -7,6 +7,7 @@ mod documents;
 mod failover;
 mod members;
 mod network;
+mod races;
 mod requests;
 mod standalone;
 mod urls;

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use mongodb::Client;
 use mongodb::bson::{Document, doc};
 use mongodb::event::EventHandler;
@@ -13,7 +14,7 @@ use pilotman_core::{LockOptions, Locks, Primitive};
 use pilotman_mongodb::MongoDb;
 use pilotman_testkit::servers::is_skipped;
 use pilotman_testkit::servers::mongodb::{DATABASE, Mongod};
-use pilotman_testkit::wait::until_async;
+use pilotman_testkit::wait::{until_async, with_timeout};
 
 use crate::common::*;
 
@@ -122,6 +123,29 @@ async fn failed_write_is_followed_by_a_read_and_never_repeated_by_the_driver() {
         assert_eq!(read_concerns(&commands), ["linearizable"], "{fault}");
         assert!(program.locks.inspect("a", Primitive::Mutex).await.unwrap().holders.is_empty());
         program.commands.lock().unwrap().clear();
+    }
+}
+
+#[tokio::test]
+async fn grant_waits_for_a_majority() {
+    let Some(program) = Program::start().await else { return };
+    program.lock().await;
+    let admin = program.client.database("admin");
+    // Without new snapshots, the server counts no write as confirmed by a majority.
+    let stall = |mode: &str| admin.run_command(doc! { "configureFailPoint": "disableSnapshotting", "mode": mode });
+    stall("alwaysOn").await.unwrap();
+    // One of the two writes gives up at once, and the other one waits.
+    program.fail_next_write(doc! { "writeConcernError": { "code": 64, "errmsg": "timed out" } }).await;
+    let mutexes = ["a", "b"].map(|name| program.locks.mutex(name));
+    let mut acquires: FuturesUnordered<_> = mutexes.iter().map(|mutex| mutex.acquire()).collect();
+    let early = tokio::time::timeout(Duration::from_secs(1), acquires.next()).await;
+    assert!(early.is_err(), "a failover would undo this grant: {early:?}");
+
+    stall("off").await.unwrap();
+    // The next snapshot needs another write.
+    collection(&program.client, "other").insert_one(doc! {}).await.unwrap();
+    while let Some(guard) = with_timeout("a grant", acquires.next()).await {
+        guard.unwrap().finish().await.unwrap();
     }
 }
 
