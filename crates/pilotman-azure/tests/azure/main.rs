@@ -15,6 +15,7 @@ mod middlebox;
 mod mixed_container;
 mod physical;
 mod prune;
+mod races;
 mod records;
 mod sdk_retries;
 #[path = "../shared/mod.rs"]
