@@ -15,6 +15,8 @@
 //! | [`restarts`] | a [`ServerProcess`] |
 //!
 //! To add a case, write a public function in a group's module, and list it in [`group!`].
+//!
+//! The cases of [`races`] need no fixture, and also suit the lock tables. A backend calls them from its `races.rs`.
 
 #![forbid(unsafe_code)]
 // Each case runs on its test's thread.
@@ -32,6 +34,7 @@ mod helpers;
 pub mod hung;
 pub mod idle;
 pub mod loss;
+pub mod races;
 pub mod real_server;
 pub mod restarts;
 mod rivals;
