@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use pilotman_core::{HoldState, Locks, Release};
-use pilotman_postgres::PostgresBackend;
+use pilotman_core::{ErrorKind, HoldState, LockOptions, Locks, Release};
+use pilotman_postgres::{PostgresBackend, Scope};
 use pilotman_testkit::proxy::{Cut, Proxy, Traffic, unframed};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
@@ -352,4 +352,15 @@ async fn server_bears_with_a_silent_client_for_two_heartbeats_and_ten_seconds() 
         let settings = format!("interval={interval};set tcp_keepalives_count=3;set tcp_user_timeout={timeout}");
         assert!(log.contains(&settings) && !log.contains("setsockopt"), "{log}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lease_is_lost_with_its_table() {
+    let server = Server::get();
+    let table = format!("dropped_{}", pilotman_testkit::unique());
+    let backend = server.options("dropped").scope(Scope::Lease).lock_table(&table).unwrap().into_backend().unwrap();
+    let locks = Locks::builder_shared(backend).options(LockOptions::default().operation_timeout(TIMEOUT)).build();
+    let guard = locks.mutex("m").acquire().await.unwrap();
+    value(&server.admin().await, &format!("drop table {table}")).await;
+    assert_eq!(guard.finish().await.expect_err("the loss went unnoticed").kind(), ErrorKind::Lost);
 }

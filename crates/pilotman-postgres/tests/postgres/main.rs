@@ -19,6 +19,7 @@ mod inspection;
 mod pgpool;
 mod physical;
 mod pooler;
+mod races;
 mod records;
 mod sessions;
 mod stopped;

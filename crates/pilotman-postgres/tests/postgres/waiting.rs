@@ -319,3 +319,24 @@ async fn waiter_polls_if_the_server_rejects_every_wait() {
     guard.release().await.unwrap();
     assert!(waiter.await.unwrap().unwrap().is_some(), "nobody holds the lock");
 }
+
+/// After 20 slices, the statement of a wait returns without the lock. Here, each slice takes 5 ms instead of 900.
+#[tokio::test(flavor = "multi_thread")]
+async fn wait_that_outlasts_its_statement_is_no_grant() {
+    let server = Cluster::start(&[]).unwrap();
+    let admin = client(server.port()).await;
+    let sql = "select pg_advisory_lock(255);create sequence slices;\
+               alter function pg_catalog.pg_advisory_lock(int8) rename to original;\
+               create function pg_catalog.pg_advisory_lock(int8) returns void language sql set lock_timeout=5 \
+               as $$select nextval('slices');select original($1)$$";
+    admin.batch_execute(sql).await.unwrap();
+    let mutex = locks(options_for_port(server.port())).with_physical_names().mutex("255");
+    let wait = tokio::spawn(async move { mutex.acquire().await.unwrap() });
+    eventually("the wait has taken several statements", || async {
+        assert!(!wait.is_finished(), "the wait has ended beside the holder");
+        value(&admin, "select 1 from slices where last_value>50").await.is_some()
+    })
+    .await;
+    value(&admin, "select pg_advisory_unlock(255)").await;
+    within("the waiter gets the lock", TIMEOUT, wait).await.unwrap().finish().await.unwrap();
+}
