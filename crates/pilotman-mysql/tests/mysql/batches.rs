@@ -122,3 +122,21 @@ async fn row_that_the_write_leaves_unchanged_gives_no_token_twice() {
     }
     admin.value(&format!("DROP TABLE `{table}`")).await;
 }
+
+/// To a new client, the table looks as it does after the server's clock was set back.
+#[tokio::test]
+async fn tokens_continue_from_rows_that_are_ahead_of_the_clock() {
+    const AHEAD: u64 = 9_000_000_000_000_000_000;
+    let (port, table, names) = (mariadb(), unique("ahead"), names(4));
+    let mut admin = SqlSession::admin(port).await;
+    admin.value(&format!("CREATE TABLE `{table}` (name VARBINARY(256) PRIMARY KEY, token BIGINT UNSIGNED)")).await;
+    for name in &names {
+        admin.value(&format!("INSERT INTO `{table}` VALUES (_utf8mb4'{name}',{AHEAD})")).await;
+    }
+    let client = connect(options(port).token_table(&table).unwrap(), true).await;
+    for result in try_each(&client, &names).await {
+        let token = result.unwrap().unwrap().token().unwrap();
+        assert!(token > AHEAD, "the token fell to {token}");
+    }
+    admin.value(&format!("DROP TABLE `{table}`")).await;
+}

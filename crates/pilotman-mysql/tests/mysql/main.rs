@@ -17,6 +17,7 @@ mod prepared;
 mod prototypes;
 mod proxy;
 mod proxysql;
+mod races;
 mod records;
 mod sessions;
 mod settings;
