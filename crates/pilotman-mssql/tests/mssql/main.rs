@@ -7,6 +7,7 @@ mod doctor;
 mod fence;
 mod permits;
 mod physical;
+mod races;
 mod real_server;
 mod records;
 mod rights;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use pilotman_core::Guard;
 use pilotman_mssql::{MsSql, TlsMode};
 use pilotman_testkit::client::keep_defaults;
-use pilotman_testkit::proxy::{Flow, Proxy};
+use pilotman_testkit::proxy::{Flow, Proxy, Traffic};
 use pilotman_testkit_mssql::{Fault, SqlError, StandIn};
 use tokio::task::JoinHandle;
 
@@ -87,4 +87,56 @@ async fn wait_continues_if_its_session_hangs_after_a_failure() {
     until("the session hangs", || server.pending_faults() == 0).await;
     guard.release().await.unwrap();
     with_timeout("the waiter gets the lock", wait).await.unwrap().finish().await.unwrap();
+}
+
+/// The heartbeat of a waiter whose turns [`without_turns`] shortens.
+const LONG_HEARTBEAT: Duration = Duration::from_secs(15);
+
+/// Returns a proxy behind which each turn ends at once. A short heartbeat would also end sessions on a busy machine.
+fn without_turns(server: &StandIn, hides_announcements: bool) -> Proxy {
+    let packet_length = |bytes: &[u8]| Some(usize::from(u16::from_be_bytes([*bytes.get(2)?, *bytes.get(3)?])));
+    let delay = |seconds: u64| Vec::from_iter(format!("00:00:{seconds:02}").encode_utf16().flat_map(u16::to_le_bytes));
+    let proxy = Proxy::rewriting(server.address().port(), packet_length, move || {
+        move |traffic, _| match traffic {
+            Traffic::Request(packet) => {
+                let turn = delay(LONG_HEARTBEAT.as_secs());
+                if let Some(at) = packet.windows(turn.len()).position(|bytes| bytes == turn) {
+                    packet[at..at + turn.len()].copy_from_slice(&delay(0));
+                }
+            }
+            // Only an announcement lacks the flag for the end of a message.
+            Traffic::Reply(packet) if hides_announcements && packet[1] & 1 == 0 => packet.clear(),
+            _ => {}
+        }
+    });
+    proxy.unwrap()
+}
+
+/// The waiter claims the lock too late, or learns of its turn only when that is over.
+#[tokio::test(flavor = "multi_thread")]
+async fn missed_turn_is_no_grant() {
+    for hides_announcements in [false, true] {
+        let server = server();
+        let mutex = locks(&server).mutex("m");
+        let guard = mutex.acquire().await.unwrap();
+        let proxy = without_turns(&server, hides_announcements);
+        let (user, password) = server.credentials();
+        let mssql = MsSql::host(format!("127.0.0.1:{}", proxy.port())).unwrap().login(user, password);
+        let waiter =
+            locks_with(mssql.database(server.database()).tls(TlsMode::Disable).sessions(heartbeat(LONG_HEARTBEAT)));
+        let wait = tokio::spawn(async move { waiter.mutex("m").acquire().await.unwrap() });
+        let is_queued = || {
+            assert!(!wait.is_finished(), "the wait has ended beside the holder");
+            has_holders_and_waiters(&server, "m", 1, 1)
+        };
+        until("the waiter queues", is_queued).await;
+
+        proxy.replies(Flow::Hold);
+        guard.release().await.unwrap();
+        let guard = with_timeout("the turn is over", mutex.acquire()).await.unwrap();
+        proxy.replies(Flow::Pass);
+        until("the waiter queues again", is_queued).await;
+        guard.finish().await.unwrap();
+        with_timeout("the waiter gets the lock", wait).await.unwrap().finish().await.unwrap();
+    }
 }
