@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, LossReason, Release};
 use pilotman_testkit::client::keep_defaults;
-use pilotman_testkit::wait::until_async;
+use pilotman_testkit::wait::{until_async, within};
 use pilotman_testkit_oracle::{Fault, Reply};
 use tokio::task::JoinSet;
 
@@ -159,5 +159,5 @@ async fn other_holds_are_lost_when_a_release_finds_its_lock_gone() {
     let (first, second) = (locks.mutex("m").acquire().await.unwrap(), locks.mutex("n").acquire().await.unwrap());
     database.fail_over(holder(&database, "m"));
     assert!(matches!(first.release().await.unwrap(), Release::AlreadyLost(_)));
-    with_timeout("the loss is reported", second.lost()).await;
+    within("the loss is reported", Duration::from_secs(10), second.lost()).await;
 }

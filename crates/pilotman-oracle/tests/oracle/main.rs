@@ -12,6 +12,7 @@ mod faults;
 mod names;
 mod permits;
 mod physical;
+mod races;
 mod real_server;
 mod records;
 mod rw;
