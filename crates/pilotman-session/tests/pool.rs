@@ -36,7 +36,7 @@ impl Request for Name {
 /// Grants every attempt, except on the names `elsewhere` and `hangs`. Answers a name that starts with `slow` only
 /// when the test adds a permit to `slow_answers`. Grants `reply-lost` once, without a reply, and keeps its waiters
 /// waiting. Refuses `fenced-hangs` after two attempts that hang. Ignores the first attempt on `silent-once`. Refuses
-/// every other wait.
+/// every other wait. Has lost `vanishes` by the time of its release. Closes a connection as it grants `closes`.
 #[derive(Debug)]
 struct Database {
     logins: AtomicUsize,
@@ -48,6 +48,8 @@ struct Database {
     login_answers: Semaphore,
     /// Each ping takes one permit.
     ping_answers: Semaphore,
+    /// Each permit closes one connection.
+    closings: Semaphore,
 }
 
 /// Both the driver and its sessions.
@@ -78,6 +80,9 @@ impl Session for Client {
         if name.0.starts_with("slow") {
             self.0.slow_answers.acquire().await.unwrap().forget();
         }
+        if name.0 == "closes" {
+            self.0.closings.add_permits(1);
+        }
         match name.0.as_str() {
             "elsewhere" => Ok(Attempted::Elsewhere),
             "reply-lost" if self.0.hung_statements.load(Ordering::SeqCst) > 0 => Ok(Attempted::Contended),
@@ -102,7 +107,7 @@ impl Session for Client {
 
     async fn unlock(&mut self, holds: &[(Name, ())]) -> Result<Vec<bool>> {
         self.0.releases.fetch_add(holds.len(), Ordering::SeqCst);
-        Ok(vec![true; holds.len()])
+        Ok(holds.iter().map(|(name, ())| name.0 != "vanishes").collect())
     }
 
     async fn mint(&mut self, _: &Name) -> Result<u64> {
@@ -119,7 +124,8 @@ impl Session for Client {
     }
 
     fn closed(&self) -> BoxFuture<'static, ()> {
-        Box::pin(pending())
+        let database = self.0.clone();
+        Box::pin(async move { database.closings.acquire().await.unwrap().forget() })
     }
 
     fn end_remotely(&self) -> BoxFuture<'static, ()> {
@@ -178,6 +184,7 @@ fn simulate_with_heartbeat(heartbeat: Duration) -> (Locks, Arc<Database>, Arc<Ma
         shares_sessions: true.into(),
         login_answers: Semaphore::new(1000),
         ping_answers: Semaphore::new(1000),
+        closings: Semaphore::new(0),
     };
     let (database, clock) = (Arc::new(database), ManualClock::new());
     let mut options = SessionOptions::default();
@@ -406,4 +413,25 @@ async fn ping_gets_no_extra_time_while_a_release_waits() {
     let mut other = locks.mutex("other").try_acquire().await.unwrap();
     let release = |millis| drop(other.take_if(|_| millis == 3000));
     assert_eq!(millis_until_lost(&guard, &clock, release).await, 2500 + 5500);
+}
+
+#[tokio::test]
+async fn release_reports_a_lock_that_the_server_no_longer_had() {
+    let (locks, ..) = simulate();
+    let kept = locks.mutex("held").acquire().await.unwrap();
+    let vanished = locks.mutex("vanishes").acquire().await.unwrap();
+    let (kept, vanished) = tokio::join!(kept.finish(), vanished.finish());
+    kept.unwrap();
+    assert_eq!(vanished.expect_err("the loss went unnoticed").kind(), ErrorKind::Lost);
+}
+
+/// The holder only waits for the loss. Asking for the guard's state would reveal it too.
+#[tokio::test]
+async fn session_that_ends_before_its_holder_listens_is_reported() {
+    let (locks, ..) = simulate();
+    let guard = locks.mutex("closes").try_acquire().await.unwrap().unwrap();
+    settle().await;
+    let loss = tokio::spawn(guard.lost());
+    settle().await;
+    assert!(loss.is_finished(), "the holder wasn't told");
 }
