@@ -9,6 +9,7 @@ mod etcdctl;
 mod failover;
 mod late;
 mod outages;
+mod overtaken;
 mod protocol;
 mod requests;
 mod tls;

@@ -1,13 +1,16 @@
 //! Tests holders and waiters whose keys, leases and history change under them.
 
 use std::io::{Seek, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use pilotman_core::{ErrorKind, HoldState, LossReason, Release};
-use pilotman_testkit::proxy::{Cut, Flow, Proxy};
+use pilotman_testkit::proxy::{Client, Cut, Flow, Proxy, Traffic};
 use pilotman_testkit::wait::{self, with_timeout};
 
 use crate::common::*;
+use crate::late::{DATA, FRAME_HEADER, frame_length};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn waiter_survives_a_compaction_of_the_release_that_it_missed() {
@@ -91,6 +94,68 @@ async fn holder_learns_of_its_deleted_key_at_the_next_renewal() {
     let limit = guard.renewals() + 1;
     wait::until("the loss is noticed", || guard.state() == HoldState::Lost || guard.renewals() > limit).await;
     assert_eq!(guard.ensure_held().unwrap_err().loss(), Some(&LossReason::Gone));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn holder_learns_of_its_revoked_lease_at_the_next_renewal() {
+    let Some(cluster) = start(1, &[]) else { return };
+    let guard = take(&open(&cluster).mutex("a").lease(SHORT_LEASE)).await;
+    run(&cluster, &["lease", "revoke", lease_of(&keys(&cluster, "/app/a/")[0])]);
+    // One renewal may be under way.
+    let limit = guard.renewals() + 1;
+    wait::until("the loss is noticed", || guard.state() == HoldState::Lost || guard.renewals() > limit).await;
+    assert_eq!(guard.state(), HoldState::Lost);
+}
+
+/// Returns the Raft term in a frame that grants or renews a [`SHORT_LEASE`].
+fn term_of_lease_reply(frame: &mut [u8]) -> Option<&mut u8> {
+    if frame[3] != DATA {
+        return None;
+    }
+    // After five bytes of gRPC come the header, which ends with the term, then the lease's id and its seconds.
+    let [0x0a, length, fields @ ..] = frame.get_mut(FRAME_HEADER + 5..)? else { return None };
+    match fields.split_at_mut_checked(usize::from(*length))? {
+        ([.., 0x20, term], [0x10, .., 0x18, seconds]) if u64::from(*seconds) == SHORT_LEASE.as_secs() => Some(term),
+        _ => None,
+    }
+}
+
+/// A deposed leader still answers keep-alives, while its successor lets the lease run out.
+#[tokio::test(flavor = "multi_thread")]
+async fn answer_of_a_deposed_leader_does_not_renew_a_hold() {
+    let Some(cluster) = start(1, &[]) else { return };
+    let answers = Arc::new(AtomicUsize::new(0));
+    let counter = answers.clone();
+    let new_hook = move || {
+        let answers = counter.clone();
+        move |traffic: Traffic<'_>, _: Client<'_>| {
+            if let Traffic::Reply(frame) = traffic
+                && let Some(term) = term_of_lease_reply(frame)
+            {
+                *term -= 1;
+                answers.fetch_add(1, SeqCst);
+            }
+        }
+    };
+    let proxy = Proxy::rewriting(cluster.ports()[0], frame_length, new_hook).unwrap();
+    let guard = take(&open_url(&format!("etcd://127.0.0.1:{}/app", proxy.port())).mutex("a").lease(SHORT_LEASE)).await;
+    let before = answers.load(SeqCst);
+    let has_asked_again = || answers.load(SeqCst) > before + 1;
+    let has_result = || guard.renewals() > 0 || guard.state() == HoldState::Lost;
+    wait::until("the holder has handled an answer", || has_asked_again() || has_result()).await;
+    assert_eq!(guard.renewals(), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hold_stays_lost_if_its_deleted_key_is_put_back() {
+    let Some(cluster) = start(1, &[]) else { return };
+    let first = take(&open(&cluster).mutex("a").lease(LONG_LEASE)).await;
+    let key = keys(&cluster, "/app/a/").remove(0);
+    run(&cluster, &["del", &key]);
+    let second = take(&open(&cluster).mutex("a").lease(LONG_LEASE)).await;
+    run(&cluster, &["put", &key, "", "--lease", lease_of(&key)]);
+    assert_eq!(wait::within("the loss is reported", Duration::from_secs(15), first.lost()).await, LossReason::Gone);
+    second.finish().await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
