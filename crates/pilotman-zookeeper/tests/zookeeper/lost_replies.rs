@@ -9,6 +9,7 @@ use pilotman_zookeeper::zookeeper_client::{Acl, Acls, AuthId, CreateMode, Permis
 use crate::common::{
     WAIT_LIMIT, children, client, locks_with, ms, options, unique, wait_for_grant, wait_for_queue, waiter, zookeeper,
 };
+use crate::gate::{CREATE, Gate};
 
 /// The opcode of a delete request. In the request, it precedes the path.
 const DELETE_OPCODE: [u8; 4] = [0, 0, 0, 2];
@@ -40,6 +41,23 @@ async fn node_is_found_after_lost_reply() {
         wait_for_queue(&client, &path, 0).await;
         ours.close().await;
         other.close().await;
+    }
+}
+
+/// The client can't tell a lost request from a lost reply, so it searches for a node that was never created.
+#[tokio::test(flavor = "multi_thread")]
+async fn search_does_not_find_another_permit_of_the_same_session() {
+    for layout in [Layout::DotNet, Layout::Curator] {
+        let (gate, name) = (Gate::new(), unique("search"));
+        let [ours, theirs] = [gate.port(), zookeeper()]
+            .map(|port| locks_with(options(port).layout(layout).session_timeout(ms(40_000))).semaphore(&name, 2));
+        let _held = [ours.try_acquire().await.unwrap().unwrap(), theirs.try_acquire().await.unwrap().unwrap()];
+        gate.close_for(CREATE, &name);
+        let (third, ()) = tokio::join!(ours.try_acquire(), async {
+            gate.wait_for_request().await;
+            gate.lose();
+        });
+        assert!(third.unwrap().is_none(), "two permits have three holders");
     }
 }
 
