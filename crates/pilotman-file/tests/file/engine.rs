@@ -64,6 +64,22 @@ fn ensure_held_reports_a_loss() {
 }
 
 #[test]
+fn loss_in_either_directory_is_reported() {
+    use std::os::unix::fs::DirBuilderExt;
+    for kind in KINDS {
+        for removed in ["main", "fallback"] {
+            let root = tempfile::tempdir().unwrap();
+            let (main, fallback) = (root.path().join("main"), root.path().join("fallback"));
+            std::fs::DirBuilder::new().mode(0o700).create(&fallback).unwrap();
+            let locks = Locks::new(FileBackend::new(FileOptions::new(main)).unwrap().with_fallback(fallback).unwrap());
+            let guard = block_on(acquire(&locks, kind()));
+            std::fs::remove_dir_all(root.path().join(removed)).unwrap();
+            assert!(guard.ensure_held().is_err(), "{} is still held without the {removed} directory", kind());
+        }
+    }
+}
+
+#[test]
 fn force_released_hold_is_not_handed_off() {
     let directory = tempfile::tempdir().unwrap();
     let (one, other) = (locks(directory.path()), locks(directory.path()));

@@ -20,6 +20,8 @@ mod prune;
 #[cfg(all(target_os = "linux", not(pilotman_portable), target_pointer_width = "64"))]
 mod queue;
 #[cfg(unix)]
+mod records;
+#[cfg(unix)]
 mod refusals;
 #[cfg(unix)]
 mod rw;

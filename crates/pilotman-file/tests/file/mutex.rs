@@ -269,3 +269,20 @@ fn damaged_counter_is_refused_and_leaves_the_lock_free() {
     assert!(error.has_no_effect() && error.to_string().contains(".token"), "{error}");
     assert!(without_token.is_free());
 }
+
+#[test]
+fn tokens_increase_after_the_counter_is_replaced_by_a_copy() {
+    let directory = tempfile::tempdir().unwrap();
+    let [one, two] = [(); 2].map(|()| fenced(directory.path(), "a", MUTEX));
+    let next_token = |lock: &Lock| {
+        let held = lock.take();
+        lock.release(&held);
+        held.token.unwrap()
+    };
+    assert_eq!(next_token(&one), 1);
+    let (counter, copy) =
+        (one.backend.physical_name(&one.spec.target).unwrap() + ".token", directory.path().join("copy"));
+    std::fs::copy(&counter, &copy).unwrap();
+    std::fs::rename(&copy, &counter).unwrap();
+    assert_eq!([&two, &one, &two].map(next_token), [2, 3, 4]);
+}

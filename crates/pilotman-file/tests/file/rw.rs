@@ -284,6 +284,32 @@ fn hold_on_a_replaced_file_is_lost() {
 }
 
 #[test]
+fn file_that_was_removed_between_two_holds_grants_nothing() {
+    for (ours, theirs, file) in [(Read, Write, ""), (Write, Read, ""), (permits(1), permits(1), "/0")] {
+        let directory = tempfile::tempdir().unwrap();
+        let (one, two) = (lock(directory.path(), "a", ours), lock(directory.path(), "a", theirs));
+        // The file stays open after this hold.
+        assert!(one.is_free());
+        std::fs::remove_file(one.backend.physical_name(&one.spec.target).unwrap() + file).unwrap();
+        let _held = two.take();
+        assert!(!one.is_free(), "{ours} was granted beside {theirs}");
+    }
+}
+
+/// Readers don't exclude each other, so only the lock on the counter keeps their tokens apart.
+#[test]
+fn token_is_issued_only_while_nobody_else_uses_the_counter() {
+    let directory = tempfile::tempdir().unwrap();
+    let reader = fenced(directory.path(), "a", Read);
+    assert_eq!(reader.take().token, Some(1));
+    let other = std::fs::File::open(reader.backend.physical_name(&reader.spec.target).unwrap() + ".token").unwrap();
+    other.lock_shared().unwrap();
+    assert_eq!(reader.refusal().kind(), pilotman_core::ErrorKind::Unavailable);
+    other.unlock().unwrap();
+    assert_eq!(reader.take().token, Some(2));
+}
+
+#[test]
 fn reader_that_fails_leaves_the_gate_unlocked() {
     let directory = tempfile::tempdir().unwrap();
     let (locks, moved) = (directory.path().join("locks"), directory.path().join("moved"));
