@@ -1,6 +1,8 @@
 //! Integration tests for the os backend.
 
 #[cfg(target_os = "linux")]
+mod dying;
+#[cfg(target_os = "linux")]
 mod joining;
 #[cfg(any(target_os = "linux", windows))]
 mod kill;
