@@ -7,6 +7,7 @@ mod dependencies;
 mod forbidden;
 mod length;
 mod links;
+mod mutants;
 mod rustdoc;
 mod source;
 
@@ -94,6 +95,7 @@ fn run_repository_lints() -> Result<Vec<Finding>> {
     findings.extend(code_blocks::check(&pages, &sources)?);
     findings.extend(rustdoc::check(&metadata.packages, &sources)?);
     findings.extend(sources.iter().filter_map(length::check));
+    findings.extend(crate::mutants::list::read()?.iter().filter_map(mutants::check));
     findings.sort();
     Ok(findings)
 }

@@ -11,6 +11,7 @@ mod fuzz;
 mod guide;
 mod history;
 mod lint;
+mod mutants;
 mod own_stack;
 mod servers;
 #[cfg(all(test, target_os = "linux"))]
@@ -48,6 +49,8 @@ enum Task {
     Sweep(sweep::Options),
     /// Run the seeded simulator.
     Simulate(simulate::Options),
+    /// Remove safety checks from a copy of the tree, and check that a test fails for each.
+    Mutants(mutants::Options),
     /// Fuzz the parsers.
     Fuzz(fuzz::Options),
     /// Check that code and scripts written for the releases still work.
@@ -74,6 +77,7 @@ fn main() -> ExitCode {
         Task::Faults(options) => faults::run(&options),
         Task::Sweep(options) => sweep::run(&options),
         Task::Simulate(options) => simulate::run(&options),
+        Task::Mutants(options) => mutants::run(&options),
         Task::Fuzz(options) => fuzz::run(&options),
         Task::Compat(options) => compat::run(&options),
         Task::Clients(options) => clients::run(&options),

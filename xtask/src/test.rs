@@ -6,7 +6,7 @@
 mod batch;
 pub(crate) mod build;
 pub(crate) mod install;
-mod interrupt;
+pub(crate) mod interrupt;
 mod inventory;
 mod plan;
 pub(crate) mod programs;
@@ -25,7 +25,8 @@ use pilotman_testkit::{BackendNeeds, needs, servers};
 
 use interrupt::Interrupt;
 use plan::Missing;
-use run::{Settings, Summary};
+use run::Settings;
+pub(crate) use run::{ONE_VARIANT, Summary};
 use running::Servers;
 
 use crate::{shell, workspace};
@@ -39,7 +40,7 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) require_servers: bool,
     /// Run the tests before a merge: all but the long tests of the default backends, the simulator, and on Linux the
-    /// conformance suite, the library and the command on the other backends.
+    /// conformance suite, the library, the command and the mutants' tests on the other backends.
     #[arg(long, visible_alias = "rest", conflicts_with_all = ["backend", "full"])]
     pub(crate) all_backends: bool,
     /// Run the tests before a release: every program with its long tests, on every version of the servers.
@@ -118,6 +119,7 @@ fn run_tests(
         arguments: if options.full { &["--include-ignored"] } else { &[] },
         runs_marked_tests: !options.is_default(),
         runs_each_case_once: options.backend.is_empty(),
+        partial_programs: &selection::partial_programs(options)?,
         may_lack: &|name| options.may_lack(&backends, name),
         environment: &environment,
         shared_servers: &servers.variables(),
@@ -169,7 +171,7 @@ fn print_omissions(options: &Options, summary: &Summary, missing: &Missing) {
         println!("Left out: unit tests, the backends' own suites, other backends, the simulator, real time and load.");
         println!("  Before a merge, run `cargo xtask test --all-backends --install`.");
     } else if options.all_backends {
-        println!("Left out: long tests, other server versions, and the own suites of the other backends.");
+        println!("Left out: long tests, other server versions, and most of the other backends' own suites.");
         println!("  If you have changed a backend, run `cargo xtask test --backend NAME --install`.");
     } else if !options.full {
         println!("Left out: long tests and other server versions. On Linux, add `--full`.");
@@ -179,10 +181,7 @@ fn print_omissions(options: &Options, summary: &Summary, missing: &Missing) {
 /// Installs the prerequisites if the options say so, and returns those that are still missing.
 pub(crate) fn prepare(backends: &[&BackendNeeds], options: &Options) -> Result<Missing> {
     let skips = skips::read(&workspace::root().join("skips.toml"))?;
-    let unknown: Vec<&str> = skips.servers().filter(|name| servers::find(name).is_none()).collect();
-    if !unknown.is_empty() {
-        bail!("skips.toml names servers that don't exist: {}", unknown.join(", "));
-    }
+    skips.check_names(SERVERS)?;
     let search_path = programs::search_path()?;
     let find_missing =
         || plan::missing(backends, options.full, &skips, |program| needs::find(program, &search_path).is_some());

@@ -91,8 +91,13 @@ pub(crate) fn metadata() -> Result<Metadata> {
 ///
 /// Fails if a directory can't be read.
 pub(crate) fn files(extension: &str) -> Result<Vec<PathBuf>> {
+    files_in(root(), extension)
+}
+
+/// Like [`files`], below one directory.
+pub(crate) fn files_in(directory: &Path, extension: &str) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    collect(root(), extension, &mut found)?;
+    collect(directory, extension, &mut found)?;
     found.sort();
     Ok(found)
 }

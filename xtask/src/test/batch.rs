@@ -39,7 +39,7 @@ pub(super) struct Batch {
     pub(super) log: PathBuf,
 }
 
-/// Returns the calls that run each of a program's tests once. A test is *marked* if it needs real time or makes load.
+/// Returns the calls that run each of these tests once. A test is *marked* if it needs real time or makes load.
 pub(super) fn divide(program: &Program, all: &BTreeSet<String>, settings: &Settings<'_>) -> Vec<Batch> {
     let (marked, ordinary): (Vec<_>, Vec<_>) =
         all.iter().cloned().partition(|test| test.contains(REAL_TIME_SUFFIX) || test.contains(LOAD_MARK));
@@ -61,7 +61,11 @@ pub(super) fn divide(program: &Program, all: &BTreeSet<String>, settings: &Setti
     };
 
     let mut batches = Vec::new();
-    if ordinary.len() <= settings.tests_per_call {
+    if settings.partial_programs.contains_key(&program.name) {
+        for tests in ordinary.chunks(settings.tests_per_call) {
+            batches.push(batch(tests, ["--exact"].into_iter().chain(tests.iter().map(String::as_str)).collect()));
+        }
+    } else if ordinary.len() <= settings.tests_per_call {
         // A program that lists no test still runs once, because it may have crashed.
         let others = [REAL_TIME_SUFFIX, LOAD_MARK].into_iter().chain(login_bursts.iter().map(String::as_str));
         batches.push(batch(&ordinary, skipping(others)));

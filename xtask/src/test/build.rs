@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::sync::mpsc::Sender;
 
 use anyhow::{Context, Result, bail};
@@ -15,17 +15,17 @@ use crate::shell;
 
 /// A test program, ready to run.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Program {
+pub(crate) struct Program {
     /// The package and the target, as in `pilotman-file::conformance`.
     pub(super) name: String,
-    pub(super) path: PathBuf,
+    pub(crate) path: PathBuf,
     /// The package directory, which cargo uses as the working directory for tests.
-    pub(super) directory: PathBuf,
+    pub(crate) directory: PathBuf,
 }
 
 impl Program {
     /// Returns whether this is a backend's conformance suite. That of the memory backend has another name.
-    pub(super) fn is_conformance_suite(&self) -> bool {
+    pub(crate) fn is_conformance_suite(&self) -> bool {
         self.name.ends_with("::conformance")
     }
 
@@ -123,6 +123,13 @@ impl ReadyQueue {
         };
         self.held_back.extract_if(.., can_run).collect()
     }
+}
+
+/// Returns the test program with this name, if cargo has succeeded and built it.
+pub(crate) fn find_program(cargo: &Output, name: &str) -> Option<Program> {
+    let messages = String::from_utf8_lossy(&cargo.stdout);
+    let (program, _) = messages.lines().filter_map(parse_artifact).find(|(program, _)| program.name == name)?;
+    cargo.status.success().then_some(program)
 }
 
 /// Returns the executable that a line of cargo's output announces, if any, and whether it is a test.

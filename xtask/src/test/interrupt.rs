@@ -12,7 +12,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Records the first signal instead of exiting. A second signal kills the process as usual.
 #[derive(Debug, Default)]
-pub(super) struct Interrupt {
+pub(crate) struct Interrupt {
     is_interrupted: Arc<AtomicBool>,
 }
 
@@ -22,7 +22,7 @@ impl Interrupt {
     /// # Errors
     ///
     /// Fails if a handler can't be registered.
-    pub(super) fn catch() -> Result<Self> {
+    pub(crate) fn catch() -> Result<Self> {
         let is_interrupted = Arc::new(AtomicBool::new(false));
         // If a script runs this process in the background, the process starts with some of these signals ignored.
         // Without a handler, its children would ignore them too. With one, `exec` restores the default action.
@@ -45,7 +45,7 @@ impl Interrupt {
     /// # Errors
     ///
     /// Fails if a signal has arrived.
-    pub(super) fn check(&self) -> Result<()> {
+    pub(crate) fn check(&self) -> Result<()> {
         if self.is_interrupted.load(Ordering::SeqCst) {
             bail!("interrupted");
         }
@@ -58,7 +58,7 @@ impl Interrupt {
     /// # Errors
     ///
     /// Fails if a system call fails.
-    pub(super) fn wait(&self, child: &mut Child, limit: Option<Duration>) -> std::io::Result<ExitStatus> {
+    pub(crate) fn wait(&self, child: &mut Child, limit: Option<Duration>) -> std::io::Result<ExitStatus> {
         let (start, mut was_asked_to_exit) = (Instant::now(), false);
         loop {
             if let Some(status) = child.try_wait()? {

@@ -15,20 +15,21 @@ use pilotman_testkit::harness::{parse_missing, parse_skip};
 use super::batch::{self, Batch, Phase};
 use super::build::Program;
 use super::interrupt::Interrupt;
+use super::selection::TestsByProgram;
 
 /// A program that runs longer than this is considered hung.
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Makes a conformance suite run one variant of each case. `pilotman_conformance` reads it.
-const ONE_VARIANT: &str = "PILOTMAN_TEST_ONE_VARIANT";
+pub(crate) const ONE_VARIANT: &str = "PILOTMAN_TEST_ONE_VARIANT";
 
 /// The results of a run.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(super) struct Summary {
-    pub(super) passed: usize,
-    pub(super) failed: usize,
+pub(crate) struct Summary {
+    pub(crate) passed: usize,
+    pub(crate) failed: usize,
     /// The tests that the harness ignored, and those that reported a skip.
-    pub(super) ignored: usize,
+    pub(crate) ignored: usize,
     /// The number of reported skips for each reason.
     pub(super) skips: BTreeMap<String, usize>,
     /// The tests that a call has selected, each with the name of its program.
@@ -53,6 +54,8 @@ pub(super) struct Settings<'a> {
     pub(super) runs_marked_tests: bool,
     /// Whether a backend's conformance suite runs one variant of each case. The memory backend has them all.
     pub(super) runs_each_case_once: bool,
+    /// The programs that run only some of their tests.
+    pub(super) partial_programs: &'a TestsByProgram,
     /// Returns whether a test that fails for lack of this server or program counts as skipped.
     pub(super) may_lack: &'a (dyn Fn(&str) -> bool + Sync),
     pub(super) environment: &'a [(String, OsString)],
@@ -77,7 +80,12 @@ pub(super) fn run(programs: Receiver<Program>, settings: &Settings<'_>) -> Resul
     let mut summary = in_parallel(programs.into_iter(), settings.concurrency, |program| {
         settings.interrupt.check()?;
         let all = list_tests(&program, settings).with_context(|| format!("cannot run {}", program.name))?;
-        let batches = batch::divide(&program, &all, settings);
+        let selected = settings.partial_programs.get(&program.name).unwrap_or(&all);
+        if let Some(test) = selected.difference(&all).next() {
+            println!("{} has no test {test}, which a mutant names", program.name);
+            return Ok(Summary::failure_of(&program.name));
+        }
+        let batches = batch::divide(&program, selected, settings);
         let (now, later): (Vec<_>, Vec<_>) = batches.into_iter().partition(|batch| batch.phase == Phase::Main);
         postponed.lock().expect("a worker thread panicked").extend(later);
         in_parallel(now.iter(), 1, |batch| run_batch(batch, settings))
@@ -148,9 +156,7 @@ fn run_batch(batch: &Batch, settings: &Settings<'_>) -> Result<Summary> {
     let status = settings.interrupt.wait(&mut child, Some(PROGRAM_TIMEOUT)).with_context(context)?;
     let text = String::from_utf8_lossy(&fs::read(log).with_context(context)?).into_owned();
 
-    // Use only the last summary line. Some tests re-run their own binary, which prints another such line.
-    let summary_line = text.lines().rfind(|line| line.starts_with(SUMMARY_PREFIX)).unwrap_or_default();
-    let mut summary = Summary::from_output(summary_line);
+    let mut summary = Summary::from_last_result(&text);
     summary.started = tests.iter().map(|test| program.name_of(test)).collect();
     let reported = text.lines().filter_map(parse_skip).filter(|(test, _)| tests.contains(*test));
     let mut skips: BTreeMap<_, _> = reported.map(|(test, reason)| (test, reason.to_owned())).collect();
@@ -203,6 +209,11 @@ pub(super) fn list_tests(program: &Program, settings: &Settings<'_>) -> Result<B
 impl Summary {
     pub(super) fn failure_of(name: &str) -> Self {
         Self { failed: 1, failed_programs: vec![name.to_owned()], ..Self::default() }
+    }
+
+    /// Reads only the last summary line. Some tests re-run their own binary, which prints another such line.
+    pub(crate) fn from_last_result(text: &str) -> Self {
+        Self::from_output(text.lines().rfind(|line| line.starts_with(SUMMARY_PREFIX)).unwrap_or_default())
     }
 
     /// Adds up the summary lines of test harnesses: `test result: ok. 3 passed; 0 failed; 1 ignored; …`.
@@ -272,6 +283,7 @@ mod tests {
             arguments: &[],
             runs_marked_tests: true,
             runs_each_case_once: true,
+            partial_programs: &[("db::db".to_owned(), ["b", "c_in_real_time"].map(str::to_owned).into())].into(),
             shared_servers: &[("SERVER".to_owned(), "shared".into())],
             may_lack: &|name| name == "optional",
             environment: &[],
@@ -315,6 +327,16 @@ mod tests {
         let (summary, calls) = run_scripts_with(&[("partly", script)], |settings| settings.runs_marked_tests = false);
         assert_eq!(calls, "--skip _in_real_time --skip _under_load\n");
         assert_eq!(Vec::from_iter(summary.started), ["partly a"]);
+    }
+
+    #[test]
+    fn partial_program_runs_only_the_named_tests_and_must_have_them() {
+        let run = |tests: &str| {
+            let script = format!("[ $1 = --list ] && printf '%s: test\\n' {tests} && exit\necho \"$*\" >> calls");
+            run_scripts(&[("db::db", &script)], &[])
+        };
+        assert_eq!(run("a b c_in_real_time d_under_load").1, "--exact b\n--exact c_in_real_time\n");
+        assert_eq!(run("a renamed c_in_real_time").0.failed_programs, ["db::db"]);
     }
 
     #[test]

@@ -1,9 +1,9 @@
 //! Decides what each command builds: its backends, its features and its test programs.
 //!
-//! Nothing here names a single test. Within a program, only a test's own marks decide: `#[ignore = "long: …"]`, and the
-//! [end of its name](super::batch).
+//! Nothing here names a single test. Within a program, a test's own marks decide: `#[ignore = "long: …"]`, and the
+//! [end of its name](super::batch). In the [`partial_programs`], the list of mutants decides too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -11,7 +11,7 @@ use pilotman_testkit::BackendNeeds;
 use pilotman_testkit::needs::{self, BACKENDS};
 
 use super::Options;
-use crate::{compat, shell, simulate, workspace};
+use crate::{compat, mutants, shell, simulate, workspace};
 
 /// The backends of the default run.
 const DEFAULT_BACKENDS: [&str; 6] = ["memory", "file", "os", "redis", "redlock", "postgres"];
@@ -49,6 +49,9 @@ pub(crate) const EVERYTHING: [&str; 3] = ["--workspace", compat::WITHOUT_PROGRAM
 
 /// The arguments of one call of cargo.
 pub(crate) type Arguments = Vec<String>;
+
+/// The names of tests, by the name of their program.
+pub(super) type TestsByProgram = BTreeMap<String, BTreeSet<String>>;
 
 /// Returns the backends whose servers the run uses.
 pub(super) fn backends(options: &Options) -> Result<Vec<&'static BackendNeeds>> {
@@ -93,13 +96,49 @@ fn builds_before_a_merge(has_all_backends: bool) -> Result<Vec<Arguments>> {
     if has_all_backends {
         let front = select(FRONT_PACKAGES.iter().chain(&["pilotman-sqlx", "pilotman-store"]));
         builds.push(with(with(front, LIBRARY_FEATURES), "--tests"));
-        builds.push(with(published_packages()?, "--test=conformance"));
+        let mut others = with(published_packages()?, "--test=conformance");
+        for program in safety_tests_in_own_suites()?.keys() {
+            let (_, target) = split_program(program)?;
+            others.push(format!("--test={target}"));
+        }
+        builds.push(others);
     } else {
         let front = [select(FRONT_PACKAGES), only_default_backends()].concat();
         builds.push(with(with(front, "--features=pilotman-cli/top"), "--tests"));
     }
     builds.push(with(select([simulate::PACKAGE]), "--tests"));
     Ok(builds)
+}
+
+/// Returns the programs of which the run takes only some tests.
+pub(super) fn partial_programs(options: &Options) -> Result<TestsByProgram> {
+    if options.all_backends { safety_tests_in_own_suites() } else { Ok(TestsByProgram::new()) }
+}
+
+/// The own suites of the other backends take too long for a merge, but a test that catches a mutant must run then.
+fn safety_tests_in_own_suites() -> Result<TestsByProgram> {
+    let own_suites = Vec::from_iter(other_backends().iter().map(|name| format!("pilotman-{name}::{name}")));
+    let mut tests = TestsByProgram::new();
+    for mutant in mutants::list::read()?.into_iter().filter(|mutant| own_suites.contains(&mutant.program)) {
+        tests.entry(mutant.program).or_default().insert(mutant.test);
+    }
+    Ok(tests)
+}
+
+fn other_backends() -> Vec<&'static str> {
+    BACKENDS.iter().map(|needs| needs.backend).filter(|name| !DEFAULT_BACKENDS.contains(name)).collect()
+}
+
+/// Returns the arguments that build one program, with the features that it has before a merge.
+pub(crate) fn one_program(program: &str) -> Result<Arguments> {
+    let (package, target) = split_program(program)?;
+    let is_front = FRONT_PACKAGES.contains(&package);
+    let packages = if is_front { with(select(FRONT_PACKAGES), LIBRARY_FEATURES) } else { select([package]) };
+    Ok(with(packages, &format!("--test={target}")))
+}
+
+fn split_program(program: &str) -> Result<(&str, &str)> {
+    program.split_once("::").with_context(|| format!("the program {program:?} must have the form PACKAGE::TARGET"))
 }
 
 /// The simulator's long tests run so many seeds that an optimized build of its own saves time.
@@ -187,10 +226,6 @@ mod tests {
         Options { backend: backends.iter().map(ToString::to_string).collect(), ..Options::default() }
     }
 
-    fn other_backends() -> Vec<&'static str> {
-        BACKENDS.iter().map(|needs| needs.backend).filter(|name| !DEFAULT_BACKENDS.contains(name)).collect()
-    }
-
     /// Returns the names of the test programs that these calls build, and those of all their targets.
     fn planned(builds: Result<Vec<Arguments>>) -> (BTreeSet<String>, BTreeSet<String>) {
         let plans =
@@ -229,12 +264,24 @@ mod tests {
         assert!(merge.is_superset(&planned(builds(&Options::default())).0));
         assert!(merge.is_superset(&planned(builds(&only(&DEFAULT_BACKENDS))).0));
         let (others, _) = planned(builds(&only(&other_backends())));
+        let partial = partial_programs(&all_backends()).unwrap();
         for backend in other_backends() {
             let own_suite = format!("pilotman-{backend}::{backend}");
             assert!(merge.contains(&format!("pilotman-{backend}::conformance")), "{backend}");
-            assert!(!merge.contains(&own_suite), "{backend}");
+            assert_eq!(merge.contains(&own_suite), partial.contains_key(&own_suite), "{backend}");
             assert!(others.contains(&own_suite), "{backend}");
         }
+    }
+
+    #[test]
+    fn merge_has_the_test_of_every_mutant() {
+        let (merge, _) = planned(builds(&all_backends()));
+        let partial = partial_programs(&all_backends()).unwrap();
+        for mutant in mutants::list::read().unwrap() {
+            assert!(merge.contains(&mutant.program), "{}", mutant.name);
+            assert!(partial.get(&mutant.program).is_none_or(|tests| tests.contains(&mutant.test)), "{}", mutant.name);
+        }
+        assert!(partial_programs(&only(&other_backends())).unwrap().is_empty());
     }
 
     #[test]

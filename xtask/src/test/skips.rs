@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
+use pilotman_testkit::ServerKind;
 use serde::Deserialize;
 
 /// The list of allowed skips.
@@ -52,8 +53,25 @@ impl Skips {
         self.servers().any(|name| name == server)
     }
 
+    /// Checks the listed names against the servers that the test kit has on this system.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a name is unknown.
+    pub(super) fn check_names(&self, known: &[ServerKind]) -> Result<()> {
+        // On Windows the kit has no servers, so it can't tell a misspelt name from a correct one.
+        if known.is_empty() {
+            return Ok(());
+        }
+        let unknown: Vec<&str> = self.servers().filter(|name| known.iter().all(|kind| kind.name != *name)).collect();
+        if !unknown.is_empty() {
+            bail!("skips.toml names servers that don't exist: {}", unknown.join(", "));
+        }
+        Ok(())
+    }
+
     /// Returns the names of the listed servers.
-    pub(super) fn servers(&self) -> impl Iterator<Item = &str> {
+    fn servers(&self) -> impl Iterator<Item = &str> {
         self.skip.iter().map(|skip| skip.server.as_str())
     }
 }
@@ -61,6 +79,7 @@ impl Skips {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use pilotman_testkit::servers::SERVERS;
 
     #[test]
     fn an_entry_needs_a_reason() {
@@ -75,8 +94,17 @@ mod tests {
         assert!(Skips::parse("[[skips]]\nserver = \"mysql\"\nreason = \"x\"\n").is_err());
     }
 
+    #[cfg(unix)]
     #[test]
-    fn checked_in_list_is_valid() {
-        read(&crate::workspace::root().join("skips.toml")).unwrap();
+    fn a_misspelt_server_is_refused() {
+        let skips = Skips::parse("[[skip]]\nserver = \"redix\"\nreason = \"x\"\n").unwrap();
+        assert!(skips.check_names(SERVERS).unwrap_err().to_string().contains("redix"));
+    }
+
+    #[test]
+    fn checked_in_list_is_valid_also_on_a_system_without_servers() {
+        let skips = read(&crate::workspace::root().join("skips.toml")).unwrap();
+        skips.check_names(SERVERS).unwrap();
+        skips.check_names(&[]).unwrap();
     }
 }
