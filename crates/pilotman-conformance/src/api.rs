@@ -75,6 +75,11 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
+    /// Returns a kind that a hold of this kind keeps out.
+    pub(crate) fn rival(&self) -> Self {
+        if *self == Self::Reader { Self::Writer } else { self.clone() }
+    }
+
     pub(crate) fn primitive(&self) -> Primitive {
         match self {
             Self::Mutex | Self::MultiMutex(_) => Primitive::Mutex,

@@ -24,7 +24,7 @@ pub(crate) struct Case {
     pub(crate) group: &'static str,
     pub(crate) name: &'static str,
     /// The claims that the case needs and tests, by their names in [`Capabilities::claims`]. The list can also contain
-    /// any of four conditions that aren't claims; see [`is_met`].
+    /// any of five conditions that aren't claims; see [`is_met`].
     pub(crate) needs: &'static [&'static str],
     pub(crate) forms: Forms,
     pub(crate) run: Run,
@@ -34,11 +34,11 @@ pub(crate) struct Case {
 pub(crate) enum Run {
     /// Runs once.
     Plain(fn(&Ctx)),
-    /// Runs once for each primitive that can serve as a mutex.
-    Exclusive(fn(&Ctx, Exclusive)),
+    /// Runs once for each of these primitives.
+    Exclusive(&'static [Exclusive], fn(&Ctx, Exclusive)),
 }
 
-/// A primitive that serves as a mutex.
+/// A primitive with which a case keeps a rival out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Exclusive {
     Mutex,
@@ -50,11 +50,30 @@ pub(crate) enum Exclusive {
     Semaphore5,
     /// Two mutexes at once.
     MultiMutex,
+    /// A read, which keeps out only writers.
+    Reader,
+    /// A semaphore with two permits, which the case has to fill itself.
+    Semaphore2,
 }
 
 impl Exclusive {
-    pub(crate) const EACH: [Self; 6] =
-        [Self::Mutex, Self::Writer, Self::Upgradeable, Self::Semaphore1, Self::Semaphore5, Self::MultiMutex];
+    /// The primitives that can serve as a mutex.
+    pub(crate) const EACH: &[Self] =
+        &[Self::Mutex, Self::Writer, Self::Upgradeable, Self::Semaphore1, Self::Semaphore5, Self::MultiMutex];
+
+    pub(crate) const WITH_READER: &[Self] = &[
+        Self::Mutex,
+        Self::Writer,
+        Self::Upgradeable,
+        Self::Semaphore1,
+        Self::Semaphore5,
+        Self::MultiMutex,
+        Self::Reader,
+    ];
+
+    /// One primitive for each kind of hold that a backend has.
+    pub(crate) const DISTINCT: &[Self] =
+        &[Self::Mutex, Self::Writer, Self::Upgradeable, Self::Semaphore5, Self::Reader];
 
     fn group(self) -> &'static str {
         match self {
@@ -64,15 +83,17 @@ impl Exclusive {
             Self::Semaphore1 => "semaphore_1_as_mutex",
             Self::Semaphore5 => "semaphore_5_as_mutex",
             Self::MultiMutex => "all_as_mutex",
+            Self::Reader => "reader",
+            Self::Semaphore2 => "semaphore",
         }
     }
 
     fn needs(self) -> &'static [&'static str] {
         match self {
             Self::Mutex | Self::MultiMutex => &["mutex"],
-            Self::Writer => &["rw_lock"],
+            Self::Writer | Self::Reader => &["rw_lock"],
             Self::Upgradeable => &["upgradeable"],
-            Self::Semaphore1 | Self::Semaphore5 => &["semaphore"],
+            Self::Semaphore1 | Self::Semaphore2 | Self::Semaphore5 => &["semaphore"],
         }
     }
 
@@ -85,6 +106,8 @@ impl Exclusive {
             Self::Semaphore1 => Kind::Permit(1),
             Self::Semaphore5 => Kind::Permit(5),
             Self::MultiMutex => Kind::MultiMutex(vec![format!("{name}-too")]),
+            Self::Reader => Kind::Reader,
+            Self::Semaphore2 => Kind::Permit(2),
         }
     }
 
@@ -109,13 +132,18 @@ impl Exclusive {
     pub(crate) fn lock(self, client: &Client, name: &str) -> Lock {
         client.lock(self.kind(name), name)
     }
+
+    /// Returns a lock that a hold of [`Self::lock`] keeps out.
+    pub(crate) fn rival(self, client: &Client, name: &str) -> Lock {
+        client.lock(self.kind(name).rival(), name)
+    }
 }
 
 /// A case with one API and one primitive.
 pub(crate) struct Variant {
     pub(crate) name: String,
-    /// The index of the case that this variant belongs to.
-    case_index: usize,
+    /// The group and the name of the case that this variant belongs to.
+    case_name: (&'static str, &'static str),
     pub(crate) form: Form,
     exclusive: Option<Exclusive>,
     pub(crate) needs: Vec<&'static str>,
@@ -125,18 +153,37 @@ pub(crate) struct Variant {
 }
 
 impl Variant {
+    /// Returns whether this is one of the few fast variants that show that a setup keeps a second holder out.
+    pub(crate) fn is_basic(&self) -> bool {
+        match self.case_name {
+            ("stale", _) => true,
+            ("mutex", "excludes_other_clients") | ("tokens", "increase_over_a_loss") => self.represents_its_kind(),
+            _ => false,
+        }
+    }
+
+    /// Returns whether this variant tests loss or renewal for its kind of lock. Backends often have separate code for
+    /// each kind.
+    pub(crate) fn tests_loss_of_its_kind(&self) -> bool {
+        matches!(self.case_name, ("loss" | "lease", _)) && self.exclusive.is_some() && self.represents_its_kind()
+    }
+
+    fn represents_its_kind(&self) -> bool {
+        self.form == Form::Async && self.exclusive.is_none_or(|kind| Exclusive::DISTINCT.contains(&kind))
+    }
+
     pub(crate) fn run(&self, ctx: &Ctx) {
         match (self.case, self.exclusive) {
             (Run::Plain(run), _) => run(ctx),
-            (Run::Exclusive(run), Some(exclusive)) => run(ctx, exclusive),
-            (Run::Exclusive(_), None) => unreachable!("an exclusive case needs a primitive"),
+            (Run::Exclusive(_, run), Some(exclusive)) => run(ctx, exclusive),
+            (Run::Exclusive(..), None) => unreachable!("an exclusive case needs a primitive"),
         }
     }
 }
 
 impl Case {
     /// Returns all variants of this case, regardless of what the backend claims.
-    fn variants(&self, case_index: usize) -> Vec<Variant> {
+    fn variants(&self) -> Vec<Variant> {
         let forms: &[Form] = match self.forms {
             Forms::Both => &[Form::Async, Form::Blocking],
             Forms::Async => &[Form::Async],
@@ -144,7 +191,7 @@ impl Case {
         };
         let exclusives: Vec<Option<Exclusive>> = match self.run {
             Run::Plain(_) => vec![None],
-            Run::Exclusive(_) => Exclusive::EACH.into_iter().map(Some).collect(),
+            Run::Exclusive(kinds, _) => kinds.iter().copied().map(Some).collect(),
         };
         let variant = |form: Form, exclusive: Option<Exclusive>| {
             let group = match exclusive {
@@ -156,13 +203,14 @@ impl Case {
             needs.extend(exclusive.map(Exclusive::needs).unwrap_or_default());
             Variant {
                 name: format!("{}::{group}::{}", form.as_str(), self.name),
-                case_index,
+                case_name: (self.group, self.name),
                 form,
                 exclusive,
                 needs,
                 // In the named cases, a holder dies, and its lock is freed only when the lease expires.
                 waits_for_leases: ["lease", "detach"].contains(&self.group)
-                    || ["exit_without_release", "kill", "kill_in_real_time"].contains(&self.name),
+                    || ["exit_without_release", "kill", "kill_in_real_time"].contains(&self.name)
+                    || self.needs.contains(&"lease") && self.group == "stale",
                 case: self.run,
             }
         };
@@ -172,14 +220,16 @@ impl Case {
 
 /// Returns all variants of all cases.
 pub(crate) fn all_variants() -> Vec<Variant> {
-    crate::cases::all().iter().enumerate().flat_map(|(case_index, case)| case.variants(case_index)).collect()
+    crate::cases::all().iter().flat_map(Case::variants).collect()
 }
 
 /// Returns whether the backend meets a requirement of a case. `need` is either the name of a claim or one of the
-/// conditions `no fencing`, `no lease`, `detach` and `lose`. `lose` means that the suite can force a loss.
+/// conditions `no fencing`, `no lease`, `detach`, `lose` and `own`. `lose` means that the suite can force a loss, and
+/// `own` that the backend is one of pilotman's.
 fn is_met(need: &str, under_test: &UnderTest, capabilities: &Capabilities) -> bool {
     match need {
         "lose" => Ctx::can_lose(under_test, capabilities),
+        "own" => crate::repository::has_own_backends(),
         "detach" => capabilities.detach,
         "list" => capabilities.list || capabilities.may_list,
         "no fencing" => capabilities.fencing == pilotman_core::Fencing::None,
@@ -225,15 +275,20 @@ pub(crate) fn applicable_variants(under_test: &UnderTest, capabilities: &Capabil
     all_variants().into_iter().filter(applies).collect()
 }
 
-/// Selects the variants of a default run (the *quick tier*): one variant of each case. The selected API and primitive
-/// rotate from case to case. `seed` sets where the rotation starts, so that backends with different seeds cover
-/// different variants.
-pub(crate) fn quick_tier(applicable: &[Variant], seed: usize) -> BTreeSet<String> {
-    let mut by_case = BTreeMap::<usize, Vec<&Variant>>::new();
+/// Selects the variants of a default run (the *quick tier*): one variant of each case, and the basic ones. The choice
+/// depends only on the names of the backend and the case. So backends cover different variants, and a new case changes
+/// nothing for the others.
+pub(crate) fn quick_tier(applicable: &[Variant], backend: &str) -> BTreeSet<String> {
+    let mut by_case = BTreeMap::<_, Vec<&Variant>>::new();
     for variant in applicable {
-        by_case.entry(variant.case_index).or_default().push(variant);
+        by_case.entry(variant.case_name).or_default().push(variant);
     }
-    by_case.iter().map(|(case_index, variants)| variants[(case_index + seed) % variants.len()].name.clone()).collect()
+    let one_of_each = by_case.iter().map(|(&(group, case), variants)| {
+        let sum: usize = [backend, group, case].into_iter().flat_map(str::bytes).map(usize::from).sum();
+        variants[sum % variants.len()]
+    });
+    let basic = applicable.iter().filter(|variant| variant.is_basic());
+    one_of_each.chain(basic).map(|variant| variant.name.clone()).collect()
 }
 
 #[cfg(test)]
@@ -248,28 +303,45 @@ mod tests {
     }
 
     #[test]
-    fn quick_tier_has_each_case_once() {
+    fn quick_tier_has_each_case_once_besides_the_basic_variants() {
         let all = memory_variants();
-        let cases: BTreeSet<usize> = all.iter().map(|variant| variant.case_index).collect();
-        let quick = quick_tier(&all, 3);
-        assert_eq!(quick.len(), cases.len());
-        let quick_cases: BTreeSet<usize> =
-            all.iter().filter(|variant| quick.contains(&variant.name)).map(|variant| variant.case_index).collect();
-        assert_eq!(quick_cases, cases);
+        let quick = quick_tier(&all, "memory");
+        for variants in all.chunk_by(|one, next| one.case_name == next.case_name) {
+            let chosen = || variants.iter().filter(|variant| quick.contains(&variant.name));
+            assert!(chosen().count() >= 1, "{}", variants[0].name);
+            assert!(chosen().filter(|variant| !variant.is_basic()).count() <= 1, "{}", variants[0].name);
+        }
+    }
+
+    #[test]
+    fn choice_of_a_variant_does_not_depend_on_other_cases() {
+        let all = memory_variants();
+        let cases = all.chunk_by(|one, next| one.case_name == next.case_name);
+        let alone: BTreeSet<_> = cases.flat_map(|variants| quick_tier(variants, "memory")).collect();
+        assert_eq!(alone, quick_tier(&all, "memory"));
+    }
+
+    #[test]
+    fn renewal_is_tested_with_each_kind_of_lock() {
+        let mut variants = memory_variants();
+        variants.retain(|variant| variant.tests_loss_of_its_kind() && variant.name.ends_with("is_renewed_while_held"));
+        let names: Vec<_> = variants.into_iter().map(|variant| variant.name).collect();
+        let kinds = ["mutex", "writer", "upgradeable", "semaphore_5", "reader"];
+        assert_eq!(names, kinds.map(|kind| format!("async::lease::{kind}::is_renewed_while_held")));
     }
 
     #[test]
     fn quick_tier_covers_every_form_and_primitive() {
         let all = memory_variants();
-        let quick = quick_tier(&all, 0);
+        let quick = quick_tier(&all, "memory");
         for word in ["async::", "blocking::", "writer", "upgradeable", "semaphore_1", "semaphore_5", "all"] {
             assert!(quick.iter().any(|name| name.contains(word)), "no case has {word}");
         }
     }
 
     #[test]
-    fn different_seeds_select_different_variants() {
+    fn different_backends_select_different_variants() {
         let all = memory_variants();
-        assert_ne!(quick_tier(&all, 0), quick_tier(&all, 1));
+        assert_ne!(quick_tier(&all, "redis"), quick_tier(&all, "file"));
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use pilotman_core::backend::Backend;
-use pilotman_core::{Capabilities, LockOptions, Locks};
+use pilotman_core::{Capabilities, LockOptions, Locks, Result};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::api::{Api, Client, Form, Hold, Kind, Lock, Wait, truncated};
@@ -122,9 +122,40 @@ impl Ctx {
 
     /// Returns a client for hundreds of holds, or for a crowd. On a busy machine, those can outlast the default lease.
     pub(crate) fn long_lease_client(&self) -> Client {
+        self.client_with(self.long_lease_options())
+    }
+
+    fn long_lease_options(&self) -> LockOptions {
         let mut options = LockOptions::default();
         options.lease = self.capabilities.lease.map(|bounds| LONG_LEASE.clamp(bounds.min, bounds.max));
-        self.client_with(options)
+        options
+    }
+
+    /// Returns a client with a long lease that gets no notifications, so that only its own requests reveal a loss.
+    pub(crate) fn uninformed_client(&self) -> (Client, Faults) {
+        let options = self.long_lease_options().operation_timeout(OPERATION_TIMEOUT);
+        let backend = Faulty::over(self.under_test.backend(&self.place)).without_reports(options.clone());
+        let faults = backend.faults();
+        (self.client_over(Arc::new(backend), options), faults)
+    }
+
+    /// Returns a client, and its backend for [`Self::call_backend`].
+    pub(crate) fn client_and_backend(&self) -> (Client, Arc<dyn Backend>) {
+        let backend = self.under_test.backend(&self.place);
+        (self.client_over(backend.clone(), self.long_lease_options()), backend)
+    }
+
+    /// Runs a call as the engine would: in the clients' runtime, and after the backend's setup. Panics if it fails.
+    #[track_caller]
+    pub(crate) fn call_backend<T>(&self, backend: &dyn Backend, call: impl Future<Output = Result<T>>) -> T {
+        let runtime = self.io_runtime.0.as_ref().expect("the case should have its own I/O runtime");
+        let result = runtime.block_on(async {
+            if let Some(ready) = backend.ready() {
+                ready.await?;
+            }
+            call.await
+        });
+        result.expect("a call of the backend failed")
     }
 
     /// Returns how many clients compete for one lock. A backend that has asked for few waiters gets fewer clients too.
@@ -134,12 +165,15 @@ impl Ctx {
         (self.under_test.waiters / 20).clamp(10, 20)
     }
 
-    fn client_with(&self, mut options: LockOptions) -> Client {
+    fn client_with(&self, options: LockOptions) -> Client {
+        self.client_over(self.under_test.backend(&self.place), options)
+    }
+
+    fn client_over(&self, backend: Arc<dyn Backend>, mut options: LockOptions) -> Client {
         // Poll often: with the default interval, cases with many polling clients would take minutes and gain no
         // coverage.
         options.retry = Some(Duration::from_millis(50));
-        let locks =
-            self.io_runtime.locks(self.under_test.backend(&self.place), options.operation_timeout(OPERATION_TIMEOUT));
+        let locks = self.io_runtime.locks(backend, options.operation_timeout(OPERATION_TIMEOUT));
         // Connect up front, so that a slow connection doesn't count against a case's timeouts. Any error will recur in
         // the case itself.
         drop(pilotman_core::blocking::Locks::from(locks.clone()).check());
@@ -295,7 +329,7 @@ fn check_free(client: &Client, capabilities: &Capabilities, kind: &Kind, name: &
 
 /// Waits until a check succeeds, and panics if that takes longer than `limit`.
 #[track_caller]
-pub(crate) fn eventually(limit: Duration, what: &str, mut check: impl FnMut() -> Result<(), String>) {
+pub(crate) fn eventually(limit: Duration, what: &str, mut check: impl FnMut() -> std::result::Result<(), String>) {
     let start = Instant::now();
     loop {
         match check() {

@@ -28,7 +28,8 @@ use std::time::Duration;
 
 use pilotman_core::backend::{AttemptId, Backend, Environment, Events};
 use pilotman_core::clock::{Clock, Sleep, SystemClock, Time};
-use pilotman_core::{Error, LossReason, Result, Waiting};
+use pilotman_core::memory::MemoryBackend;
+use pilotman_core::{Error, LockOptions, Locks, LossReason, Result, Waiting};
 use tokio::sync::watch;
 
 mod backend;
@@ -353,6 +354,8 @@ pub struct Faulty {
     waiting: Option<Waiting>,
     is_direct: bool,
     bounds_attempts: bool,
+    /// Receives the inner backend's reports in place of the engine.
+    diverted_events: Option<Events>,
 }
 
 impl Faulty {
@@ -370,7 +373,7 @@ impl Faulty {
             interruption: watch::Sender::new(None),
             environment: OnceLock::new(),
         }));
-        Self { inner, faults, waiting: None, is_direct: false, bounds_attempts: false }
+        Self { inner, faults, waiting: None, is_direct: false, bounds_attempts: false, diverted_events: None }
     }
 
     /// Overrides the inner backend's waiting strategy. If [`Waiting::Watch`] is chosen and the inner backend has no
@@ -393,6 +396,15 @@ impl Faulty {
     #[must_use]
     pub fn bounding_attempts(self) -> Self {
         Self { bounds_attempts: true, ..self }
+    }
+
+    /// Keeps the inner backend's reports from the engine, whose options these are.
+    pub(crate) fn without_reports(self, options: LockOptions) -> Self {
+        // Only an engine can create `Events`. Those of a dropped engine lead nowhere.
+        let unused = Self::new(MemoryBackend::new());
+        let faults = unused.faults();
+        drop(Locks::builder_shared(Arc::new(unused)).options(options).build());
+        Self { diverted_events: Some(faults.events().expect("an engine starts its backend").clone()), ..self }
     }
 
     /// Returns the handle that sets faults and reads the call log.

@@ -11,6 +11,7 @@ mod dotnet;
 pub mod faults;
 #[cfg(test)]
 mod mutation_tests;
+mod repository;
 mod runner;
 mod under_test;
 

@@ -262,6 +262,7 @@ fn releases() {
     check(Defect::NoRelease, "async::mutex::basic", "should be free after its release");
     check(Defect::NoRelease, "blocking::mutex::a_waiter_gets_it", "can't acquire the lock");
     check(Defect::ReleasesOthers, "async::loss::a_late_release_spares_the_next_holder", "right: Held");
+    check(Defect::ReleasesOthers, "async::stale::reader::release_spares_the_next_holder", "was free");
 }
 
 #[test]

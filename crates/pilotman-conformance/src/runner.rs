@@ -1,7 +1,7 @@
 //! Runs the cases as a test target with `harness = false`.
 //!
-//! The *full tier* runs each case with every API and primitive; the *quick tier* runs each case once. A *place* is a
-//! lock namespace. A *trial* is libtest-mimic's term for a test.
+//! The *full tier* runs each case with every API and primitive; the *quick tier* runs most cases once. A *place* is
+//! a lock namespace. A *trial* is libtest-mimic's term for a test.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -15,6 +15,7 @@ use pilotman_core::Capabilities;
 use crate::case::{self, Variant};
 use crate::child_process;
 use crate::context::{Ctx, random};
+use crate::repository;
 use crate::under_test::UnderTest;
 
 /// A case that takes longer than this is considered hung.
@@ -22,10 +23,6 @@ const CASE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The maximum number of locks that the quick tier's load test holds at once.
 const QUICK_TIER_MAX_LOCKS: usize = 1000;
-
-/// If this variable is set, every tier has one variant of each case. It is for this repository's own runs, which have
-/// dozens of server versions and setups.
-const ONE_VARIANT: &str = "PILOTMAN_TEST_ONE_VARIANT";
 
 /// A placeholder namespace, used when a backend is created only to read its capabilities.
 const PLACEHOLDER_PLACE: &str = "listing";
@@ -42,8 +39,9 @@ pub fn main(under_test: UnderTest) -> ExitCode {
 /// Runs the suite on several backends, in a quick tier or a full tier. Case names are prefixed with the backend's name.
 ///
 /// The quick tier is the default. It runs each case once for each backend, and varies the API (async or blocking) and
-/// the primitive from case to case. The full tier, `cargo test -- --include-ignored`, runs every case with both APIs
-/// and all primitives. It includes the backends that are [only in the full tier](UnderTest::full_tier_only).
+/// the primitive from case to case. A few fast cases of exclusion and loss run with each kind of lock. The full tier,
+/// `cargo test -- --include-ignored`, runs every case with both APIs and all primitives. It includes the backends that
+/// are [only in the full tier](UnderTest::full_tier_only).
 ///
 /// As with [`main`], avoid side effects before this call.
 #[must_use = "it is the exit code of the test target"]
@@ -68,7 +66,7 @@ fn run(backends: Vec<UnderTest>, tiers: Tiers) -> ExitCode {
     let mut shared = Vec::new();
     let mut trials = Vec::new();
     for mut under_test in backends {
-        if under_test.full_tier_only && !is_full && !arguments.list {
+        if under_test.full_tier_only && !is_full && !arguments.list && !repository::runs_basic_cases(&under_test.name) {
             continue;
         }
         if !is_full {
@@ -144,11 +142,18 @@ fn backend_trials(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (
         Tiers::FullOnly => String::new(),
         Tiers::QuickAndFull => format!("{}::", under_test.name),
     };
-    let one_of_each = case::quick_tier(&chosen, under_test.name.bytes().map(usize::from).sum());
+    let names = |wanted: fn(&Variant) -> bool| -> BTreeSet<String> {
+        chosen.iter().filter(|variant| wanted(variant)).map(|variant| variant.name.clone()).collect()
+    };
+    let mut selected = case::quick_tier(&chosen, &under_test.name);
+    if repository::runs_one_variant() {
+        selected.extend(names(Variant::tests_loss_of_its_kind));
+    }
     let quick = match tiers {
+        _ if under_test.full_tier_only && repository::runs_basic_cases(&under_test.name) => names(Variant::is_basic),
         _ if under_test.full_tier_only => BTreeSet::new(),
-        Tiers::FullOnly => chosen.iter().map(|variant| variant.name.clone()).collect(),
-        Tiers::QuickAndFull => one_of_each.clone(),
+        Tiers::FullOnly => names(|_| true),
+        Tiers::QuickAndFull => selected.clone(),
     };
     let mut quick_trial_names: BTreeSet<String> = quick.iter().map(|name| format!("{prefix}{name}")).collect();
     let mut trials = Vec::new();
@@ -156,8 +161,8 @@ fn backend_trials(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (
         trials = claim_trials(under_test, &prefix, &capabilities, &chosen);
         quick_trial_names.extend(trials.iter().map(|trial| trial.name().to_owned()));
     }
-    if std::env::var_os(ONE_VARIANT).is_some() {
-        chosen.retain(|variant| one_of_each.contains(&variant.name));
+    if repository::runs_one_variant() {
+        chosen.retain(|variant| selected.contains(&variant.name));
     }
     for variant in chosen {
         let is_quick = quick.contains(&variant.name);

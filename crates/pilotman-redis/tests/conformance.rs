@@ -1,5 +1,6 @@
 //! Runs the conformance suite on each topology. The single-node and three-node quorum topologies run in both test
-//! tiers, the others only in the full tier.
+//! tiers, the others only in the full tier. The .NET layouts also run the basic cases in the quick tier: see
+//! `.cargo/config.toml`.
 
 mod existing;
 mod quorum;
@@ -36,6 +37,9 @@ fn main() -> std::process::ExitCode {
         quorum("redlock-5-down-2", 5, 2, false),
         quorum("redlock-sentinel", 3, 0, true),
         quorum::fixture(quorum::QuorumConfig { name: "redlock-dotnet", dotnet_rw: true, ..three_nodes }),
+        suite::single_node_with("redis-dotnet", "redis", |port| {
+            suite::endpoint(port).dotnet_rw(true).dotnet_semaphore(true)
+        }),
         suite::single_node_with("redis-manager", "redis", existing::manager),
         suite::single_node_with("redis-multiplexed", "redis", existing::multiplexed),
         quorum::fixture(quorum::QuorumConfig { name: "redlock-manager", node: existing::manager, ..three_nodes }),

@@ -4,15 +4,21 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{Error, HoldState, LossReason, Release};
 
-use super::{exclusive, only, test_case};
+use super::{for_kinds, only, test_case};
 use crate::api::Lock;
 use crate::case::{Case, Exclusive, Forms};
 use crate::context::{Ctx, STEP_TIMEOUT, eventually};
 use crate::faults::Operation;
 
 pub(super) const CASES: &[Case] = &[
-    exclusive("lease", "is_renewed_while_held", &["lease"], is_renewed_while_held),
-    test_case("lease", "loss_is_told_before_others_hold", &["mutex", "lease", "loss"], loss_is_told_before_others_hold),
+    for_kinds(Exclusive::WITH_READER, "lease", "is_renewed_while_held", &["lease"], is_renewed_while_held),
+    for_kinds(
+        Exclusive::DISTINCT,
+        "lease",
+        "loss_is_told_before_others_hold",
+        &["lease", "loss"],
+        loss_is_told_before_others_hold,
+    ),
     test_case("lease", "a_transient_failure_loses_nothing", &["mutex", "lease"], a_transient_failure_loses_nothing),
     test_case(
         "lease",
@@ -53,25 +59,25 @@ fn is_renewed_while_held(ctx: &Ctx, primitive: Exclusive) {
     while start.elapsed() < ctx.lease() * 3 / 2 {
         std::thread::sleep(ctx.lease() / 20);
         assert_ne!(hold.state(), HoldState::Lost, "lost after {:?}", start.elapsed());
-        primitive.lock(&other, &name).assert_contended();
+        primitive.rival(&other, &name).assert_contended();
     }
     match hold.try_release() {
         Ok(release) => assert!(matches!(release, pilotman_core::Release::Released), "{release:?}"),
         // A short lease leaves a busy server little time to reply. The release continues in the background.
         Err(error) => assert!(error.is_retryable(), "{error}"),
     }
-    primitive.lock(&other, &name).take().release();
+    primitive.rival(&other, &name).take().release();
 }
 
 /// A holder that can't renew learns of its loss before another client gets the lock.
-fn loss_is_told_before_others_hold(ctx: &Ctx) {
+fn loss_is_told_before_others_hold(ctx: &Ctx, primitive: Exclusive) {
     let (client, faults) = ctx.faulty();
     let other = ctx.client();
-    let name = ctx.mutex_name();
-    let hold = client.mutex(&name).lease(ctx.lease()).take();
+    let name = primitive.name(ctx);
+    let hold = primitive.lock(&client, &name).lease(ctx.lease()).take();
     // From now on, no renewal and no release reaches the backend.
     faults.hang_all();
-    let waiter = other.mutex(&name).start_waiting();
+    let waiter = primitive.rival(&other, &name).start_waiting();
     let (next, _) = waiter.hold_within(ctx.lease() + STEP_TIMEOUT);
     assert!(hold.guard().ensure_held().is_err(), "another client has the lock, but the loss is not reported");
     let reason = hold.lost_within(STEP_TIMEOUT).expect("the loss should be reported");
@@ -81,7 +87,7 @@ fn loss_is_told_before_others_hold(ctx: &Ctx) {
     assert_eq!(hold.try_release().unwrap(), Release::AlreadyLost(LossReason::Expired));
     std::thread::sleep(Duration::from_millis(100));
     assert_eq!(next.state(), HoldState::Held, "a late release must not affect the next holder");
-    ctx.client().mutex(&name).assert_contended();
+    primitive.rival(&ctx.client(), &name).assert_contended();
     next.release();
 }
 

@@ -4,14 +4,20 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::{ErrorKind, HoldState, LossReason, Release};
 
-use super::{exclusive, only, test_case};
+use super::{for_kinds, only, test_case};
 use crate::case::{Case, Exclusive, Forms};
 use crate::context::{Ctx, STEP_TIMEOUT};
 
 pub(super) const CASES: &[Case] = &[
-    exclusive("loss", "is_told", &["loss", "lose"], is_told),
-    exclusive("loss", "before_anybody_listened_is_told", &["loss", "lose"], before_anybody_listened_is_told),
-    exclusive("loss", "is_not_told_after_a_release", &[], is_not_told_after_a_release),
+    for_kinds(Exclusive::WITH_READER, "loss", "is_told", &["loss", "lose"], is_told),
+    for_kinds(
+        Exclusive::WITH_READER,
+        "loss",
+        "before_anybody_listened_is_told",
+        &["loss", "lose"],
+        before_anybody_listened_is_told,
+    ),
+    for_kinds(Exclusive::WITH_READER, "loss", "is_not_told_after_a_release", &[], is_not_told_after_a_release),
     test_case("loss", "release_while_watched", &["mutex"], release_while_watched),
     test_case(
         "loss",
@@ -52,7 +58,7 @@ fn is_told(ctx: &Ctx, primitive: Exclusive) {
         "a loss should be reported to every caller"
     );
     assert_eq!(hold.try_release().unwrap(), Release::AlreadyLost(reason));
-    primitive.lock(&other, &name).take().release();
+    primitive.rival(&other, &name).take().release();
 }
 
 /// A loss is reported even if it happened before the holder began to watch for one.

@@ -21,6 +21,7 @@ mod records;
 mod runtime;
 mod rw;
 mod semaphore;
+mod stale;
 mod timeouts;
 mod tokens;
 mod upgradeable;
@@ -41,6 +42,7 @@ pub(crate) fn all() -> Vec<Case> {
         tokens::CASES,
         loss::CASES,
         lease::CASES,
+        stale::CASES,
         process::CASES,
         records::CASES,
         prune::CASES,
@@ -64,7 +66,18 @@ const fn exclusive(
     needs: &'static [&'static str],
     run: fn(&Ctx, Exclusive),
 ) -> Case {
-    Case { group, name, needs, forms: Forms::Both, run: Run::Exclusive(run) }
+    for_kinds(Exclusive::EACH, group, name, needs, run)
+}
+
+/// Defines a case that runs with both APIs, once for each of these kinds of lock.
+const fn for_kinds(
+    kinds: &'static [Exclusive],
+    group: &'static str,
+    name: &'static str,
+    needs: &'static [&'static str],
+    run: fn(&Ctx, Exclusive),
+) -> Case {
+    Case { group, name, needs, forms: Forms::Both, run: Run::Exclusive(kinds, run) }
 }
 
 /// Restricts a case to the async or the blocking API.

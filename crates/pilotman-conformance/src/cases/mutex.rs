@@ -181,6 +181,8 @@ fn dropped_before_the_first_poll(ctx: &Ctx, primitive: Exclusive) {
         Exclusive::Semaphore1 => drop(client.locks.semaphore(&name, 1).acquire()),
         Exclusive::Semaphore5 => drop(client.locks.semaphore(&name, 5).acquire()),
         Exclusive::MultiMutex => drop(client.locks.acquire_all([&name])),
+        Exclusive::Reader => drop(client.locks.rw_lock(&name).read()),
+        Exclusive::Semaphore2 => drop(client.locks.semaphore(&name, 2).acquire()),
     }
     primitive.lock(&ctx.client(), &name).try_once().expect("the lock should still be free").release();
 }

@@ -53,7 +53,8 @@ impl Backend for Faulty {
     fn start(&self, environment: Environment) {
         // A backend belongs to one engine. If a second engine starts it, keep the first one's environment.
         let _ = self.faults.0.environment.set(environment.clone());
-        self.inner.start(environment);
+        let events = self.diverted_events.clone().unwrap_or(environment.events);
+        self.inner.start(Environment { events, ..environment });
     }
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {

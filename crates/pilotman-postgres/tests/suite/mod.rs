@@ -9,6 +9,7 @@ use pilotman_postgres::tokio_postgres::{Client, Config, NoTls};
 use pilotman_postgres::{Postgres, PostgresBackend, Scope, SessionOptions};
 use pilotman_testkit::servers::postgres::{DATABASE, LOCKER, PASSWORD};
 use pilotman_testkit::servers::{Shared, is_available, shared};
+use pilotman_testkit::unique;
 use tokio::runtime::Runtime;
 
 /// The maximum number of cases that run at once. Each run has its own database.
@@ -32,14 +33,17 @@ impl<'a> Namespace<'a> {
     }
 
     fn connect(&self, scope: Scope) -> PostgresBackend {
+        PostgresBackend::new(self.options(scope)).expect("the options are invalid")
+    }
+
+    fn options(&self, scope: Scope) -> Postgres {
         let postgres = Postgres::host(format!("127.0.0.1:{}", self.port)).expect("the host is invalid");
         let mut sessions = SessionOptions::default();
         if scope == Scope::Transaction {
             // Each hold needs its own session.
             sessions.max_sessions = 300;
         }
-        let postgres = postgres.user(LOCKER).password(PASSWORD).database(self.database).scope(scope).sessions(sessions);
-        PostgresBackend::new(postgres).expect("the options are invalid")
+        postgres.user(LOCKER).password(PASSWORD).database(self.database).scope(scope).sessions(sessions)
     }
 }
 
@@ -101,6 +105,30 @@ pub(crate) fn server(name: &'static str, server: &'static str, scope: Scope) -> 
         .leak_check(assert_no_locks)
         .clean_up(assert_no_locks);
     Some(under_test)
+}
+
+/// Returns the fixture for the lock table. Each case has a table of its own. Its place is `<namespace>#<table>`.
+pub(crate) fn lock_table(name: &'static str) -> Option<UnderTest> {
+    fn parse(place: &str) -> (Namespace<'_>, &str) {
+        let (namespace, table) = place.split_once('#').unwrap_or((place, "unused"));
+        (Namespace::parse(namespace), table)
+    }
+    let connect = |place: &str| {
+        let (namespace, table) = parse(place);
+        let postgres = namespace.options(Scope::Lease).lock_table(table);
+        postgres.and_then(Postgres::into_backend).expect("the options are invalid")
+    };
+    let under_test = UnderTest::new_shared(name, connect)
+        .each_case(|| {
+            let port = shared("postgres").expect("postgres").ports()[0];
+            (format!("{port}/{DATABASE}/{port}#locks_{}", unique()), Box::new(()) as Box<dyn Any>)
+        })
+        .names(1000)
+        .clean_up(|place| {
+            let (namespace, table) = parse(place);
+            Admin::new(namespace.server, namespace.database).value(&format!("drop table if exists {table}"));
+        });
+    is_available("postgres").then_some(under_test)
 }
 
 /// Returns the port that the backend connects to, which may be a pooler's, and the server's own port.
