@@ -109,7 +109,7 @@ mod stops;
 mod stores;
 #[cfg(unix)]
 mod surroundings;
-#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "mysql"))]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres"))]
 mod table;
 #[cfg(unix)]
 mod terminal;

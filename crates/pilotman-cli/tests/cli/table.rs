@@ -1,14 +1,22 @@
 //! Tests every subcommand on a lock table.
 
+#[cfg(feature = "mysql")]
 mod admin;
 
 use pilotman_testkit::servers::shared;
 
 use crate::common::*;
 
+/// The servers, and the schemes of their tables.
+const SERVERS: &[(&str, &str)] = &[
+    ("postgres", "postgres+table"),
+    #[cfg(feature = "mysql")]
+    ("mariadb", "mysql+table"),
+];
+
 #[test]
 fn every_subcommand_works() {
-    for server in ["postgres", "mariadb"] {
+    for &(server, _) in SERVERS {
         let table = format!("cli_locks_{}", std::process::id());
         let url = format!("{}?scope=lease&lock-table={table}&operation-timeout=30s", shared(server).unwrap().url());
         let command = |arguments: &str| {
@@ -31,6 +39,7 @@ fn every_subcommand_works() {
         expect("run -n --physical mutex:nightly -- true", 75, "");
         expect("status --json nightly", 0, "\"held\": true");
         expect("list", 0, "nightly");
+        #[cfg(feature = "top")]
         expect("top --once", 0, "nightly");
         expect("release --force --yes nightly", 0, "");
         assert_eq!(holder.finish().0.code(), Some(76));
@@ -47,7 +56,7 @@ fn every_subcommand_works() {
 
 #[test]
 fn scheme_of_the_table_selects_the_locks_of_scope_lease() {
-    for (server, scheme) in [("postgres", "postgres+table"), ("mariadb", "mysql+table")] {
+    for &(server, scheme) in SERVERS {
         let server = shared(server).unwrap();
         let url = format!("{}?lock-table=schemes_{}&operation-timeout=30s", server.url(), std::process::id());
         let urls = [format!("{url}&scope=lease"), format!("{scheme}://{}", url.split_once("://").unwrap().1)];
