@@ -1,24 +1,40 @@
 //! Tests concurrent acquires and releases, which share script calls.
 
+use std::time::Instant;
+
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use pilotman_core::{ErrorKind, Guard, Locks, Release, Result};
+use pilotman_core::{ErrorKind, Guard, LockOptions, Locks, Release, Result};
 use pilotman_redis::{RedisBackend, RedlockBackend};
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, ServerVersion};
+use pilotman_testkit::servers::{is_available, is_skipped};
 use tokio::runtime::Handle;
 
-use crate::common::{LONG, SHORT_TIMEOUT, at, eventually, get, granted, locks_at, waiter};
+use crate::common::{LONG, SHORT_TIMEOUT, at, eventually, get, granted, locks_at, ms, waiter};
 use crate::redlock::quorum::{redlock, scripts_run};
 
 const LOCK_COUNT: usize = 20;
+
+/// Returns the server versions of this run. `cargo xtask test` has more than one only with `--full`. Plain `cargo test`
+/// skips those that aren't installed.
+fn versions() -> impl Iterator<Item = ServerVersion> {
+    let others = [
+        ("redis-oldest", ServerVersion::OldestRedis),
+        ("redis-newest", ServerVersion::NewestRedis),
+        ("valkey-newest", ServerVersion::NewestValkey),
+    ];
+    // `is_skipped` alone would also report a skip for each version that the run leaves out on purpose.
+    let others = others.into_iter().filter(|(name, _)| is_available(name) && !is_skipped(name));
+    std::iter::once(ServerVersion::Debian).chain(others.map(|(_, version)| version))
+}
 
 /// Runs a test on a single server and on a quorum. The test gets two clients. Both run on the test's thread, so batches
 /// are deterministic.
 #[expect(clippy::future_not_send, reason = "the future of an async closure can't be required to be Send")]
 async fn on_both_backends(test: impl AsyncFn(&Node, Locks, Locks)) {
-    for (version, is_quorum) in ServerVersion::available().into_iter().flat_map(|one| [(one, false), (one, true)]) {
+    for (version, is_quorum) in versions().flat_map(|one| [(one, false), (one, true)]) {
         let node = Node::start_version(version, &[]).unwrap();
         let connect = async || {
             let builder = if is_quorum {
@@ -26,7 +42,8 @@ async fn on_both_backends(test: impl AsyncFn(&Node, Locks, Locks)) {
             } else {
                 Locks::builder(RedisBackend::new(at(node.port())).unwrap())
             };
-            let locks = builder.runtime(Handle::current()).build();
+            let locks =
+                builder.options(LockOptions::default().operation_timeout(LONG)).runtime(Handle::current()).build();
             locks.check().await.unwrap();
             locks
         };
@@ -59,7 +76,6 @@ fn keys_matching(node: &Node, pattern: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server version"]
 async fn concurrent_requests_share_scripts_and_the_fast_path() {
     on_both_backends(async |node, ours, _| {
         node.cli(&["CONFIG", "RESETSTAT"]).unwrap();
@@ -78,7 +94,6 @@ async fn concurrent_requests_share_scripts_and_the_fast_path() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server version"]
 async fn taken_lock_in_any_position_leaves_the_others_on_the_fast_path() {
     on_both_backends(async |node, ours, others| {
         for position in 0..LOCK_COUNT {
@@ -96,7 +111,6 @@ async fn taken_lock_in_any_position_leaves_the_others_on_the_fast_path() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server version"]
 async fn queue_in_any_position_gets_its_lock() {
     on_both_backends(async |node, ours, others| {
         let has_queue = || !keys_matching(node, "*queue*").is_empty();
@@ -126,7 +140,6 @@ async fn queue_in_any_position_gets_its_lock() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server version"]
 async fn free_turn_in_any_position_keeps_out_only_its_waiter() {
     on_both_backends(async |node, ours, _| {
         for position in 0..LOCK_COUNT {
@@ -145,7 +158,6 @@ async fn free_turn_in_any_position_keeps_out_only_its_waiter() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server version"]
 async fn lost_lock_in_any_position_stays_with_its_new_holder() {
     on_both_backends(async |node, ours, _| {
         for position in 0..LOCK_COUNT {
@@ -161,7 +173,6 @@ async fn lost_lock_in_any_position_stays_with_its_new_holder() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server version"]
 async fn tokens_exceed_a_counter_that_is_ahead_of_the_clock() {
     on_both_backends(async |node, ours, _| {
         let mut last = 8_000_000_000_000_000;
@@ -179,7 +190,6 @@ async fn tokens_exceed_a_counter_that_is_ahead_of_the_clock() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server version"]
 async fn each_request_gets_its_own_outcome() {
     on_both_backends(async |node, ours, others| {
         node.cli(&["RPUSH", "m10", "data"]).unwrap();
@@ -196,7 +206,6 @@ async fn each_request_gets_its_own_outcome() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server version"]
 async fn batched_release_hands_off_and_batched_acquire_respects_the_queue() {
     on_both_backends(async |node, ours, others| {
         let queued = || eventually("the waiter is queued", LONG, || !keys_matching(node, "*queue*").is_empty());
@@ -218,7 +227,6 @@ async fn batched_release_hands_off_and_batched_acquire_respects_the_queue() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server version"]
 async fn batches_survive_flushed_scripts_and_missing_permissions() {
     on_both_backends(async |node, ours, _| {
         for command in [&["PING"][..], &["SCRIPT", "FLUSH"], &["ACL", "SETUSER", "default", "-mget"]] {
@@ -234,7 +242,6 @@ async fn batches_survive_flushed_scripts_and_missing_permissions() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server version"]
 async fn cancelled_batch_leaves_nothing_behind() {
     on_both_backends(async |node, ours, _| {
         assert!(try_all(&ours).now_or_never().is_none());
@@ -250,7 +257,6 @@ async fn cancelled_batch_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server version"]
 async fn batch_checks_the_membership_record() {
     on_both_backends(async |node, ours, _| {
         // The single-server backend has no record.
@@ -264,7 +270,6 @@ async fn batch_checks_the_membership_record() {
 /// A batch script needs `EVAL` for its first call. The scripts for single requests are preloaded, and need only
 /// `EVALSHA`.
 #[tokio::test]
-#[ignore = "long: it starts each server version"]
 async fn concurrent_requests_work_without_eval() {
     on_both_backends(async |node, ours, _| {
         node.cli(&["ACL", "SETUSER", "default", "-eval"]).unwrap();
@@ -317,7 +322,6 @@ async fn batch_without_tokens_excludes_and_creates_no_token() {
 }
 
 #[tokio::test]
-#[ignore = "long: it starts each server version"]
 async fn waiters_for_different_locks_share_scripts_and_keep_their_own_entries() {
     const WAITERS: usize = 60;
     on_both_backends(async |node, ours, others| {
@@ -362,4 +366,17 @@ async fn next_batch_goes_out_when_the_caller_is_idle_or_a_reply_arrives() {
     for attempts in [first, second, third] {
         assert_eq!(release_all(guards(attempts.await)).await, [true; LOCK_COUNT]);
     }
+}
+
+#[tokio::test]
+async fn each_request_gets_its_own_lease() {
+    on_both_backends(async |node, ours, _| {
+        let lease = |nth| if nth + 1 < LOCK_COUNT { LONG / 2 } else { LONG };
+        let attempt = async |nth: usize| ours.mutex(format!("m{nth}")).lease(lease(nth)).try_acquire().await;
+        let held = guards(join_all((0..LOCK_COUNT).map(attempt)).await);
+        let promised_end = Instant::now() + held[19].remaining().unwrap();
+        let kept = ms(node.cli(&["PTTL", "m19"]).unwrap().integer().unwrap().try_into().unwrap());
+        assert!(Instant::now() + kept >= promised_end, "the lock is free in {kept:?}");
+    })
+    .await;
 }
