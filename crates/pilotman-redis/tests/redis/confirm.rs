@@ -1,10 +1,16 @@
 //! Tests `wait_replicas` and `wait_on_disk`, which confirm a grant before it counts.
 
-use pilotman_core::{ErrorKind, Release};
+use futures_util::future::join_all;
+use pilotman_core::{ErrorKind, HoldState, Primitive, Release};
+use pilotman_redis::RedisBackend;
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::redis::{Node, Replicated, ServerVersion};
 
-use crate::common::{LONG, assert_error, at, eventually, get, granted, keys, locks, locks_at, ms, queued, waiter};
+use crate::common::layouts::{Layout, on_layouts};
+use crate::common::{
+    LONG, Records, assert_error, at, eventually, get, granted, is_kept_out, keys, locks, locks_at, ms, queued,
+    retrying_waiter, waiter,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long: it starts the newest servers"]
@@ -113,4 +119,42 @@ async fn first_confirmation_waits_only_once_for_a_missing_replica() {
     assert_error(&error, ErrorKind::Unavailable, &["0 of 1 replicas"]);
     let statistics = node.cli(&["INFO", "commandstats"]).unwrap().to_string();
     assert!(statistics.contains("cmdstat_wait:calls=1,"), "{statistics}");
+}
+
+#[tokio::test]
+async fn hand_off_needs_a_confirmation() {
+    on_layouts(Layout::is_mutex, async |layout, node| {
+        let holder = layout.lock(node.port()).acquire().await.unwrap();
+        let confirming = layout.client(at(node.port()).wait_replicas(1, ms(50)));
+        let waiting = layout.enqueue(node, &confirming.mutex("m")).await;
+        holder.finish().await.unwrap();
+        assert!(is_kept_out(waiting).await, "{layout:?}: no replica has the grant");
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn renewal_needs_a_confirmation() {
+    let sets = [false, true].map(|is_quorum| (is_quorum, Replicated::start(1, &[]).unwrap()));
+    join_all(sets.map(async |(is_quorum, mut set)| {
+        let layout = Layout { primitive: Primitive::Mutex, is_quorum, is_dotnet: false };
+        let mutex = layout.client(at(set.primary.port()).wait_replicas(1, ms(300))).mutex("m").lease(ms(3000));
+        let guard = granted("a confirmed grant", LONG, retrying_waiter(&mutex)).await;
+        set.replicas[0].kill().unwrap();
+        // One more renewal may have been confirmed already.
+        let confirmed = guard.renewals() + 1;
+        eventually("the hold is at risk", LONG, || {
+            assert!(guard.renewals() <= confirmed, "{layout:?}: no replica has the renewal");
+            guard.state() != HoldState::Held
+        })
+        .await;
+    }))
+    .await;
+}
+
+#[tokio::test]
+async fn record_needs_a_confirmation() {
+    let node = Node::start(&[]).unwrap();
+    let records = Records::new(RedisBackend::new(at(node.port()).wait_replicas(1, ms(50))).unwrap());
+    assert_error(&records.write(1, "started").await.unwrap_err(), ErrorKind::Unavailable, &["0 of 1 replicas"]);
 }

@@ -3,7 +3,10 @@
 use pilotman_core::{ErrorKind, Locks, LossReason, Primitive, Release};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
-use crate::common::{LONG, at, eventually, get, keys, locks, ms, waiter, within};
+use crate::common::layouts::{Layout, on_layouts};
+use crate::common::{
+    LONG, at, considers_held, eventually, get, granted, is_kept_out, keys, locks, ms, retrying_waiter, waiter, within,
+};
 
 const DOTNET_ID: &str = "web-1_3f2504e04f8911d39a0c0305e82c3301";
 
@@ -106,4 +109,43 @@ async fn permits_are_shared_with_dotnet_clients() {
     let guard = locks.mutex("smtp").acquire().await.unwrap();
     assert_eq!(semaphore.try_acquire().await.unwrap_err().kind(), ErrorKind::Misconfigured);
     guard.release().await.unwrap();
+}
+
+fn is_dotnet_reader(layout: Layout) -> bool {
+    layout.is_dotnet && layout.is_reader()
+}
+
+fn is_dotnet_writer(layout: Layout) -> bool {
+    layout.is_dotnet && !layout.is_reader()
+}
+
+#[tokio::test]
+async fn lost_reader_is_not_renewed_beside_another() {
+    on_layouts(is_dotnet_reader, async |layout, node| {
+        let lost = granted("a free lock", LONG, retrying_waiter(&layout.lock(node.port()).lease(ms(3000)))).await;
+        layout.evict(node);
+        let next = layout.lock(node.port()).acquire().await.unwrap();
+        // The reply to one more renewal may be on its way.
+        let renewals = lost.renewals() + 1;
+        eventually("the loss is reported", LONG, || {
+            assert!(lost.renewals() <= renewals, "{layout:?}: a lost hold was renewed");
+            !considers_held(&lost.held())
+        })
+        .await;
+        next.finish().await.unwrap();
+    })
+    .await;
+}
+
+/// The mark of a waiting writer goes into the key that also stores the holder.
+#[tokio::test]
+async fn waiting_writer_does_not_replace_the_holder() {
+    on_layouts(is_dotnet_writer, async |layout, node| {
+        let holder = layout.lock(node.port()).acquire().await.unwrap();
+        let others = layout.client(at(node.port()));
+        others.check().await.unwrap();
+        assert!(is_kept_out(waiter(others.rw_lock("m").writer())).await, "{layout:?}: two holders");
+        assert_eq!(holder.release().await.unwrap(), Release::Released, "{layout:?}");
+    })
+    .await;
 }

@@ -5,6 +5,7 @@ use pilotman_redis::{fence, redis};
 use pilotman_testkit::servers::redis::{Cluster, Node};
 
 use crate::common::{assert_error, get, locks_at};
+use crate::redlock::quorum::TestNodes;
 
 async fn connect(port: u16) -> redis::aio::MultiplexedConnection {
     let client = redis::Client::open(format!("redis://127.0.0.1:{port}")).unwrap();
@@ -88,4 +89,23 @@ async fn keys_in_a_cluster_must_have_the_slot_of_the_lock() {
         let error = fence::set(&mut connection, &fence(9), "{elsewhere}", 1).await.unwrap_err();
         assert_error(&error, ErrorKind::Misconfigured, &["a different hash slot", "in braces"]);
     }
+}
+
+#[tokio::test]
+async fn token_with_fewer_digits_is_stale() {
+    let node = Node::start(&[]).unwrap();
+    let mut connection = connect(node.port()).await;
+    let fence = |token| Fence::new("m", "etcd/mutex", token).unwrap();
+    fence::set(&mut connection, &fence(10), "total", 1).await.unwrap();
+    assert_eq!(fence::set(&mut connection, &fence(9), "total", 2).await.unwrap_err().kind(), ErrorKind::Stale);
+}
+
+#[tokio::test]
+async fn write_does_not_replace_the_lock_of_a_quorum() {
+    let quorum = TestNodes::start_initialized(1).await;
+    let guard = quorum.ready().await.mutex("m").acquire().await.unwrap();
+    let mut connection = connect(quorum.0[0].port()).await;
+    let error = fence::set(&mut connection, &guard.fence().unwrap(), "m", "paid").await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["stores a lock"]);
+    guard.finish().await.unwrap();
 }

@@ -8,6 +8,7 @@ use pilotman_core::{Guard, Locks, Result};
 use pilotman_testkit::servers::redis::{Node, Reply};
 use tokio::task::JoinHandle;
 
+use crate::common::layouts::{Layout, on_layouts};
 use crate::common::{
     LONG, SHORT_TIMEOUT, at, eventually, get, granted, locks, locks_at, ms, nothing_left, queued, waiter, within,
 };
@@ -172,4 +173,16 @@ async fn lock_is_handed_off_at_once_without_the_option() {
     guard.release().await.unwrap();
     assert!(get(&node, "m").is_some() && free_turn_left(&node).is_none(), "the lock was handed off");
     drop(granted("the next one", SHORT_TIMEOUT, next).await);
+}
+
+#[tokio::test]
+async fn free_turn_admits_one_holder_at_a_time() {
+    on_layouts(Layout::is_mutex, async |layout, node| {
+        let marker = if layout.is_quorum { "pilotman:quorum:free:{m}" } else { "pilotman:free:{m}" };
+        node.cli(&["SET", marker, "", "PX", "600000"]).unwrap();
+        let holder = layout.lock(node.port()).try_acquire().await.unwrap().unwrap();
+        assert!(layout.lock(node.port()).try_acquire().await.unwrap().is_none(), "{layout:?}: two holders");
+        holder.finish().await.unwrap();
+    })
+    .await;
 }

@@ -22,6 +22,8 @@ mod free_turns;
 mod full;
 mod hung;
 mod incidents;
+mod late_messages;
+mod leases;
 mod lost_replies;
 mod others;
 mod promotion;

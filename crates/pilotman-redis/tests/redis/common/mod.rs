@@ -1,12 +1,18 @@
 //! Helpers for tests that start their own servers.
 
+pub(crate) mod gate;
+pub(crate) mod layouts;
+
 use std::future::Future;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pilotman_core::{Error, ErrorKind, Guard, Held, HoldState, Lock, Locks, Result};
+use pilotman_core::backend::{Backend, NewRecord, RecordKey, RecordKind, RecordVersion};
+use pilotman_core::{Error, ErrorKind, Guard, Held, HoldState, Lock, LockOptions, Locks, Name, Result};
 use pilotman_redis::{RedisBackend, RedisNode};
 use pilotman_testkit::servers::redis::{Node, Reply};
 pub(crate) use pilotman_testkit::wait::{until_within as eventually, within};
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 /// A generous time limit, which only a failing test should reach.
@@ -154,4 +160,34 @@ pub(crate) fn assert_error(error: &Error, kind: ErrorKind, words: &[&str]) {
     }
     assert!(error.advice().is_some(), "no advice in: {shown}");
     assert!(!shown.contains("secret"), "a secret in: {shown}");
+}
+
+/// Returns whether a waiter fails or keeps waiting. A wrong grant must already be on its way.
+pub(crate) async fn is_kept_out(waiter: JoinHandle<Result<Guard>>) -> bool {
+    !tokio::time::timeout(ms(400), waiter).await.is_ok_and(|ended| ended.unwrap().is_ok())
+}
+
+/// A client that writes and reads the record of one job, without its lock.
+pub(crate) struct Records {
+    backend: Arc<dyn Backend>,
+    key: RecordKey,
+    _locks: Locks,
+}
+
+impl Records {
+    pub(crate) fn new(backend: impl Backend) -> Self {
+        let backend: Arc<dyn Backend> = Arc::new(backend);
+        let locks = Locks::builder_shared(backend.clone()).options(LockOptions::default().operation_timeout(LONG));
+        let key = RecordKey { name: Name::new("m").unwrap(), kind: RecordKind::Job };
+        Self { backend, key, _locks: locks.runtime(Handle::current()).build() }
+    }
+
+    pub(crate) async fn write(&self, token: u64, value: &str) -> Result<bool> {
+        let record = NewRecord { version: RecordVersion { token, revision: 0 }, value: value.to_owned(), keep: None };
+        self.backend.records().unwrap().write(&self.key, &record).await
+    }
+
+    pub(crate) async fn read(&self) -> String {
+        self.backend.records().unwrap().read(&self.key).await.unwrap().unwrap().value
+    }
 }

@@ -104,6 +104,21 @@ async fn scripts_detect_a_restart_on_all_versions() {
     }
 }
 
+/// The client has just read the membership record, so it repeats the refused request without reading it again.
+#[tokio::test(flavor = "multi_thread")]
+async fn busy_client_gets_no_vote_from_a_node_that_restarts_from_a_snapshot() {
+    let mut nodes = TestNodes::start_initialized(1).await;
+    nodes.0[0].cli(&["SAVE"]).unwrap();
+    let managers = managers(&nodes);
+    let locks = ready_on(&managers).await;
+    locks.mutex("first").acquire().await.unwrap().finish().await.unwrap();
+    locks.check().await.unwrap();
+    nodes.0[0].restart().unwrap();
+    reconnect(managers[0].clone()).await;
+    let attempt = locks.mutex("m").try_acquire().await;
+    assert!(attempt.is_err(), "{attempt:?}");
+}
+
 /// Even the run id stays the same.
 #[tokio::test(flavor = "multi_thread")]
 async fn node_that_is_promoted_again_lets_no_second_holder_in() {

@@ -15,5 +15,7 @@ mod faults;
 mod first_steps;
 mod nodes;
 mod outages;
+mod overlap;
+mod quarantine;
 mod shown_tokens;
 mod votes;

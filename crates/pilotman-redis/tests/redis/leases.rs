@@ -1,0 +1,66 @@
+//! Tests that the server keeps a hold for as long as its holder relies on it.
+
+use pilotman_testkit::proxy::{Client, Flow, Proxy, Traffic, unframed};
+
+use crate::common::gate::position;
+use crate::common::layouts::{Layout, on_layouts};
+use crate::common::{LONG, considers_held, eventually, granted, ms, retrying_waiter};
+
+/// A hand-off grants only a part of the lease.
+#[tokio::test]
+async fn notified_waiter_relies_only_on_what_it_was_granted() {
+    on_layouts(Layout::has_queue, async |layout, node| {
+        let holder = layout.rival(node.port()).acquire().await.unwrap();
+        let waiting = layout.enqueue(node, &layout.lock(node.port())).await;
+        holder.finish().await.unwrap();
+        layout.assert_kept_as_promised(node, &granted("the hand-off", LONG, waiting).await).await;
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn grant_that_is_found_late_is_extended() {
+    fn spoil_notification(traffic: Traffic<'_>, _: Client<'_>) {
+        if let Traffic::Reply(reply) = traffic
+            && let Some(start) = position(reply, "granted ")
+        {
+            reply[start] = b'-';
+        }
+    }
+    on_layouts(Layout::has_queue, async |layout, node| {
+        let proxy = Proxy::rewriting(node.port(), unframed, || spoil_notification).unwrap();
+        let holder = layout.rival(node.port()).acquire().await.unwrap();
+        let waiting = layout.enqueue(node, &layout.lock(proxy.port())).await;
+        holder.finish().await.unwrap();
+        let guard = granted("the waiter asks again", LONG, waiting).await;
+        // An early renewal would hide a grant that is too short.
+        proxy.requests(Flow::Hold);
+        layout.assert_kept_as_promised(node, &guard).await;
+    })
+    .await;
+}
+
+/// The waiter's own request makes the hand-off.
+#[tokio::test]
+async fn waiter_behind_a_vanished_holder_gets_the_lease_that_it_relies_on() {
+    on_layouts(Layout::has_queue, async |layout, node| {
+        let _vanished = layout.rival(node.port()).acquire().await.unwrap();
+        let waiting = layout.enqueue(node, &layout.lock(node.port())).await;
+        layout.evict(node);
+        layout.assert_kept_as_promised(node, &granted("the waiter asks again", LONG, waiting).await).await;
+    })
+    .await;
+}
+
+/// All readers are stored in one key, which has one expiry.
+#[tokio::test]
+async fn reader_with_a_short_lease_does_not_shorten_other_holds() {
+    on_layouts(Layout::is_reader, async |layout, node| {
+        let long = layout.hold(node).await;
+        let short = granted("a second reader", LONG, retrying_waiter(&layout.lock(node.port()).lease(ms(3000)))).await;
+        eventually("a renewal", LONG, || short.renewals() > 0 || !considers_held(&short.held())).await;
+        short.release().await.unwrap();
+        layout.assert_kept_as_promised(node, &long).await;
+    })
+    .await;
+}
