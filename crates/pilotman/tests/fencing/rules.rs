@@ -27,6 +27,10 @@ pub(crate) fn assert_older_fences_rejected<R: Resource>() {
         }
         assert_eq!(resource.read().await, "other");
 
+        // Tokens are compared as numbers. As text, 9 would come after 10.
+        resource.write(Some(&fence(10)), "10").await.unwrap();
+        assert_eq!(resource.write(Some(&fence(9)), "9").await.unwrap_err().kind(), ErrorKind::Stale);
+
         // The lock service has lost its data, and its tokens restart at 1. They are stale until the epoch is raised.
         assert_eq!(resource.write(Some(&fence(1)), "1").await.unwrap_err().kind(), ErrorKind::Stale);
         resource.write(Some(&fence(1).with_epoch(1)), "epoch 1").await.unwrap();
