@@ -1,11 +1,11 @@
-//! Tests what a process can still do after it has lost a lock: it can't renew the hold or hand it off, and its release
-//! and its records don't affect the next holder.
+//! Tests what a process can still do after it has lost a lock: it can't renew, detach, upgrade or hand off the hold,
+//! and its release and its records don't affect the next holder.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use pilotman_core::backend::{Backend, NewRecord, RecordKey, RecordKind, RecordVersion};
-use pilotman_core::{HoldState, Name, Release};
+use pilotman_core::{ErrorKind, HoldState, Name, Release};
 
 use super::{for_kinds, only, test_case};
 use crate::api::{Client, Hold, Kind, Wait};
@@ -24,6 +24,8 @@ pub(super) const CASES: &[Case] = &[
     stale(KINDS, "is_not_renewed", &["lease", "loss", "lose"], is_not_renewed),
     stale(KINDS, "release_spares_the_next_holder", &["loss", "lose"], release_spares_the_next_holder),
     stale(FENCED_KINDS, "is_not_handed_off", &["fencing", "loss", "lose", "own"], is_not_handed_off),
+    stale(&[Mutex], "is_not_detached", &["lease", "detach", "loss", "lose", "own"], is_not_detached),
+    stale(&[Upgradeable], "is_not_upgraded", &["loss", "lose", "own"], is_not_upgraded),
     only(Forms::Async, test_case("stale", "record_is_refused", &["mutex", "fencing", "records"], record_is_refused)),
 ];
 
@@ -204,6 +206,38 @@ fn is_not_handed_off(ctx: &Ctx, primitive: Exclusive) {
         theirs.assert_contended();
         release_all(other_permits);
         hold.release();
+    }
+}
+
+fn is_not_detached(ctx: &Ctx, primitive: Exclusive) {
+    let other = ctx.long_lease_client();
+    for has_successor in [true, false] {
+        let (client, _) = ctx.uninformed_client();
+        let name = primitive.name(ctx);
+        let [ours, theirs] = [&client, &other].map(|client| primitive.lock(client, &name));
+        let lost = ours.take();
+        assert!(ctx.lose(&ours, &lost));
+        let next = has_successor.then(|| theirs.take());
+        let error = lost.detach(Duration::from_secs(3600)).expect_err("a lost hold was detached");
+        assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
+        next.unwrap_or_else(|| theirs.take()).release();
+    }
+}
+
+/// The lock is free again, but a writer has changed what the holder has read.
+fn is_not_upgraded(ctx: &Ctx, primitive: Exclusive) {
+    let other = ctx.long_lease_client();
+    for wait in [Wait::Try, Wait::Forever] {
+        let (client, _) = ctx.uninformed_client();
+        let name = primitive.name(ctx);
+        let lock = primitive.lock(&client, &name);
+        let mut lost = lock.take();
+        if !ctx.lose(&lock, &lost) {
+            return;
+        }
+        other.writer(&name).take().release();
+        let error = lost.try_upgrade(wait).expect_err("the upgrade should report the loss");
+        assert_eq!(error.kind(), ErrorKind::Lost, "{error}");
     }
 }
 
