@@ -1,7 +1,7 @@
 //! Tests that an upgrade or a detach makes no holder out of a hold that is lost or in doubt.
 
 use pilotman_conformance::faults::Operation;
-use pilotman_core::{Error, HoldState, LossReason, Primitive};
+use pilotman_core::{Error, HoldState, LossReason, Primitive, Release};
 
 use crate::world::*;
 
@@ -60,4 +60,17 @@ fn next_task_gets_a_hold_of_its_own_after_a_failed_detach() {
     let next = world.result(waiter);
     world.advance(2 * LEASE);
     assert_eq!(next.state(), HoldState::Held);
+}
+
+/// A request that had no effect can't be the reason why the hold is gone.
+#[test]
+fn release_by_id_reports_a_loss_after_a_refused_request() {
+    let world = world();
+    let id = world.result(world.spawn(world.take("a").detach(LEASE))).unwrap();
+    world.run(world.locks.force_release("a", Primitive::Mutex)).unwrap();
+    world.faults.fail_times(Operation::Release, 1, outage().no_effect(true));
+    let mutex = world.locks.mutex("a");
+    let release = world.spawn(async move { mutex.release_lease(&id).await });
+    world.advance(SECOND);
+    assert_eq!(world.result(release).unwrap(), Release::AlreadyLost(LossReason::Gone));
 }
