@@ -83,3 +83,25 @@ fn resumed_holder_hands_nothing_to_the_next_task() {
     assert_eq!(world.result(world.spawn(guard.release())).unwrap(), Release::AlreadyLost(LossReason::Expired));
     assert_eq!(world.result(waiter).remaining(), Some(LEASE - DRIFT));
 }
+
+#[test]
+fn resumed_job_takes_no_further_step() {
+    let world = world_without_alarms();
+    let job = world.locks.mutex("a").lease(LEASE).job();
+    let steps = AtomicUsize::new(0);
+    let work = poll_fn(|_| {
+        steps.fetch_add(1, Ordering::SeqCst);
+        Poll::<()>::Pending
+    });
+    let mut run = pin!(job.run(|_| work));
+    let mut poll = || run.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+    assert!(poll().is_pending());
+    world.settle();
+    assert!(poll().is_pending());
+    assert!(steps.swap(0, Ordering::SeqCst) > 0, "the work should have begun");
+
+    pause_until_the_deadline(&world);
+    let result = poll();
+    assert_eq!(steps.load(Ordering::SeqCst), 0, "the work went on after the deadline");
+    assert!(matches!(result, Poll::Ready(Err(error)) if error.loss() == Some(&LossReason::Expired)));
+}
