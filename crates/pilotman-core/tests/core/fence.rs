@@ -92,6 +92,20 @@ fn gate_refuses_older_fences_of_the_same_lock_and_source() {
 }
 
 #[test]
+fn gate_remembers_each_source_of_a_lock() {
+    let gate = FenceGate::new();
+    let fences = |token| ["redis/mutex", "zookeeper/mutex"].map(|source| Fence::new("a", source, token).unwrap());
+    for token in [7, 9] {
+        for fence in fences(token) {
+            gate.admit(&fence).unwrap();
+        }
+        for fence in fences(token - 1) {
+            assert_eq!(gate.admit(&fence).unwrap_err().kind(), ErrorKind::Stale);
+        }
+    }
+}
+
+#[test]
 fn gate_can_be_saved_and_restored() {
     let gate: FenceGate =
         [fence(7), fence(9), fence(8), Fence::new("other", "redis/mutex", 1).unwrap()].into_iter().collect();
