@@ -111,3 +111,15 @@ async fn a_renewal_does_not_wait_for_the_lost_write_of_a_jobs_start() {
         () = renewed => {}
     }
 }
+
+/// The failed write was the removal of a hold that had already expired.
+#[tokio::test]
+async fn a_release_by_id_reports_an_expired_lease_after_a_write_with_an_unknown_outcome() {
+    let store = Memory::default();
+    let id = store.locks().mutex("x").acquire().await.unwrap().detach(HOUR).await.unwrap();
+    store.server().time = 2 * HOUR;
+    store.server().overtaking_text = Some(r#"{"pilotman":1,"nonce":"rival"}"#.into());
+    store.server().put_errors = vec![throttled(Duration::ZERO).may_have_taken_effect()];
+    let release = store.locks().mutex("x").release_lease(&id).await;
+    assert!(matches!(release, Ok(Release::AlreadyLost(_))), "{release:?}");
+}
