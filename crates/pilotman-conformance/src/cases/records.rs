@@ -21,6 +21,7 @@ pub(super) const CASES: &[Case] = &[
     only(Forms::Async, test_case("job", "is_skipped_while_held", NEEDS, is_skipped_while_held)),
     only(Forms::Async, test_case("job", "runs_once_in_its_interval", NEEDS, runs_once_in_its_interval)),
     only(Forms::Async, test_case("job", "runs_again_after_its_interval", NEEDS, runs_again_after_its_interval)),
+    only(Forms::Async, test_case("job", "each_run_starts_the_interval", NEEDS_OWN, each_run_starts_the_interval)),
     only(Forms::Async, test_case("job", "failed_run_counts_unless_retried", NEEDS, failed_run_counts_unless_retried)),
     only(Forms::Async, test_case("job", "is_retired_until_its_next_run", NEEDS, is_retired_until_its_next_run)),
     only(Forms::Async, test_case("job", "is_dropped_after_its_limit", NEEDS, is_dropped_after_its_limit)),
@@ -31,6 +32,8 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 const NEEDS_FORCE_RELEASE: &[&str] = &["mutex", "fencing", "records", "inspect", "force_release"];
+
+const NEEDS_OWN: &[&str] = &["mutex", "fencing", "records", "inspect", "own"];
 
 const HOUR: Duration = Duration::from_secs(3600);
 
@@ -212,6 +215,28 @@ fn runs_again_after_its_interval(ctx: &Ctx) {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert!(start.elapsed() > Duration::from_millis(500), "the job ran twice in its interval");
+    });
+}
+
+/// If the record kept the age of the first run, every call after the first interval would run the job.
+fn each_run_starts_the_interval(ctx: &Ctx) {
+    const INTERVAL: Duration = Duration::from_secs(1);
+    let locks = locks(ctx);
+    let job = locks.mutex(ctx.mutex_name()).job().at_least(INTERVAL);
+    ctx.handle().block_on(async {
+        assert!(!job.run(async |_| ()).await.unwrap().is_skipped());
+        let first_end = std::time::Instant::now();
+        let second_call = loop {
+            tokio::time::sleep(INTERVAL / 4).await;
+            let call = std::time::Instant::now();
+            if !job.run(async |_| ()).await.unwrap().is_skipped() {
+                break call;
+            }
+            assert!(call < first_end + STEP_TIMEOUT, "the interval never ends");
+        };
+        let ago = job.last_run().await.unwrap().expect("the run should be on record").ago;
+        let elapsed = second_call.elapsed();
+        assert!(ago < elapsed + INTERVAL / 2, "a run within the last {elapsed:?} is on record as {ago:?} old");
     });
 }
 
