@@ -435,3 +435,18 @@ async fn session_that_ends_before_its_holder_listens_is_reported() {
     settle().await;
     assert!(loss.is_finished(), "the holder wasn't told");
 }
+
+#[tokio::test]
+async fn end_of_a_session_is_reported_to_all_its_holders() {
+    let (locks, database, _) = simulate();
+    let mut guards = Vec::new();
+    for name in ["a", "b", "c"] {
+        guards.push(locks.mutex(name).try_acquire().await.unwrap().unwrap());
+    }
+    let losses: Vec<_> = guards.iter().map(|guard| tokio::spawn(guard.lost())).collect();
+    settle().await;
+    assert_eq!(database.logins.load(Ordering::SeqCst), 1);
+    database.closings.add_permits(1);
+    settle().await;
+    assert!(losses.iter().all(tokio::task::JoinHandle::is_finished), "a holder wasn't told");
+}
