@@ -143,3 +143,20 @@ fn loss_is_reported_without_file_events() {
     setrlimit(Resource::Nofile, before).unwrap();
     assert_eq!(loss, Some(LossReason::Replaced));
 }
+
+#[test]
+fn tokens_increase_whichever_directory_is_ahead() {
+    use std::os::unix::fs::DirBuilderExt;
+    let root = tempfile::tempdir().unwrap();
+    let (main, fallback) = (root.path().join("main"), root.path().join("fallback"));
+    std::fs::DirBuilder::new().mode(0o700).create(&fallback).unwrap();
+    let both = FileBackend::new(FileOptions::new(&main)).unwrap().with_fallback(&fallback).unwrap();
+    let (main, fallback, both) = (locks(&main), locks(&fallback), Locks::builder(both).build());
+    let tokens = [&main, &main, &both, &fallback, &fallback, &both, &main].map(|locks| {
+        let guard = block_on(locks.mutex("a").fenced().unwrap().acquire_timeout(TIMEOUT)).unwrap();
+        let token = guard.token();
+        block_on(guard.release()).unwrap();
+        token
+    });
+    assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
+}
