@@ -364,3 +364,14 @@ async fn lease_is_lost_with_its_table() {
     value(&server.admin().await, &format!("drop table {table}")).await;
     assert_eq!(guard.finish().await.expect_err("the loss went unnoticed").kind(), ErrorKind::Lost);
 }
+
+/// The server would grant the session a permit that it already holds.
+#[tokio::test(flavor = "multi_thread")]
+async fn permit_still_counts_after_its_session_releases_another() {
+    let (server, name) = (Server::get(), unique("pair"));
+    let [ours, theirs] = ["ours", "theirs"].map(|client| locks(server.options(client)).semaphore(&name, 2));
+    let _kept = ours.try_acquire().await.unwrap().unwrap();
+    ours.try_acquire().await.unwrap().unwrap().release().await.unwrap();
+    let _other = theirs.try_acquire().await.unwrap().unwrap();
+    assert!(ours.try_acquire().await.unwrap().is_none(), "two permits have three holders");
+}
