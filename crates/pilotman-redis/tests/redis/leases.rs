@@ -1,10 +1,11 @@
 //! Tests that the server keeps a hold for as long as its holder relies on it.
 
+use pilotman_core::Primitive;
 use pilotman_testkit::proxy::{Client, Flow, Proxy, Traffic, unframed};
 
 use crate::common::gate::position;
 use crate::common::layouts::{Layout, on_layouts};
-use crate::common::{LONG, considers_held, eventually, granted, ms, retrying_waiter};
+use crate::common::{LONG, at, considers_held, eventually, granted, ms, retrying_waiter};
 
 /// A hand-off grants only a part of the lease.
 #[tokio::test]
@@ -61,6 +62,28 @@ async fn reader_with_a_short_lease_does_not_shorten_other_holds() {
         eventually("a renewal", LONG, || short.renewals() > 0 || !considers_held(&short.held())).await;
         short.release().await.unwrap();
         layout.assert_kept_as_promised(node, &long).await;
+    })
+    .await;
+}
+
+/// All permits are stored in one key too, and the next task's token comes with a write of that key's expiry.
+#[tokio::test]
+async fn hand_off_of_a_permit_with_a_short_lease_does_not_shorten_other_holds() {
+    let is_permit = |layout: Layout| matches!(layout.primitive, Primitive::Permit(_));
+    on_layouts(is_permit, async |layout, node| {
+        let locks = layout.client(at(node.port()));
+        locks.check().await.unwrap();
+        // With a limit of one, the next task waits in this process.
+        let short = locks.semaphore("m", 1).lease(ms(15_000)).fenced().unwrap();
+        let first = short.try_acquire().await.unwrap().unwrap();
+        let wider = Layout { primitive: Primitive::Permit(2.try_into().unwrap()), ..layout };
+        let other = wider.client(at(node.port()));
+        other.check().await.unwrap();
+        let long = other.semaphore("m", 2).lease(ms(60_000)).try_acquire().await.unwrap().unwrap();
+        let (next, released) = tokio::join!(biased; short.acquire_timeout(LONG), first.release());
+        released.unwrap();
+        next.unwrap().release().await.unwrap();
+        wider.assert_kept_as_promised(node, &long).await;
     })
     .await;
 }
