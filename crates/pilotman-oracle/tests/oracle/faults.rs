@@ -161,3 +161,12 @@ async fn other_holds_are_lost_when_a_release_finds_its_lock_gone() {
     assert!(matches!(first.release().await.unwrap(), Release::AlreadyLost(_)));
     within("the loss is reported", Duration::from_secs(10), second.lost()).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn upgrade_fails_when_it_finds_its_lock_gone() {
+    let database = Database::start();
+    let locks = locks(&database);
+    let mut guard = locks.rw_lock("m").upgradeable_read().await.unwrap();
+    database.fail_over(database.locks()[0].sid);
+    assert_eq!(guard.try_upgrade().await.unwrap_err().kind(), ErrorKind::Lost);
+}
