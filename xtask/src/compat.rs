@@ -103,6 +103,8 @@ pub(crate) fn program_tests(features: Features) -> Result<Vec<Command>> {
         // Build each package separately, or cargo would unify their features.
         let mut tests = shell::cargo();
         tests.args(["test", "--quiet", "--package", &package]);
+        // The programs' backends stand for those of users, which get no conformance case beyond the interface.
+        tests.env("PILOTMAN_TEST_OWN_BACKENDS", "0");
         if features == Features::Shared {
             tests.args(["--tests", selection::SHARED_FEATURES]);
         }
