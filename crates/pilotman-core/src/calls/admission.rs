@@ -66,6 +66,39 @@ pub(crate) enum Reply {
     Missing,
 }
 
+/// The state of an [`Admission`] and its line at one moment.
+#[derive(Clone, Copy)]
+pub(crate) struct LineState {
+    pub(crate) length: usize,
+    pub(crate) last_answer: Time,
+    pub(crate) last_stall: Time,
+    pub(crate) silence: Duration,
+    pub(crate) brief_timeouts: u32,
+}
+
+impl LineState {
+    /// Returns when a brief call leaves the line: at its limit, or once the server has been silent for a timeout.
+    pub(crate) fn brief_deadline(&self, since: Time, timeout: Duration) -> Time {
+        let limit_end = since.after(timeout.saturating_mul(self.brief_timeouts));
+        let silence_end = self.last_answer.max(since).after(timeout);
+        limit_end.min(silence_end)
+    }
+
+    /// Returns whether callers that weren't polled have held the line up after `time`.
+    pub(crate) fn has_stalled_since(&self, time: Time) -> bool {
+        self.last_stall > time
+    }
+
+    pub(crate) fn is_long(&self) -> bool {
+        self.length > LONG_LINE
+    }
+
+    /// Returns whether a request has waited in vain for most of `timeout`, and none has had a reply since.
+    pub(crate) fn is_silent_for(&self, timeout: Duration) -> bool {
+        self.silence > timeout / 2
+    }
+}
+
 impl Admission {
     /// Returns `None` if the backend takes any number of attempts at once.
     pub(crate) fn new(can: &Capabilities, clock: &Arc<dyn Clock>, requests: &Arc<Deadlines>) -> Option<Arc<Self>> {
@@ -88,25 +121,15 @@ impl Admission {
         self.slots.turn_away_all();
     }
 
-    /// Returns when a brief call leaves the line: at its limit, or once the server has been silent for a timeout.
-    pub(crate) fn brief_deadline(&self, since: Time, timeout: Duration) -> Time {
-        let limit_end = since.after(timeout.saturating_mul(self.brief_timeouts));
-        let silence_end = self.slots.last_answer().max(since).after(timeout);
-        limit_end.min(silence_end)
-    }
-
-    /// Returns whether callers that weren't polled have held the line up after `time`.
-    pub(crate) fn has_stalled_since(&self, time: Time) -> bool {
-        self.last_stall.get() > time
-    }
-
-    pub(crate) fn has_long_line(&self) -> bool {
-        self.slots.line_length() > LONG_LINE
-    }
-
-    /// Returns whether a request has waited in vain for most of `timeout`, and none has had a reply since.
-    pub(crate) fn is_silent_for(&self, timeout: Duration) -> bool {
-        Duration::from_nanos(self.silence.load(Ordering::Relaxed)) > timeout / 2
+    pub(crate) fn line(&self) -> LineState {
+        let (length, last_answer) = self.slots.line_length_and_last_answer();
+        LineState {
+            length,
+            last_answer,
+            last_stall: self.last_stall.get(),
+            silence: Duration::from_nanos(self.silence.load(Ordering::Relaxed)),
+            brief_timeouts: self.brief_timeouts,
+        }
     }
 
     /// Reads each flag first, because a write on each answer would make the processors fight over it.
@@ -197,10 +220,10 @@ impl AttemptSlot {
     /// Returns whether the server had been silent for most of a timeout when this slot became free. Its last request
     /// then got no answer, and waiting out another timeout would double a brief call's limit.
     pub(crate) fn follows_silence(&self, timeout: Duration) -> bool {
-        let admission = &self.admission;
-        let silent_since = admission.slots.last_answer().max(self.since);
+        let line = self.admission.line();
+        let silent_since = line.last_answer.max(self.since);
         // While the callers ahead aren't polled, even a healthy server gives no answers.
-        let is_explained = admission.has_stalled_since(silent_since) && !admission.is_silent_for(timeout);
+        let is_explained = line.has_stalled_since(silent_since) && !line.is_silent_for(timeout);
         self.admitted.since(silent_since) > timeout / 2 && !is_explained
     }
 

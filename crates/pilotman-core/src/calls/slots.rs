@@ -228,8 +228,9 @@ impl Slots {
         lock(&self.0).offer_times.values().filter(|offered| is_late(**offered, now)).take(count).count() == count
     }
 
-    pub(crate) fn line_length(&self) -> usize {
-        lock(&self.0).waiting.len()
+    pub(crate) fn line_length_and_last_answer(&self) -> (usize, Time) {
+        let state = lock(&self.0);
+        (state.waiting.len(), state.last_answer)
     }
 
     pub(crate) fn has_line(&self) -> bool {

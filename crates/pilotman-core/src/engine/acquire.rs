@@ -26,6 +26,7 @@ use time_limit::{Evidence, TimeLimit, no_answer_in_wait};
 
 pub(super) mod admit;
 pub(super) mod attempt;
+mod call_deadline;
 pub(super) mod early_admission;
 pub(super) mod extension;
 mod first_attempt;
@@ -229,7 +230,7 @@ impl<'a> Caller<'a> {
         self.slot = admitted?;
         let (Some(slot), Wait::For(limit)) = (&self.slot, self.wait) else { return Ok(()) };
         let since = self.resumed();
-        let limit = self.started.after(limit).max(self.extension.ends).since(since);
+        let limit = self.extension.end_of_wait(self.started, limit).since(since);
         if let Some(cause) = self.lock_queue.admission().check_time_left(slot, since, limit)? {
             self.lock_queue.contention().note_failure(cause);
         }

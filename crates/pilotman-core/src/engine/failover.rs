@@ -51,7 +51,7 @@ impl Engine {
     }
 
     /// Returns whether `error` belongs to a short outage or a failover, which the caller first met at `since`.
-    pub(crate) async fn outlasts(&self, error: &Error, since: Time) -> bool {
+    pub(crate) async fn is_passing_outage(&self, error: &Error, since: Time) -> bool {
         let is_short = error.is_outage() && self.clock.now() < since.after(SHORT_OUTAGE);
         is_short || self.is_failing_over(error, since).await
     }

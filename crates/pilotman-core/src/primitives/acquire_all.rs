@@ -408,7 +408,7 @@ impl AcquireAll {
                 .with_lock(lock.name())
                 .with_backend(self.engine.kind)
                 .may_have_taken_effect();
-            if !lock.should_retry(&error) && !self.engine.outlasts(&error, began).await {
+            if !lock.should_retry(&error) && !self.engine.is_passing_outage(&error, began).await {
                 return Err(error);
             }
             Sleep::new(clock.clone(), CONFIRMATION_INTERVAL).await;

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use super::call_deadline::{CallDeadline, Snapshot, Step, Wakeup, WakeupCause};
 use super::extension::Extension;
 use crate::backend::operation_timeout;
 use crate::calls::admission::{Admission, AttemptSlot};
-use crate::calls::budget::{Latest, MAX_TIMEOUTS};
-use crate::calls::lateness::{LATE, is_late, unpolled_error};
+use crate::calls::lateness::{LATE, unpolled_error};
 use crate::calls::slots::Place;
 use crate::clock::{Sleep, Time};
 use crate::engine::{Engine, LockQueue, Wait, closed_during_wait};
@@ -81,63 +81,38 @@ impl<'a> LockAdmission<'a> {
         let Some(admission) = self.shared() else { return Ok(None) };
         let engine = self.engine;
 
-        // Connecting has a time limit of its own, so a brief call's limit counts from its end.
-        let connecting = Latest::default();
-        let brief_start = |extension: Extension| since.max(connecting.get()).max(extension.begins);
-        let deadline = |extension: Extension| match wait {
-            Wait::For(limit) => since.after(limit).max(extension.ends),
-            _ if is_brief => {
-                if engine.backend.ready().is_some() {
-                    let latest = since.after(self.timeout.saturating_mul(MAX_TIMEOUTS));
-                    connecting.advance(engine.clock.now().min(latest));
-                }
-                admission.brief_deadline(brief_start(extension), self.timeout)
-            }
-            Wait::No | Wait::Forever => Time::NEVER,
-        };
-
-        // Stand in line.
+        let mut deadline = CallDeadline::new(since, wait, is_brief, self.timeout, extension);
         let mut place = admission.slots.place(false, since, engine.clock.now());
-        let slot = loop {
-            let wakeup = self.next_wakeup(admission, deadline(*extension), wait);
-            let mut timer = Sleep::until(engine.clock.clone(), wakeup);
-            let is_admitted = poll_fn(|cx| match self.poll_place(admission, &mut place, cx) {
-                Poll::Ready(is_admitted) => Poll::Ready(Some(is_admitted)),
-                Poll::Pending => Pin::new(&mut timer).poll(cx).map(|()| None),
+        let (slot, is_used_up) = loop {
+            let wakes_at = deadline.begin_sleep(self.snapshot(admission, is_brief));
+            let mut timer = Sleep::until(engine.clock.clone(), wakes_at);
+            let cause = poll_fn(|cx| match self.poll_place(admission, &mut place, cx) {
+                Poll::Ready(true) => Poll::Ready(WakeupCause::Slot),
+                Poll::Ready(false) => Poll::Ready(WakeupCause::TurnedAway),
+                Poll::Pending => Pin::new(&mut timer).poll(cx).map(|()| WakeupCause::Timer),
             })
             .await;
 
-            let now = engine.clock.now();
-            let counted_from = match wait {
-                Wait::For(_) => deadline(*extension).before(wait.request_time(self.timeout)),
-                Wait::No | Wait::Forever => brief_start(*extension),
-            };
-            let restart = self.restart_time(admission, &mut place, wakeup, counted_from, wait);
-            // An overloaded runtime is always late. If that kept its callers in line, it would never catch up.
-            let is_late_again = restart.is_some() && extension.has_begun();
-            let is_shed = is_late_again && is_admitted.is_none() && admission.has_long_line();
-            if let Some(restart) = restart.filter(|_| !is_shed) {
-                extension.note_late_poll(restart, since, wait, self.timeout);
-            }
-            match is_admitted {
-                Some(true) => {
-                    let since = if is_brief { brief_start(*extension) } else { since };
-                    break AttemptSlot::new(admission, since, now, self.timeout);
+            let wakeup = Wakeup { cause, timer: timer.deadline(), late_poll: place.late_poll.take() };
+            let seen = self.snapshot(admission, is_brief);
+            match deadline.end_sleep(wakeup, seen) {
+                Step::Admitted { since, is_used_up } => {
+                    break (AttemptSlot::new(admission, since, seen.now, self.timeout), is_used_up);
                 }
                 _ if engine.is_closed() => return Err(self.engine.add_context(self.name, closed_during_wait())),
                 // The caller was turned away because the server is silent, but has asked to keep trying.
-                Some(false) if wait != Wait::No && self.retries_unreachable => {
-                    place = admission.slots.place(false, since, now);
+                Step::TurnedAway if wait != Wait::No && self.retries_unreachable => {
+                    place = admission.slots.place(false, since, seen.now);
                 }
-                None if now < deadline(*extension) => {}
-                None if is_shed || extension.is_used_up(now) => return Err(self.unpolled_error()),
-                Some(false) | None => return Err(self.line_error(admission, since)),
+                Step::Stay => {}
+                Step::Unpolled => return Err(self.unpolled_error()),
+                Step::TurnedAway | Step::TimedOut => return Err(self.line_error(admission, since)),
             }
         };
 
         // The engine may have closed in the meantime, or the server may have fallen silent.
         engine.check_open()?;
-        if extension.is_used_up(slot.admitted) && slot.admitted >= deadline(*extension) {
+        if is_used_up {
             return Err(self.unpolled_error());
         }
         if is_brief && slot.follows_silence(self.timeout) {
@@ -146,24 +121,9 @@ impl<'a> LockAdmission<'a> {
         Ok(Some(slot))
     }
 
-    /// Returns when a caller in line wakes up if it gets no offer.
-    ///
-    /// Only a wakeup shows whether a caller is late, and a slow loop may happen to be punctual at the deadline. So a
-    /// caller that stands behind late ones wakes up several times before that.
-    fn next_wakeup(self, admission: &Admission, deadline: Time, wait: Wait) -> Time {
-        let request_time = wait.request_time(self.timeout);
-        if deadline == Time::NEVER || admission.is_silent_for(request_time) {
-            return deadline;
-        }
-        let now = self.engine.clock.now();
-        let first_check = deadline.before(request_time / 2);
-        if now < first_check {
-            first_check
-        } else if admission.has_stalled_since(now.before(request_time)) && !admission.has_long_line() {
-            deadline.min(now.after(LATE / 2))
-        } else {
-            deadline
-        }
+    fn snapshot(self, admission: &Admission, is_brief: bool) -> Snapshot {
+        let is_connecting = is_brief && self.engine.backend.ready().is_some();
+        Snapshot { now: self.engine.clock.now(), line: admission.line(), is_connecting }
     }
 
     /// Resolves to whether the caller has got a slot.
@@ -175,32 +135,6 @@ impl<'a> LockAdmission<'a> {
         // Check only after joining the line. Otherwise `close` could empty the line between the check and the joining,
         // and would never wake this caller.
         if self.engine.is_closed() { Poll::Ready(false) } else { Poll::Pending }
-    }
-
-    /// After a late poll, returns the time from which the caller's time for a request counts, instead of `counted_from`.
-    fn restart_time(
-        self,
-        admission: &Admission,
-        place: &mut Place<'_>,
-        wakeup: Time,
-        counted_from: Time,
-        wait: Wait,
-    ) -> Option<Time> {
-        let now = self.engine.clock.now();
-        let request_time = wait.request_time(self.timeout);
-        let after_offer = place.late_poll.take();
-        // On a hung server, each late caller would otherwise wait out a request of its own.
-        if admission.is_silent_for(request_time) {
-            return None;
-        }
-        // A caller that had no offer has lost nothing by its delay, unless the callers ahead were late as well.
-        if !is_late(wakeup, now) || !admission.has_stalled_since(wakeup.before(request_time)) {
-            return after_offer;
-        }
-        // A hiccup gives back only the time that it took. If it renewed the whole line, no overload would be shed.
-        let delay = now.since(wakeup);
-        let after_wakeup = if delay < request_time / 2 { counted_from.after(delay) } else { now };
-        after_offer.max(Some(after_wakeup))
     }
 
     /// If the line has taken most of a wait, it is the cause if that wait ends without an answer. Returns that cause.
@@ -226,7 +160,8 @@ impl<'a> LockAdmission<'a> {
         let now = self.engine.clock.now();
         let waited = now.since(since).min(self.timeout);
         self.shared().is_some_and(|admission| {
-            admission.has_stalled_since(now.before(waited / 2)) && !admission.is_silent_for(LATE)
+            let line = admission.line();
+            line.has_stalled_since(now.before(waited / 2)) && !line.is_silent_for(LATE)
         })
     }
 

@@ -38,6 +38,11 @@ impl Extension {
         }
     }
 
+    /// Returns when a wait of `limit` that began at `since` ends.
+    pub(crate) fn end_of_wait(self, since: Time, limit: Duration) -> Time {
+        since.after(limit).max(self.ends)
+    }
+
     pub(crate) fn has_begun(self) -> bool {
         self.cutoff != Time::NEVER
     }

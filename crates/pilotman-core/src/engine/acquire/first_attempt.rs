@@ -152,7 +152,7 @@ impl Caller<'_> {
     /// Returns the caller's own deadline for a request that goes out at `sent_at`.
     fn request_deadline(&self, sent_at: Time) -> Time {
         match (self.wait, &self.slot) {
-            (Wait::For(limit), _) => self.started.after(limit).max(self.extension.ends).max(sent_at).after(GRACE),
+            (Wait::For(limit), _) => self.extension.end_of_wait(self.started, limit).max(sent_at).after(GRACE),
             (_, Some(slot)) if self.arrival.is_brief => slot.ends_briefly(),
             _ => Time::NEVER,
         }

@@ -154,7 +154,7 @@ impl AcquireTask {
                     drop(attempt);
                     Box::pin(self.poll(Duration::ZERO, &mut outage)).await;
                 }
-                Err(error) if Box::pin(self.outlasts(&error, &mut outage)).await => {
+                Err(error) if Box::pin(self.keeps_waiting_after(&error, &mut outage)).await => {
                     let is_rejected = resumed.is_some_and(|resumed| clock.now().since(resumed) < REJECTED_WITHIN);
                     attempt.abandon_in_background(&error);
                     Box::pin(self.poll(if is_rejected { SHORT_OUTAGE } else { Duration::ZERO }, &mut outage)).await;
@@ -171,7 +171,7 @@ impl AcquireTask {
             Ok(slot) => return slot,
             Err(error) => error,
         };
-        if !self.outlasts(&error, outage).await {
+        if !self.keeps_waiting_after(&error, outage).await {
             self.lock_queue.fail_all_waiters(&error);
         }
         None
@@ -180,7 +180,7 @@ impl AcquireTask {
     /// Records an error, and returns whether the wait goes on. Every wait survives a failover, and one that has seen a
     /// rival also survives a short outage. Outages include a wait that the server cancelled or rejected, a killed
     /// session and a server shutdown.
-    async fn outlasts(&self, error: &Error, outage: &mut Outage) -> bool {
+    async fn keeps_waiting_after(&self, error: &Error, outage: &mut Outage) -> bool {
         let lock_queue = &self.lock_queue;
         let now = lock_queue.engine.clock.now();
         let waits_since = lock_queue.queue().first_waiter().map_or(now, |waiter| waiter.since);
@@ -244,7 +244,7 @@ impl AcquireTask {
                 }
                 // A grant that no waiter took is dropped, which releases it.
                 Ok(_) => return,
-                Err(error) if self.outlasts(&error, outage).await => may_probe = true,
+                Err(error) if self.keeps_waiting_after(&error, outage).await => may_probe = true,
                 Err(error) => return lock_queue.fail_all_waiters(&error),
             }
         }

@@ -147,7 +147,7 @@ impl LockQueue {
             };
             is_uncertain |= !error.has_no_effect();
             let since = *failing_since.get_or_insert(engine.clock.now());
-            if !engine.outlasts(&error, since).await {
+            if !engine.is_passing_outage(&error, since).await {
                 return (Err(error), is_uncertain);
             }
             Sleep::new(engine.clock.clone(), RETRY_INTERVAL).await;
