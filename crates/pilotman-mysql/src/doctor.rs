@@ -151,7 +151,7 @@ async fn vanished_clients_finding(session: &mut MySqlSession) -> Finding {
             row.and_then(|row| number(row, 1)).unwrap_or(0)
         });
     let total = time.saturating_add(interval.saturating_mul(probes));
-    let needed = session.mysql().sessions.heartbeat.saturating_mul(2).saturating_add(Duration::from_secs(10));
+    let needed = session.mysql().sessions.silence_times().work_stopped();
     let rule = format!("at least two heartbeats plus 10 s, which is {} s", needed.as_secs_f64().ceil());
 
     if ![time, interval, probes].contains(&0) && Duration::from_secs(total) < needed {

@@ -4,7 +4,6 @@
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use mysql_async::{Conn, OptsBuilder};
 use pilotman_core::Result;
@@ -18,10 +17,6 @@ use crate::options::TlsMode;
 use crate::statements::LABELS_ATTRIBUTE;
 use crate::tls;
 
-/// How long a connection is idle before TCP sends keepalives.
-pub(crate) const KEEPALIVE: Duration = Duration::from_secs(10);
-/// The longest keepalive time that Linux accepts. The driver fails to connect if it is refused.
-const MAX_KEEPALIVE: Duration = Duration::from_secs(32_767);
 /// The largest packet that the driver sends and accepts. If unset, the driver asks the server for the limit.
 const MAX_PACKET: usize = 16 << 20;
 
@@ -141,7 +136,7 @@ impl Connector {
                 let (Host::Tcp(host, _) | Host::Unix(host)) = &server.host;
                 let config = mysql.certificates.config(tls::certificate_check(mysql)?, rustls::ALL_VERSIONS)?;
                 let name = mysql.tls_name.as_ref().unwrap_or(host);
-                let tcp_timeout = mysql.sessions.dead_peer_timeout().max(KEEPALIVE * 3);
+                let tcp_timeout = mysql.sessions.silence_times().tunnel_timeout();
                 catch_panic(Box::pin(crate::tunnel::log_in(options, address, name, config, tcp_timeout))).await
             }
         })
@@ -153,8 +148,7 @@ impl Connector {
         self.is_password_unreadable.store(password.is_err(), Ordering::Relaxed);
         let password = password?;
         *sent = password.clone().unwrap_or_default();
-        // The driver can't set the probes, which add only 10 s on Windows. So this time covers the two heartbeats.
-        let keepalive = mysql.sessions.heartbeat.saturating_mul(2).clamp(KEEPALIVE, MAX_KEEPALIVE);
+        let keepalive = mysql.sessions.silence_times().keepalive_without_probes();
         let builder = OptsBuilder::default()
             .user(Some(mysql.user_name()))
             .pass(password)

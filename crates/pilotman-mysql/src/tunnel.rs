@@ -24,7 +24,6 @@ use tokio::net::{TcpStream, UnixListener, UnixStream};
 use tokio_rustls::TlsConnector;
 
 use crate::failure::tunnel_socket_error;
-use crate::login::KEEPALIVE;
 
 /// A login ends with a packet that starts with one of these two bytes.
 const OK: u8 = 0x00;
@@ -63,7 +62,7 @@ async fn start_relay(
 ) -> Result<()> {
     let mut server = TcpStream::connect(address).await?;
     pilotman_connect::optional_setting(server.set_nodelay(true));
-    pilotman_connect::keep_alive(&server, KEEPALIVE, tcp_timeout)?;
+    pilotman_connect::keep_alive(&server, pilotman_session::SilenceTimes::KEEPALIVE, tcp_timeout)?;
     let greeting = forward(&mut server, &mut driver, 0).await?;
     let (_, mut login) = read_packet(&mut driver).await?;
     if !offers_tls(&greeting) || login.len() < TLS_REQUEST_LENGTH {

@@ -222,7 +222,7 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
         )
         .advice(format!(
             "set tcp_keepidle, tcp_keepintvl and tcp_keepcnt at the pooler, so that it gives up after {:?} or more",
-            postgres.sessions.dead_peer_timeout()
+            postgres.sessions.silence_times().server_timeout()
         )),
         // Other waits send notices, and the server notices when it can't deliver them.
         "" | "0" if has_plain_waits => Finding::warning(

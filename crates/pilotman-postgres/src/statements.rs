@@ -7,15 +7,14 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use pilotman_session::SessionOptions;
 use pilotman_session::sql::ON_PRIMARY;
+use pilotman_session::{SessionOptions, SilenceTimes};
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
 use crate::key::{PERMIT_KEYS, PostgresKey};
 use crate::options::Scope;
 use crate::request::Mode;
 use crate::session::PostgresSession;
-use crate::wire::KEEPALIVE;
 
 pub(crate) const VERSION_14: i32 = 140_000;
 pub(crate) const VERSION_17: i32 = 170_000;
@@ -39,9 +38,6 @@ pub(crate) fn parse_notice_interval(message: &str) -> Option<Duration> {
 /// How many permits beyond the caller's limit to check for holders.
 const PERMIT_LOOKAHEAD: u32 = 32;
 
-/// The longest interval between keepalives that Linux accepts.
-const MAX_KEEPALIVE_SECONDS: u128 = 32_767;
-
 /// Puts [`ON_PRIMARY`] before a request that could be mistaken for a read.
 pub(crate) fn on_primary(sql: &str) -> Cow<'_, str> {
     if sql.starts_with("select") { [ON_PRIMARY, sql].concat().into() } else { sql.into() }
@@ -58,13 +54,14 @@ pub(crate) fn terminate(process: i32) -> String {
 /// TCP sends no keepalives while data, such as a notice sent during a wait, is unacknowledged. `tcp_user_timeout`
 /// detects a dead client in that case.
 pub(crate) fn keepalives(set: &str, sessions: &SessionOptions) -> String {
-    let timeout_millis = sessions.dead_peer_timeout().as_millis().min(i32::MAX as u128);
-    let idle = KEEPALIVE.as_secs();
-    // The interval grows with the timeout, because not every system lets the server set the number of probes.
-    let interval = (timeout_millis - KEEPALIVE.as_millis()).div_ceil(3 * 1000).min(MAX_KEEPALIVE_SECONDS);
+    let times = sessions.silence_times();
+    let timeout_millis = times.server_timeout().as_millis().min(i32::MAX as u128);
+    let idle = SilenceTimes::KEEPALIVE.as_secs();
+    let interval = times.server_probe_interval().as_secs();
+    let count = SilenceTimes::SERVER_PROBES;
     format!(
-        ";{set} tcp_keepalives_idle={idle};{set} tcp_keepalives_interval={interval};{set} tcp_keepalives_count=3;\
-         {set} tcp_user_timeout={timeout_millis}"
+        ";{set} tcp_keepalives_idle={idle};{set} tcp_keepalives_interval={interval};\
+         {set} tcp_keepalives_count={count};{set} tcp_user_timeout={timeout_millis}"
     )
 }
 

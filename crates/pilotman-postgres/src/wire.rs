@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use pilotman_connect::{connect_tcp, keep_alive, tls_cause, tls_error};
 use pilotman_core::{Error, Result};
-use pilotman_session::{Host, SessionOptions};
+use pilotman_session::{Host, SilenceTimes};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
@@ -25,9 +25,6 @@ use crate::options::{Postgres, Scope, TlsMode};
 const SSL_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 47];
 /// The length and code of a cancel request. The process id and the secret key follow.
 const CANCEL_REQUEST: [u8; 8] = [0, 0, 0, 16, 4, 210, 22, 46];
-
-/// How long a connection is idle before TCP sends keepalives.
-pub(crate) const KEEPALIVE: Duration = Duration::from_secs(10);
 
 /// The start of the error that the server sends, instead of any reply, if it can't start a process.
 const FORK_FAILURE: &[u8] = b"could not fork new process";
@@ -118,7 +115,7 @@ async fn open_stream(
             };
             let stream = connected.map_err(failed)?;
             pilotman_connect::optional_setting(stream.set_nodelay(true));
-            keep_alive(&stream, KEEPALIVE, dead_peer_timeout(postgres)).map_err(failed)?;
+            keep_alive(&stream, SilenceTimes::KEEPALIVE, dead_peer_timeout(postgres)).map_err(failed)?;
             (name, stream)
         }
         #[cfg(unix)]
@@ -180,11 +177,10 @@ async fn open_stream(
     Ok(Connected::new(connected.map_err(refused)?, address, true))
 }
 
-/// Returns the TCP timeout for a vanished host. It grows with the heartbeat only if the other end's does too. A pooler
-/// keeps its own timeout, and a holder that waited longer would work on after the pooler has freed its lock.
+/// Returns the TCP timeout for a vanished host.
 fn dead_peer_timeout(postgres: &Postgres) -> Duration {
     let may_be_pooled = postgres.scope != Scope::Session || postgres.trusts_pooler;
-    if may_be_pooled { SessionOptions::default().dead_peer_timeout() } else { postgres.sessions.dead_peer_timeout() }
+    postgres.sessions.silence_times().client_timeout(may_be_pooled)
 }
 
 /// Returns whether the next bytes are `text`. Stops at the first difference, because after a shorter reply, a further

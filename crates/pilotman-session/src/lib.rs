@@ -79,6 +79,7 @@ pub mod record_table;
 mod records;
 mod row_lock;
 mod setters;
+mod silence;
 #[cfg(feature = "table")]
 pub mod sql;
 mod statement_cache;
@@ -102,6 +103,8 @@ pub use pilotman_connect::{
 };
 pub use pool::{SessionHold, Sessions, VisitKind};
 pub use records::{RECORD_READ_LIMIT, from_hex, hex, listed_job, record_id};
+#[doc(hidden)]
+pub use silence::SilenceTimes;
 pub use statement_cache::CachedStatement;
 pub use stop::Stop;
 pub use tokens::{TokenFloor, Tokens};

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::SilenceTimes;
+
 /// Limits and timeouts for the sessions of one backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -36,11 +38,10 @@ impl SessionOptions {
         self.heartbeat - self.heartbeat / 4
     }
 
-    /// Returns how long TCP must bear with a silent peer, on both ends of a session. The server frees the locks after
-    /// that time, so a holder that is cut off gets two heartbeats to notice, and 10 s to stop its work.
+    /// Returns the times after which each end of a silent session gives it up.
     #[doc(hidden)]
-    pub fn dead_peer_timeout(&self) -> Duration {
-        self.heartbeat.saturating_mul(2).saturating_add(Duration::from_secs(10)).max(Duration::from_secs(25))
+    pub fn silence_times(&self) -> SilenceTimes {
+        SilenceTimes::new(self.heartbeat)
     }
 }
 

@@ -110,8 +110,7 @@ impl<S: Session> Task<S> {
     async fn receive(&mut self) -> SessionResult {
         let has_holds = self.handle.state().has_holds();
         let pause = if has_holds {
-            // A ping after half a heartbeat has time to fail within two heartbeats.
-            (self.watchdog.guard.heartbeat / 2).min(self.session.longest_silence().unwrap_or(Duration::MAX))
+            self.watchdog.times().ping_interval().min(self.session.longest_silence().unwrap_or(Duration::MAX))
         } else {
             self.idle_timeout().max(MIN_IDLE_TIMEOUT)
         };

@@ -1,19 +1,15 @@
 //! Runs a session's statements, and gives the session up if its connection ends or its server is silent.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use pilotman_core::Result;
 use pilotman_core::backend::{BoxFuture, within};
 use pilotman_core::clock::{Clock, Sleep, Time};
 
+use crate::SilenceTimes;
 use crate::callers::note_answer;
 use crate::driver::Session;
 use crate::pool::registry::SessionDropGuard;
-
-/// The longest silence for which a ping gets more time than other statements. It is enough for TCP's fifth
-/// retransmission, after 6.7 s. With more, a long heartbeat could outlast the keepalive of a server or pooler.
-const MAX_EXTENDED_SILENCE: Duration = Duration::from_millis(9750);
 
 pub(super) enum EndReason {
     Requested,
@@ -47,6 +43,10 @@ impl<S: Session> Watchdog<S> {
         self.guard.environment.clock.clone()
     }
 
+    pub(super) fn times(&self) -> SilenceTimes {
+        SilenceTimes::new(self.guard.heartbeat)
+    }
+
     /// Marks the session as broken, and returns `reason`.
     pub(super) fn broken(&self, reason: EndReason) -> EndReason {
         self.guard.mark_broken();
@@ -58,9 +58,8 @@ impl<S: Session> Watchdog<S> {
         self.run_until(Sleep::new(self.clock(), self.guard.heartbeat), statement).await
     }
 
-    /// Runs the ping of a session with holds. The server keeps them through an outage of the network, so the ping may
-    /// use nearly all of the two heartbeats within which a loss is reported. That extra time ends with the
-    /// `next_command`, because a release must not wait longer for a silent session to be ended.
+    /// Runs the ping of a session with holds, which may take until [`SilenceTimes::ping_limit`]. That extra time ends
+    /// with the `next_command`, because a release must not wait longer for a silent session to be ended.
     pub(super) async fn run_ping(
         &mut self,
         ping: impl Future<Output = Result<()>>,
@@ -68,18 +67,12 @@ impl<S: Session> Watchdog<S> {
     ) -> SessionResult<Result<()>> {
         let clock = self.clock();
         let heartbeat = self.guard.heartbeat;
-        let silence = heartbeat.saturating_add(heartbeat - heartbeat / 20).min(MAX_EXTENDED_SILENCE);
-        let extended = self.alive_at.after(silence).before(self.time_to_read());
+        let extended = self.alive_at.after(self.times().ping_limit()).before(self.times().time_to_read());
         let limit = async {
             Sleep::new(clock.clone(), heartbeat).await;
             within(&clock, extended.since(clock.now()), next_command).await;
         };
         self.run_until(limit, ping).await
-    }
-
-    /// Returns the time that follows each limit. If this process was suspended, the answer may have arrived unread.
-    fn time_to_read(&self) -> Duration {
-        self.guard.heartbeat / 10
     }
 
     async fn run_until<T>(
@@ -89,7 +82,7 @@ impl<S: Session> Watchdog<S> {
     ) -> SessionResult<Result<T>> {
         let clock = self.clock();
         let sent_at = clock.now();
-        let time_to_read = self.time_to_read();
+        let time_to_read = self.times().time_to_read();
         let timeout = async {
             limit.await;
             Sleep::new(clock.clone(), time_to_read).await;
