@@ -234,6 +234,9 @@ impl<'a> Round<'a> {
             match notice {
                 JobNotice::Mismatch(warning) => mismatch = Some(warning),
                 JobNotice::Crash(_) => self.crash = Some(notice),
+                JobNotice::HolderUnchecked(ref error) => {
+                    self.setup.client.reporter.warn(&format!("{notice}: {}", Failure::from(error.clone()).message));
+                }
                 // The phases report outages in their own words.
                 _ => {}
             }

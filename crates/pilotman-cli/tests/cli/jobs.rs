@@ -192,3 +192,22 @@ fn hold_limit_counts_the_time_to_record_the_start() {
     // On a busy machine, recording the start can time out.
     assert!([76, 69].contains(&code(&output)) && err(&output).contains("not started"), "{output:?}");
 }
+
+#[test]
+fn due_job_waits_briefly_for_a_holder_that_does_not_run_it() {
+    let scratch = Scratch::new();
+    let job = |options: &[&str]| {
+        scratch.run(&[&["run", "--at-least", "1ms", "--skip-if-held"], options, &["x", "--", "false"]].concat())
+    };
+    assert_eq!(code(&job(&[])), 1);
+    let _holder = scratch.hold("x", &[]);
+    std::thread::scope(|scope| {
+        for options in [&[][..], &["-n"], &["-w", "0"]] {
+            scope.spawn(move || {
+                let (output, took) = time_of(|| job(options));
+                assert!(code(&output) == 0 && err(&output).contains("skipped 'x'"), "{output:?}");
+                assert!(took.as_secs() >= 2, "{options:?} gave up after {took:?}");
+            });
+        }
+    });
+}

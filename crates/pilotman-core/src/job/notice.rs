@@ -46,6 +46,8 @@ pub enum JobNotice {
         /// The due time after it.
         next_tick: String,
     },
+    /// A job that may be due skips for a holder, and this error has kept it from finding out whether that one runs it.
+    HolderUnchecked(Error),
 }
 
 impl JobNotice {
@@ -65,9 +67,11 @@ impl JobNotice {
     /// Returns the text of the error behind this notice, which its own text leaves out.
     pub fn error(&self) -> Option<String> {
         match self {
-            Self::StartFails(error) | Self::EndFails(error) | Self::NotWithdrawn(error) | Self::NotWritable(error) => {
-                Some(with_causes(error))
-            }
+            Self::StartFails(error)
+            | Self::EndFails(error)
+            | Self::NotWithdrawn(error)
+            | Self::NotWritable(error)
+            | Self::HolderUnchecked(error) => Some(with_causes(error)),
             _ => None,
         }
     }
@@ -81,6 +85,9 @@ impl fmt::Display for JobNotice {
             }
             Self::StartFails(_) => f.write_str("a job can't start, and will try again"),
             Self::EndFails(_) => f.write_str("a job can't record its end, and will try again"),
+            Self::Recovered(length) if length.as_secs() == 0 => {
+                f.write_str("the backend serves jobs again, after less than a second")
+            }
             Self::Recovered(length) => {
                 let whole_seconds = Duration::from_secs(length.as_secs());
                 write!(f, "the backend serves jobs again, after {}", spell_duration(whole_seconds))
@@ -88,6 +95,7 @@ impl fmt::Display for JobNotice {
             Self::Crash(run) => write!(f, "found a crashed run: {run}"),
             Self::NotWithdrawn(_) => f.write_str("the job did not start, but may count as an unfinished run"),
             Self::NotWritable(_) => f.write_str("a scheduled job can't write its record, and won't run until it can"),
+            Self::HolderUnchecked(_) => f.write_str("can't tell whether the lock's holder runs the job"),
             Self::Mismatch(text) => f.write_str(text),
             Self::Forgotten(ticks) => {
                 write!(f, "can't tell whether {ticks} ran elsewhere, because the record doesn't go back that far")

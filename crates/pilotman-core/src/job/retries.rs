@@ -96,6 +96,18 @@ impl StartRetries {
         awaits_leader.then(|| pause(error, now.since(since)))
     }
 
+    /// Returns whether a failed attempt may have kept other clients out.
+    pub(super) fn may_have_won(&self, job: &Job, error: &Error) -> bool {
+        let has_unanswered = job.mutex.engine().unanswered() > self.unanswered;
+        let Some(votes) = error.votes() else { return has_unanswered || !error.has_no_effect() };
+        let voters = votes.nodes.iter().filter(|node| match &node.vote {
+            Vote::Failed(error) => !error.has_no_effect(),
+            Vote::SetAside => false,
+            Vote::Granted | Vote::Conflicted | Vote::Open => true,
+        });
+        voters.count() >= votes.needed
+    }
+
     fn pause_within_limit(&mut self, job: &Job, error: &Error, may_pass: bool) -> Option<Duration> {
         let engine = job.mutex.engine();
         let now = engine.clock.now();
@@ -109,10 +121,9 @@ impl StartRetries {
         }
 
         let is_first = !std::mem::replace(&mut self.has_failed, true);
-        let has_unanswered = engine.unanswered() > self.unanswered;
         // The jobs that have taken the connections free them when they end.
         let awaits_connection = error.known_cause() == Some(Cause::PoolFull);
-        if self.first_error.is_none() && !self.has_won && !awaits_connection && !may_have_won(error, has_unanswered) {
+        if self.first_error.is_none() && !self.has_won && !awaits_connection && !self.may_have_won(job, error) {
             // Nobody has skipped for this job. If the login has failed, the server is down. Otherwise one more attempt
             // tells a bad reply from an outage.
             return (is_first && engine.backend.ready_to_read().is_none()).then(|| requested_pause(error));
@@ -139,17 +150,6 @@ fn pause(error: &Error, outage: Duration) -> Duration {
 
 fn requested_pause(error: &Error) -> Duration {
     error.retry_after().unwrap_or_default().min(SHORT_OUTAGE)
-}
-
-/// Returns whether a failed attempt may have kept other clients out.
-fn may_have_won(error: &Error, has_unanswered: bool) -> bool {
-    let Some(votes) = error.votes() else { return has_unanswered || !error.has_no_effect() };
-    let voters = votes.nodes.iter().filter(|node| match &node.vote {
-        Vote::Failed(error) => !error.has_no_effect(),
-        Vote::SetAside => false,
-        Vote::Granted | Vote::Conflicted | Vote::Open => true,
-    });
-    voters.count() >= votes.needed
 }
 
 /// Returns whether an error may pass, given that the server may have stored the run's start. In the middle of a
