@@ -180,6 +180,7 @@ macro_rules! group {
         $crate::tests! { upgrades, $start,
             keepalive_protects_from_idle_session_killer_after_failed_upgrade,
             keepalive_does_not_create_race_condition_with_upgrades,
+            upgrade_outlasts_the_cleanup_of_another_attempt,
             dropped_reads_writes_and_upgrades_leave_no_lock,
         }
     };

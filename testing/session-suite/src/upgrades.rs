@@ -1,5 +1,7 @@
 //! Tests sessions that upgrade their locks. The keepalive tests are ported from the .NET library DistributedLock.
 
+use std::task::{Context, Waker};
+
 use pilotman_core::{ErrorKind, Release};
 use pilotman_testkit::wait::within;
 
@@ -37,6 +39,32 @@ pub async fn keepalive_does_not_create_race_condition_with_upgrades(server: &imp
         tokio::time::sleep(HEARTBEAT / 2 + ms(3)).await;
         assert_eq!(upgradeable.release().await.unwrap(), Release::Released);
     }
+}
+
+/// An attempt whose refusal nobody has read is abandoned on its session, which has begun an upgrade since.
+pub async fn upgrade_outlasts_the_cleanup_of_another_attempt(server: &impl Fixture) {
+    let others = client(server).locks();
+    let _taken = others.mutex("taken").acquire().await.unwrap();
+    let reader = others.rw_lock("r").read().await.unwrap();
+
+    let locks = client(server).locks();
+    let taken = locks.mutex("taken");
+    assert!(taken.try_acquire().await.unwrap().is_none());
+    let mut unread = Box::pin(taken.try_acquire());
+    let _ = unread.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+    tokio::time::sleep(ms(200)).await;
+
+    let mut upgradeable = locks.rw_lock("r").upgradeable_read().await.unwrap();
+    let clean_up_and_release = async {
+        tokio::time::sleep(ms(200)).await;
+        drop(unread);
+        // Oracle notices an interruption only between its waits of a second.
+        tokio::time::sleep(ms(1500)).await;
+        release(reader).await;
+    };
+    let (upgraded, ()) = tokio::join!(within("the upgrade ends", TIMEOUT, upgradeable.upgrade()), clean_up_and_release);
+    upgraded.unwrap();
+    assert_eq!(upgradeable.release().await.unwrap(), Release::Released);
 }
 
 /// Each call is dropped after up to 50 ms, unless it has finished.

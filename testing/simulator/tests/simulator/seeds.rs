@@ -38,7 +38,6 @@ fn known_failures_fail_as_listed() {
     for (seed, checker) in [
         (40_011_359, Checker::Contention),
         (40_077_993, Checker::Leftovers),
-        (70_036_105, Checker::Served),
         (70_041_727, Checker::Retries),
         (70_090_360, Checker::Served),
         (70_090_925, Checker::Served),
@@ -161,4 +160,6 @@ fn seeds_that_found_faults_pass() {
     assert_clean([Run::new(70_017_605)]);
     // After a pause, the later locks of `acquire_all` got the time for a request anew.
     assert_clean([70_057_769, 70_065_789].map(Run::new));
+    // The cleanup of another attempt interrupted an upgrade, which then failed as lost.
+    assert_clean([Run::new(70_036_105)]);
 }

@@ -68,6 +68,22 @@ impl<S: Session> Inbox<'_, S> {
         }
         Interruption::Unwanted
     }
+
+    /// Completes when a command releases the hold that is being upgraded, or ends the session.
+    async fn until_upgrade_is_unwanted(self) {
+        while let Some(command) = self.commands.recv().await {
+            match command {
+                // These two are left over from earlier attempts on this session, and need no statement.
+                Command::Abandon { id, reply } if self.handle.state().held(id).is_none() => {
+                    let _ = reply.send(());
+                }
+                Command::Displace { .. } => {}
+                _ => return self.backlog.push_back(command),
+            }
+            // `finish_command` is not called for a command that is handled here.
+            self.handle.state().unfinished_commands -= 1;
+        }
+    }
 }
 
 impl<S: Session> Task<S> {
@@ -111,7 +127,7 @@ impl<S: Session> Task<S> {
         usable
     }
 
-    /// Upgrades a hold. A wait for the upgrade ends if the caller drops its future or another command arrives.
+    /// Upgrades a hold. A wait for the upgrade ends if the caller drops its future, or the hold is to end.
     pub(super) async fn upgrade(
         &mut self,
         id: AttemptId,
@@ -127,12 +143,12 @@ impl<S: Session> Task<S> {
         let answer = if waits {
             let (stopper, stop) = Stop::new();
             let start_timer = self.watchdog.stop_timer();
+            let inbox = Inbox { id, commands: &mut self.commands, backlog: &mut self.backlog, handle: &self.handle };
             let overdue = async {
                 tokio::select! {
                     biased;
                     () = reply.closed() => {}
-                    // The command either releases the hold or ends the session.
-                    command = self.commands.recv() => self.backlog.extend(command),
+                    () = inbox.until_upgrade_is_unwanted() => {}
                 }
                 stopper.request(StopReason::Unwanted);
                 start_timer().await;
