@@ -10,6 +10,7 @@ use pilotman_core::backend::{
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Primitive, Result, Target, Waiting};
 use pilotman_session::names::postgres::for_lock;
+use pilotman_session::table::compare_hosts;
 use pilotman_session::{Sessions, VisitKind, delegate_records, delegate_to_sessions};
 
 use crate::connect::Connector;
@@ -18,6 +19,7 @@ use crate::key::PostgresKey;
 use crate::locking::PostgresDriver;
 use crate::options::{Postgres, Scope};
 use crate::request::PostgresRequest;
+use crate::table::TableConnector;
 use crate::{doctor, inspect};
 
 /// The backend for PostgreSQL advisory locks. See the [crate documentation](crate).
@@ -200,6 +202,11 @@ impl Backend for PostgresBackend {
     }
 
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
-        Box::pin(self.sessions.visit(|session| Box::pin(async move { doctor::diagnose(session).await })))
+        Box::pin(async {
+            let mut findings = self.sessions.visit(|session| Box::pin(doctor::diagnose(session))).await?;
+            let clock = &self.connector.environment.get()?.clock;
+            findings.extend(compare_hosts(&TableConnector(self.connector.clone()), clock).await);
+            Ok(findings)
+        })
     }
 }

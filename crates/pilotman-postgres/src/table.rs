@@ -34,7 +34,7 @@ impl Postgres {
         }
         let name = self.lock_table.clone();
         let sessions = self.sessions.clone();
-        driver_backend(TableConnector(Connector::new(self)), &sessions, name.as_deref())
+        driver_backend(TableConnector(Arc::new(Connector::new(self))), &sessions, name.as_deref())
     }
 
     /// Fails if the options are meant for the table. Session locks wouldn't exclude its other users.
@@ -50,7 +50,8 @@ impl Postgres {
     }
 }
 
-struct TableConnector(Connector);
+/// Opens connections without the setup of a session.
+pub(crate) struct TableConnector(pub(crate) Arc<Connector>);
 
 impl Connect for TableConnector {
     type Connection = Connection;

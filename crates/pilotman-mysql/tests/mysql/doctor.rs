@@ -7,7 +7,9 @@ use pilotman_testkit::findings::assert_all_findings_listed;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, DATABASE, Flavour, LOCKER, MySql as Server, PASSWORD};
 
-use crate::common::{SqlSession, flavours, locks, locks_with, mariadb, mysql, options, server_ports, unique};
+use crate::common::{
+    SqlSession, flavours, locks, locks_in_scope, locks_with, mariadb, mysql, options, server_ports, unique,
+};
 
 pub(crate) async fn finding(locks: &Locks, code: &str) -> Finding {
     let findings = locks.diagnose().await.unwrap();
@@ -214,4 +216,34 @@ const TESTED_FINDINGS: [(&str, &str, &str); 11] = [
 #[test]
 fn each_finding_has_a_test() {
     assert_all_findings_listed(env!("CARGO_MANIFEST_DIR"), &["doctor"], &TESTED_FINDINGS);
+}
+
+/// Returns the severities of the table's findings about these hosts.
+async fn about_hosts_of_table(ports: &[u16]) -> Vec<Severity> {
+    let hosts = Vec::from_iter(ports.iter().map(|port| format!("127.0.0.1:{port}"))).join(",");
+    let mysql = MySql::from_url(&format!("mysql://{LOCKER}:{PASSWORD}@{hosts}/{DATABASE}?scope=lease")).unwrap();
+    let findings = locks_in_scope(mysql).diagnose().await.unwrap();
+    findings.iter().filter(|finding| finding.about == "hosts").map(|finding| finding.severity).collect()
+}
+
+#[tokio::test]
+async fn table_warns_only_of_a_second_writable_server() {
+    for flavour in flavours() {
+        let [first, mut second] = [(); 2].map(|()| Server::start(flavour, &[]).unwrap());
+        let route_to_first = Proxy::in_front_of(first.port()).unwrap();
+        let ports = [first.port(), route_to_first.port(), second.port()];
+        assert_eq!(about_hosts_of_table(&ports).await, [Severity::Warning]);
+        second.sql("SET GLOBAL read_only=ON").unwrap();
+        assert_eq!(about_hosts_of_table(&ports).await, []);
+        second.kill().unwrap();
+        assert_eq!(about_hosts_of_table(&ports).await, [Severity::Note]);
+    }
+}
+
+#[tokio::test]
+#[ignore = "long: starts a Galera cluster"]
+async fn members_of_one_galera_cluster_share_the_table() {
+    let members = Server::start_galera(2).unwrap();
+    assert_eq!(about_hosts_of_table(&[members[0].port(), members[1].port()]).await, []);
+    assert_eq!(about_hosts_of_table(&[members[0].port(), mariadb()]).await, [Severity::Warning]);
 }

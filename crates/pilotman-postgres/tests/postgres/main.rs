@@ -15,6 +15,7 @@ mod faults;
 mod fence;
 mod frozen;
 mod full_pool;
+mod hosts;
 mod inspection;
 mod pgpool;
 mod physical;

@@ -143,3 +143,12 @@ async fn cleanup_of_a_silent_session_keeps_the_primary() {
     eventually("the session is ended", || async { servers.locks_on_primary() == 0 }).await;
     servers.assert_primary_is_kept().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: needs Pgpool-II"]
+async fn doctor_takes_pgpool_and_its_primary_for_one_server() {
+    let Some(servers) = Servers::start(LastNode::Standby) else { return };
+    for option in ["pooler=session", "scope=lease"] {
+        assert_eq!(crate::hosts::about_hosts(&[servers.pgpool.port(), servers.primary.port()], option).await, []);
+    }
+}

@@ -84,6 +84,7 @@ impl<C: Connections> Table<C> {
             findings.push(Finding::warning("schema", what).advice(SCHEMA_ADVICE));
             findings.extend(self.find_namesake().await?);
         }
+        findings.extend(self.connections.compare_hosts(self.environment.get()?).await);
         Ok(findings)
     }
 }

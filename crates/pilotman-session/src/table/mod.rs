@@ -11,6 +11,7 @@
 mod current_database;
 mod dialect;
 mod doctor;
+mod hosts;
 mod key;
 mod pool;
 mod requests;
@@ -19,4 +20,6 @@ mod store;
 pub(crate) mod user_pool;
 
 pub use dialect::{Dialect, MYSQL, POSTGRES};
+#[doc(hidden)]
+pub use hosts::compare_hosts;
 pub use pool::{Connect, driver_backend};

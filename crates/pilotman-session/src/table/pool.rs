@@ -6,12 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use pilotman_connect::{ConnectTimeout, PoolLookups, connect_any_within};
-use pilotman_core::backend::{Backend, Budget, Environment, printable};
+use pilotman_core::backend::{Backend, Budget, Environment, Finding, printable};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use tokio::sync::Notify;
 
 use super::dialect::{Dialect, check_state, check_writable};
+use super::hosts::compare_hosts;
 use super::requests::{Connections, MAX_CONNECTIONS};
 use super::store::backend;
 use crate::client::{Client, Failure, Request, Rows};
@@ -210,6 +211,10 @@ impl<C: Connect> Connections for ConnectionPool<C> {
 
     fn start(&self, environment: &Environment) {
         self.inner.connector.start(environment);
+    }
+
+    async fn compare_hosts(&self, environment: &Environment) -> Vec<Finding> {
+        compare_hosts(&self.inner.connector, &environment.clock).await
     }
 
     async fn take(&self, environment: &Environment) -> Result<C::Connection> {

@@ -63,6 +63,11 @@ pub(super) trait Connections: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Checks that the hosts lead to one primary. A program's pool doesn't show its hosts.
+    fn compare_hosts(&self, _: &Environment) -> impl Future<Output = Vec<Finding>> + Send {
+        async { Vec::new() }
+    }
+
     /// Returns a connection, or fails within a time limit of its own.
     fn take(&self, environment: &Environment) -> impl Future<Output = Result<Self::Connection>> + Send;
 
