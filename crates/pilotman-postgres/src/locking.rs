@@ -20,7 +20,7 @@ use crate::options::Scope;
 use crate::permits::PermitOutcome;
 use crate::request::{Mode, PostgresRequest};
 use crate::session::{Cookie, PostgresSession};
-use crate::{permits, statements, waiting};
+use crate::{permits, pooler, statements, waiting};
 
 /// How many times to try to end a session over another connection.
 const TERMINATE_TRIES: u32 = 5;
@@ -306,7 +306,12 @@ impl Session for PostgresSession {
     }
 
     async fn ping(&mut self) -> Result<()> {
-        self.query(&format!("{}select 1", self.pooler_check(None))).await.map(drop).map_err(failure::connection_error)
+        // A proxy can move the connection to a new server process, which lacks the locks.
+        let check = match self.scope() {
+            Scope::Session => pooler::check_process(self.identity.process, ""),
+            _ => String::new(),
+        };
+        self.query(&format!("{check}select 1")).await.map(drop).map_err(failure::connection_error)
     }
 
     async fn check_idle(&mut self) -> Result<()> {

@@ -17,6 +17,7 @@ mod frozen;
 mod full_pool;
 mod hosts;
 mod inspection;
+mod moved;
 mod pgpool;
 mod physical;
 mod pooler;
