@@ -8,8 +8,9 @@ use pilotman_core::{Error, Result};
 use crate::client::{Database, Request};
 use crate::{ObjectNames, STANDBY_ADVICE};
 
-pub(super) const LOCKED: &str = "another session has locked the lock table";
-pub(super) const LOCKED_ADVICE: &str = "run mysqldump and mariadb-dump with --single-transaction";
+pub(super) const LOCKED: &str = "another session has locked the lock table, or the server's cluster can't commit";
+pub(super) const LOCKED_ADVICE: &str = "run mysqldump and mariadb-dump with --single-transaction; \
+    in a cluster, check whether this member is cut off, or copies its data to another";
 
 /// The state of a primary on which the role is read-only.
 const READER: &str = "reader";

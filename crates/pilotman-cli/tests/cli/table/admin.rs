@@ -86,6 +86,7 @@ fn job_that_locks_the_table_like_a_dump_is_told_the_option() {
         .arg(server.socket());
     let output = job.args(["-e", "LOCK TABLES locks.pilotman_lock READ LOCAL;\nsystem sleep 60"]).output().unwrap();
     assert!(code(&output) == 76 && err(&output).contains("--single-transaction"), "{output:?}");
+    assert!(err(&output).contains("cluster can't commit"), "{output:?}");
 }
 
 #[test]
