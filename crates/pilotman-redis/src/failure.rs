@@ -15,6 +15,9 @@ use crate::options::RedisNode;
 /// The advice for a cluster node that is addressed as a single server.
 pub(crate) const CLUSTER_ADVICE: &str = "use redis-cluster://, or rediss-cluster:// with TLS";
 
+/// The advice for a server that restricts its scripts, as some managed services do.
+pub(crate) const SCRIPT_ADVICE: &str = "use a server that allows TIME in scripts, or another backend";
+
 /// Error codes that guarantee that the command had no effect.
 const NO_EFFECT_CODES: [&str; 13] = [
     "CLUSTERDOWN",
@@ -33,11 +36,12 @@ const NO_EFFECT_CODES: [&str; 13] = [
 ];
 
 /// Server messages without a specific error code, and the code that we assign to each.
-const MESSAGE_CODES: [(&str, &str); 13] = [
+const MESSAGE_CODES: [(&str, &str); 14] = [
     ("unknown command", "NOCOMMAND"),
     ("command called from script", "NOCOMMAND"),
     // Up to Redis 6.2.
     ("command called from Lua script", "NOCOMMAND"),
+    ("not allowed from script", "NOTINSCRIPT"),
     ("can't run this command", "NOPERM"),
     ("can't access at least one of the keys", "NOPERM"),
     ("can't publish to the specified channel", "NOPERM"),
@@ -148,6 +152,9 @@ pub(crate) fn failed(error: RedisError) -> Error {
             "the server doesn't have a command that locks need, or has renamed it",
             "use a version that has it, and don't rename commands; `pilotman doctor` names those that are missing",
         ),
+        "NOTINSCRIPT" => {
+            (Misconfigured, "the server doesn't let scripts call a command that locks need", SCRIPT_ADVICE)
+        }
         "NODATABASE" => (
             Misconfigured,
             "Redis has no database of this number",

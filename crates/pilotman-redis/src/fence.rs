@@ -166,7 +166,7 @@ fn convert_error(error: RedisError, command: &str) -> Error {
                 "allow it the command and its key, and ~pilotman:fence:* +@scripting +get +set +type +getrange",
             )
             .with_source(error);
-    } else if matches!(failure::code(&error), Some("ERR" | "NOCOMMAND")) {
+    } else if matches!(failure::code(&error), Some("ERR" | "NOCOMMAND" | "NOTINSCRIPT")) {
         let rejected = Error::misconfigured(format!("Redis rejected the command {command}"));
         return failure::with_source(rejected.with_advice("check its name and arguments"), error);
     } else {

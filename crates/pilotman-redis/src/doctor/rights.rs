@@ -7,7 +7,7 @@ use pilotman_core::Result;
 use pilotman_core::backend::{Finding, Severity};
 use redis::{Cmd, RedisError, Value};
 
-use crate::failure::{code, failed, is_database_denied};
+use crate::failure::{SCRIPT_ADVICE, code, failed, is_database_denied};
 use crate::keys::escape_glob;
 use crate::node::Primary;
 use crate::options::RedisNode;
@@ -217,7 +217,25 @@ pub(super) async fn check(spec: &RedisNode, primary: &Primary, user: &str) -> Re
         );
         findings.push(Finding::note("rights", description).advice(advice));
     }
+    findings.extend(check_time_in_script(primary, &key).await?);
     Ok(findings)
+}
+
+/// A server can refuse `TIME` in scripts although the user has the right to run it. Only a call shows that.
+async fn check_time_in_script(primary: &Primary, key: &str) -> Result<Option<Finding>> {
+    let mut call = redis::cmd("EVAL");
+    // Some services refuse any script without a key. In a cluster, only that key's primary runs this one.
+    call.arg("return redis.call('TIME')").arg(1).arg(key);
+    let Err(error) = primary.connection.ask(&call).await else { return Ok(None) };
+    match code(&error) {
+        Some("NOTINSCRIPT") => {
+            let problem = Finding::problem("commands", "the server doesn't let scripts call TIME, which locks need");
+            Ok(Some(problem.advice(SCRIPT_ADVICE)))
+        }
+        // The other checks report a missing right or command.
+        Some(_) => Ok(None),
+        None => Err(failed(error)),
+    }
 }
 
 /// Returns whether the user's rules exclude a key. Runs the ACL script before trying a command on the key, because a

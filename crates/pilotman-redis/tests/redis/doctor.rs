@@ -238,6 +238,17 @@ async fn renamed_command_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn server_that_refuses_time_in_scripts_is_misconfigured() {
+    // Scripts may not call ROLE.
+    let node = Node::start(&["--rename-command", "TIME", "", "--rename-command", "ROLE", "TIME"]).unwrap();
+    let error = locks(at(node.port())).mutex("m").acquire().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
+    let findings = checked_findings(at(node.port())).await;
+    assert_eq!(problems(&findings), ["commands"]);
+    assert!(finding_by_code(&findings, "commands").what.contains("scripts call TIME"), "{findings:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn forbidden_checks_are_notes() {
     let node = Node::start(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]).unwrap();
     let base_rules = ["~app:*", "&app:*", "+@all"];
