@@ -291,9 +291,8 @@ impl Election {
     /// One [`Candidate::next_term`] and one [`Leadership::resign`] per term.
     pub async fn run<T, F, Fut>(&self, value: impl Into<String> + Send, mut work: F) -> Result<T>
     where
-        F: FnMut(Term) -> Fut + Send,
-        Fut: Future<Output = ControlFlow<T>> + Send,
-        T: Send,
+        F: FnMut(Term) -> Fut,
+        Fut: Future<Output = ControlFlow<T>>,
     {
         let mut candidate = self.candidate(value, pending());
         loop {

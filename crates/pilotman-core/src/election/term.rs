@@ -208,9 +208,8 @@ impl Leadership {
     /// One [`Self::resign`].
     pub async fn run<T, F, Fut>(self, work: F) -> Option<T>
     where
-        F: FnOnce(Term) -> Fut + Send,
-        Fut: Future<Output = T> + Send,
-        T: Send,
+        F: FnOnce(Term) -> Fut,
+        Fut: Future<Output = T>,
     {
         // Poll `term_over` before the work, so that a process that lost the lock while suspended does no more work when
         // it resumes.

@@ -76,9 +76,8 @@ impl Fenced {
     /// One [`Self::acquire`] and one release.
     pub async fn run<F, Fut, T>(&self, work: F) -> Result<T>
     where
-        F: FnOnce(Held) -> Fut + Send,
-        Fut: Future<Output = T> + Send,
-        T: Send,
+        F: FnOnce(Held) -> Fut,
+        Fut: Future<Output = T>,
     {
         run::run(self.acquire().await?.0, work).await
     }

@@ -318,9 +318,8 @@ impl Lock {
     /// One [`Self::acquire`] and one [`Guard::release`].
     pub async fn run<F, Fut, T>(&self, work: F) -> Result<T>
     where
-        F: FnOnce(Held) -> Fut + Send,
-        Fut: Future<Output = T> + Send,
-        T: Send,
+        F: FnOnce(Held) -> Fut,
+        Fut: Future<Output = T>,
     {
         run::run(self.acquire().await?, work).await
     }

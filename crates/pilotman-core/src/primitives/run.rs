@@ -10,9 +10,8 @@ use crate::{Error, ErrorKind, HoldState, LossReason, Result};
 
 pub(super) async fn run<F, Fut, T>(guard: Guard, work: F) -> Result<T>
 where
-    F: FnOnce(Held) -> Fut + Send,
-    Fut: Future<Output = T> + Send,
-    T: Send,
+    F: FnOnce(Held) -> Fut,
+    Fut: Future<Output = T>,
 {
     let lost = guard.lost();
     let outcome = {
