@@ -42,6 +42,7 @@ fn known_failures_fail_as_listed() {
         (70_090_360, Checker::Served),
         (70_090_925, Checker::Served),
         (70_093_816, Checker::Served),
+        (1_010_028_879, Checker::Losses),
     ] {
         let report = Run::new(seed).simulate();
         let is_as_listed = report.violations.iter().all(|violation| violation.checker == checker);
