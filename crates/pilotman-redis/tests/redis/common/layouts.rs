@@ -108,7 +108,6 @@ impl Layout {
 }
 
 /// Runs a test with the selected layouts at the same time, each on its own server.
-#[expect(clippy::future_not_send, reason = "the future of an async closure can't be required to be Send")]
 pub(crate) async fn on_layouts(is_selected: fn(Layout) -> bool, test: impl AsyncFn(Layout, &Node)) {
     let mut servers = Vec::new();
     for layout in Layout::all().filter(|layout| is_selected(*layout)) {
