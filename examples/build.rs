@@ -3,7 +3,8 @@
 //! A block with `fn main` is a complete program. Any other block is wrapped in an async function, with an in-memory
 //! `locks` and the imports from `tests/guide/main.rs` in scope. A block marked `no_run` is only compiled. A block
 //! marked `postgres` or `redis` also gets the `url` of such a server. One marked `paused` runs with tokio's time
-//! paused. A block marked `ignore` is skipped.
+//! paused. A block marked `ignore` is skipped. One marked `macro=NAME` becomes the macro `NAME!`, which gives its
+//! items to a test in `tests/guide`.
 
 #[path = "tests/guide/blocks.rs"]
 mod blocks;
@@ -27,6 +28,10 @@ fn main() -> io::Result<()> {
         for block in
             blocks::blocks(&fs::read_to_string(&page)?).iter().filter(|block| block.is("rust") && !block.is("ignore"))
         {
+            if let Some(items) = block.info.split(',').find_map(|word| word.strip_prefix("macro=")) {
+                let _ = writeln!(tests, "#[deny(unused_macros)]\nmacro_rules! {items} {{ () => {{\n{}}} }}", block.code);
+                continue;
+            }
             let _ = writeln!(
                 tests,
                 "// {}:{}\nmod {name}_line_{} {{\n{}}}\n",

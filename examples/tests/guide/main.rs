@@ -37,6 +37,9 @@ static POSTGRES: LazyLock<String> = LazyLock::new(|| {
 
 include!(concat!(env!("OUT_DIR"), "/guide.rs"));
 
+// After the blocks, whose macros it uses.
+mod rust_projects;
+
 #[test]
 fn migrations_create_the_tables_that_the_code_creates() {
     let compact = |sql: &str| sql.split_whitespace().collect::<String>();
