@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 
 use crate::{shell, workspace};
@@ -53,8 +53,20 @@ fn copy_project(copy: &Path) -> Result<()> {
     fs::write(copy.join("Cargo.toml"), manifest)?;
     fs::create_dir(copy.join("src"))?;
     fs::copy(original.join("src/main.rs"), copy.join("src/main.rs"))?;
+    fs::write(copy.join("src/advice.rs"), format!("{{\n{}}}\n", advised_code()?))?;
     fs::copy(root.join("Cargo.lock"), copy.join("Cargo.lock"))?;
     Ok(())
+}
+
+/// Returns the code with which the manual installs a provider.
+fn advised_code() -> Result<String> {
+    let page = fs::read_to_string(workspace::root().join("docs/installation.md"))?;
+    let find = || {
+        let (_, section) = page.split_once("### If your program has its own TLS")?;
+        let (_, block) = section.split_once("```rust\n")?;
+        Some(block.split_once("```")?.0.to_owned())
+    };
+    find().context("docs/installation.md has no code that installs a provider")
 }
 
 fn cargo(project: &Path, flags: &str) -> Command {
@@ -82,7 +94,6 @@ fn tree(cargo: &mut Command, arguments: &[&str]) -> Result<String> {
 
 #[cfg(unix)]
 fn run_program(program: &Path, modes: [&str; 2]) -> Result<()> {
-    use anyhow::Context;
     use pilotman_testkit::servers::postgres::{Encryption, Postgres};
     use pilotman_testkit::servers::redis::{ADMIN_PASSWORD, Tls};
 

@@ -1,10 +1,25 @@
 //! Uses its own TLS connections beside locks: `own-stack MODE REDIS_URL POSTGRES_URL`.
 //!
-//! The mode says what happens before the program installs its provider: nothing (`install-first`), locks and sqlx work
-//! (`lock-first`), or locks fail with advice (`fail-first`).
+//! The mode says what happens before the program installs its provider: nothing (`install-first`), locks work while
+//! its own clients panic (`lock-first`), or locks fail with advice (`fail-first`).
 
 use pilotman::{ErrorKind, Locks};
-use sqlx::Connection;
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
+use sqlx::{ConnectOptions, Connection};
+
+type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// The line that `docs/installation.md` advises. `cargo xtask own-stack` copies it from that page.
+#[cfg(not(pilotman_no_tls_provider))]
+fn install_provider() {
+    include!("advice.rs")
+}
+
+#[cfg(pilotman_no_tls_provider)]
+#[allow(deprecated, reason = "only ring is built")]
+fn install_provider() {
+    rustls::crypto::ring::default_provider().install_default().ok();
+}
 
 async fn lock_once(url: &str) -> pilotman::Result<()> {
     let locks = Locks::connect(url).await?;
@@ -13,16 +28,25 @@ async fn lock_once(url: &str) -> pilotman::Result<()> {
     Ok(())
 }
 
-async fn assert_redis_panics(url: &str) {
+async fn ping_redis(url: String) -> Result<(), Error> {
+    let mut cache = redis::Client::open(url)?.get_multiplexed_async_connection().await?;
+    assert_eq!(redis::cmd("PING").query_async::<String>(&mut cache).await?, "PONG");
+    Ok(())
+}
+
+async fn ping_postgres(url: String, mode: PgSslMode) -> Result<(), Error> {
+    let options = url.parse::<PgConnectOptions>()?.ssl_mode(mode);
+    Ok(options.connect().await?.ping().await?)
+}
+
+async fn assert_panics(ping: impl Future<Output = Result<(), Error>> + Send + 'static) {
     eprintln!("own-stack: the following panic of rustls is expected");
-    let client = redis::Client::open(url).expect("the URL is valid");
-    let connecting = tokio::spawn(async move { client.get_multiplexed_async_connection().await });
-    let panic = connecting.await.expect_err("rustls can't choose a provider");
+    let panic = tokio::spawn(ping).await.expect_err("rustls can't choose a provider");
     assert!(panic.to_string().contains("CryptoProvider"), "{panic}");
 }
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+async fn main() -> Result<(), Error> {
     let arguments: Vec<String> = std::env::args().collect();
     let [_, mode, redis, postgres] = &arguments[..] else { return Err("expected a mode and two URLs".into()) };
     for url in [redis, postgres] {
@@ -39,16 +63,19 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
 
     if mode == "lock-first" {
-        // This build has both providers, and none is installed. sqlx names its own, but redis-rs names none.
-        sqlx::PgConnection::connect(postgres).await?.ping().await?;
-        assert_redis_panics(redis).await;
+        // This build has both providers, and none is installed. sqlx names its own, except for `verify-ca`.
+        ping_postgres(postgres.clone(), PgSslMode::VerifyFull).await?;
+        assert_panics(ping_postgres(postgres.clone(), PgSslMode::VerifyCa)).await;
+        assert_panics(ping_redis(redis.clone())).await;
     }
 
-    rustls::crypto::ring::default_provider().install_default().expect("no provider is installed yet");
+    assert!(rustls::crypto::CryptoProvider::get_default().is_none(), "a provider is already installed");
+    install_provider();
 
-    let mut cache = redis::Client::open(redis.as_str())?.get_multiplexed_async_connection().await?;
-    assert_eq!(redis::cmd("PING").query_async::<String>(&mut cache).await?, "PONG");
-    sqlx::PgConnection::connect(postgres).await?.ping().await?;
+    ping_redis(redis.clone()).await?;
+    for mode in [PgSslMode::Require, PgSslMode::VerifyCa, PgSslMode::VerifyFull] {
+        ping_postgres(postgres.clone(), mode).await?;
+    }
     for url in [redis, postgres] {
         lock_once(url).await?;
     }
