@@ -37,7 +37,8 @@ static POSTGRES: LazyLock<String> = LazyLock::new(|| {
 
 include!(concat!(env!("OUT_DIR"), "/guide.rs"));
 
-// After the blocks, whose macros it uses.
+// After the blocks, whose macros these use.
+mod overload;
 mod rust_projects;
 
 #[test]
