@@ -11,10 +11,11 @@ use super::report::NOISY;
 type Choice = (&'static str, &'static str, &'static str);
 
 const HEADLINES: &[Choice] = &[
-    ("contention-redis longest-wait", "rslock", "Longest wait for a busy Redis lock, in average waits"),
+    ("contention-redis longest-wait", "rslock", "Longest wait for a busy Redis lock, divided by the average wait"),
     ("service-postgres-far rate", "sqlx", "Requests of a web service, PostgreSQL 0.5 ms away"),
     ("service-redis-far rate", "rslock", "Requests of a web service, Redis 0.5 ms away"),
     ("service-redis-near rate", "rslock", "Requests of a web service, Redis on the same machine"),
+    ("load-shared-redis-far rate", "rslock", "Calls of two clients that share 300 names, Redis 0.5 ms away"),
     ("dropped-redis-far time", "rslock", "Time to lock and drop the guard, Redis 0.5 ms away"),
     ("far-redis time", "rslock", "Time to lock and unlock, Redis 0.5 ms away"),
     ("pair-redis time", "rslock", "Time to lock and unlock, Redis on the same machine"),
