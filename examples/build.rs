@@ -29,7 +29,8 @@ fn main() -> io::Result<()> {
             blocks::blocks(&fs::read_to_string(&page)?).iter().filter(|block| block.is("rust") && !block.is("ignore"))
         {
             if let Some(items) = block.info.split(',').find_map(|word| word.strip_prefix("macro=")) {
-                let _ = writeln!(tests, "#[deny(unused_macros)]\nmacro_rules! {items} {{ () => {{\n{}}} }}", block.code);
+                let _ =
+                    writeln!(tests, "#[deny(unused_macros)]\nmacro_rules! {items} {{ () => {{\n{}}} }}", block.code);
                 continue;
             }
             let _ = writeln!(

@@ -1,23 +1,28 @@
 //! Runs the request handler of `docs/async.md`.
 
-use std::pin::pin;
-
-use futures_util::poll;
-use pilotman_testkit::servers::redis::Node;
+use futures_util::FutureExt;
 
 use crate::prelude::send_invoice;
 
 handler!();
 
-#[tokio::test(start_paused = false)]
-async fn handler_reports_a_conflict_only_for_a_taken_lock() {
+/// tokio's time is paused, so the test decides which of the two timeouts ends first.
+#[tokio::test(start_paused = true)]
+async fn handler_reports_a_conflict_only_if_pilotman_has_found_one() {
     let locks = Locks::memory();
     assert_eq!(handler(locks.clone(), 42).await, StatusCode::OK);
-
     let _holder = locks.mutex("invoice:42").acquire().await.unwrap();
-    let mut request = pin!(handler(locks.clone(), 42));
-    assert!(poll!(&mut request).is_pending());
-    // Not tokio's sleep, whose timer must not fire first on a busy machine.
-    std::thread::sleep(Duration::from_millis(1050));
-    assert_eq!(request.await, StatusCode::CONFLICT);
+
+    // tokio's time stands still while this task doesn't yield.
+    let mut request = Box::pin(handler(locks.clone(), 42));
+    let status = (0..1000).find_map(|_| {
+        std::thread::sleep(Duration::from_millis(10));
+        request.as_mut().now_or_never()
+    });
+    assert_eq!(status, Some(StatusCode::CONFLICT));
+
+    let mut request = Box::pin(handler(locks.clone(), 42));
+    assert_eq!(request.as_mut().now_or_never(), None);
+    tokio::time::advance(Duration::from_secs(2)).await;
+    assert_eq!(request.await, StatusCode::SERVICE_UNAVAILABLE);
 }
