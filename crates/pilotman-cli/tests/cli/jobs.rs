@@ -204,7 +204,10 @@ fn due_job_waits_briefly_for_a_holder_that_does_not_run_it() {
     std::thread::scope(|scope| {
         for options in [&[][..], &["-n"], &["-w", "0"]] {
             scope.spawn(move || {
-                let (output, took) = time_of(|| job(options));
+                // `time_of` subtracts the delays of a busy machine, so it can't show a minimum.
+                let began = std::time::Instant::now();
+                let output = job(options);
+                let took = began.elapsed();
                 assert!(code(&output) == 0 && err(&output).contains("skipped 'x'"), "{output:?}");
                 assert!(took.as_secs() >= 2, "{options:?} gave up after {took:?}");
             });
