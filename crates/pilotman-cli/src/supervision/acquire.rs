@@ -1,5 +1,6 @@
 //! The first phase: one attempt, which shows whether the backend answers and the lock is held, and then the wait.
 
+use std::cell::Cell;
 use std::io;
 use std::time::Duration;
 
@@ -37,7 +38,7 @@ pub(crate) async fn acquire(
     // The backend keeps the limit too, so one that is still silent at this deadline counts as hung. On a busy machine,
     // the kernel is slow to list its locks. A local backend can have the time that closing a connection would take.
     let deadline = wait.overrun(if client.capabilities.local { 3 } else { 1 });
-    let acquire = Acquire { client, request, deadline };
+    let acquire = Acquire { client, request, deadline, refusals: Cell::new(0) };
 
     let mut holders = None;
     let announce = async {
@@ -66,7 +67,9 @@ pub(crate) async fn acquire(
     if let Some(nested) = nested {
         client.reporter.warn(nested.warning);
     }
-    let waited = wait.limit.map_or(Duration::ZERO, |_| now().since(wait.start));
+    // Even without a wait of its own, a job that is due repeats a refused attempt.
+    let has_waited = wait.limit.is_some() || acquire.refusals.get() > 1;
+    let waited = if has_waited { now().since(wait.start) } else { Duration::ZERO };
     Err(Stop::NotAcquired { waited, holders, ending: wait.conflict })
 }
 
@@ -74,6 +77,7 @@ struct Acquire<'a> {
     client: &'a Client<'a>,
     request: &'a LockRequest,
     deadline: Time,
+    refusals: Cell<u32>,
 }
 
 impl Acquire<'_> {
@@ -93,6 +97,10 @@ impl Acquire<'_> {
         match request.acquire(&client.locks, limit).await {
             // One lock was lost during the wait for another, and all have been released. So the wait starts over.
             Err(error) if error.kind() == ErrorKind::Lost && request.is_all && !limit.is_zero() => Ok(None),
+            Ok(None) => {
+                self.refusals.set(self.refusals.get().saturating_add(1));
+                Ok(None)
+            }
             result => result,
         }
     }

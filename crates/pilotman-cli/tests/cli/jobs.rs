@@ -208,7 +208,7 @@ fn due_job_waits_briefly_for_a_holder_that_does_not_run_it() {
                 let began = std::time::Instant::now();
                 let output = job(options);
                 let took = began.elapsed();
-                assert!(code(&output) == 0 && err(&output).contains("skipped 'x'"), "{output:?}");
+                assert!(code(&output) == 0 && err(&output).contains("skipped 'x' after "), "{output:?}");
                 assert!(took.as_secs() >= 2, "{options:?} gave up after {took:?}");
             });
         }
