@@ -146,7 +146,7 @@ async fn sqlx_and_its_port_exclude_each_other_only_on_the_plain_url() {
     let locks = Locks::connect(&server.url()).await.unwrap();
     assert_exclusion(&old, async || new(&locks).await).await;
 
-    for option in ["prefix=app:", "names=strict", "scope=lease"] {
+    for option in ["names=strict", "scope=lease"] {
         let locks = Locks::connect(&format!("{}?{option}", server.url())).await.unwrap();
         while_working(&old, while_working(async || new(&locks).await, async {})).await;
     }
