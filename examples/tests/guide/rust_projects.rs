@@ -1,5 +1,7 @@
 //! Runs the code of `docs/rust-projects.md`, before and after each move, as two replicas in a rolling update.
 
+#![allow(clippy::future_not_send, reason = "the futures of async closures can't be required to be Send")]
+
 use std::sync::Arc;
 use std::time::Duration;
 
