@@ -135,6 +135,7 @@ async fn set_nx_and_its_port_exclude_each_other() {
 
 #[tokio::test]
 async fn sqlx_and_its_port_exclude_each_other_only_on_the_plain_url() {
+    sqlx_key!();
     let server = Postgres::start(&[]).unwrap();
     let pool = PgPool::connect(&server.url()).await.unwrap();
     let old = async || {
@@ -153,6 +154,22 @@ async fn sqlx_and_its_port_exclude_each_other_only_on_the_plain_url() {
         while_working(&old, while_working(async || new(&locks).await, async {})).await;
     }
     while_working(&old, async { assert!(locks.mutex("invoice:42").try_acquire().await.unwrap().is_some()) }).await;
+}
+
+#[tokio::test]
+async fn sqlx_and_its_port_on_the_same_pool_exclude_each_other() {
+    sqlx_key!();
+    let server = Postgres::start(&[]).unwrap();
+    let pool = PgPool::connect(&server.url()).await.unwrap();
+    let old = async || {
+        sqlx_before!();
+        bill(&pool).await
+    };
+    let new = async || {
+        sqlx_after_on_connection!();
+        bill(&pool).await
+    };
+    assert_exclusion(old, new).await;
 }
 
 #[tokio::test]
