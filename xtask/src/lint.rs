@@ -7,6 +7,7 @@ mod dependencies;
 mod forbidden;
 mod length;
 mod links;
+mod logs;
 mod mutants;
 mod rustdoc;
 mod source;
@@ -85,6 +86,7 @@ fn run_repository_lints() -> Result<Vec<Finding>> {
 
     let mut findings = Vec::new();
     findings.extend(sources.iter().flat_map(forbidden::check));
+    findings.extend(sources.iter().flat_map(logs::check));
     findings.extend(backends::check(&metadata.packages)?);
     findings.extend(dependencies::check_directions(&metadata.packages));
     findings.extend(metadata.packages.iter().flat_map(dependencies::check_features));

@@ -15,6 +15,7 @@ use azure_core::error::ErrorKind as SdkKind;
 use azure_core::time::OffsetDateTime;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
+use pilotman_core::unstable::logs;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -182,7 +183,7 @@ impl RequestGuard {
             }
             Err(error) => {
                 let error_text = failure::printable(&copy_error(error).to_string());
-                tracing::warn!(error = %error_text, lock.backend = "azure", "can't refresh the Entra ID token yet");
+                logs::warn!(error = %error_text, lock.backend = "azure", "can't refresh the Entra ID token yet");
                 state.last_error = Some(error.clone());
             }
         }

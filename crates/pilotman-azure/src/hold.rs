@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use azure_core::time::{OffsetDateTime, to_rfc3339};
 use pilotman_core::backend::AttemptId;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 
 use crate::blob::{Blob, MARKER_KEY, Metadata, OWNER_KEY, Properties, TOKEN_KEY};
@@ -85,7 +86,7 @@ pub(crate) async fn acquire(
                         // Only warn: a policy might forbid writes, and the lease is valid without the holder's name.
                         Err(error) => {
                             let error = store.request_error("can't write the holder's name to the blob", &error);
-                            tracing::warn!(%error, lock.backend = "azure", "the lock may show its previous holder");
+                            logs::warn!(%error, lock.backend = "azure", "the lock may show its previous holder");
                         }
                     }
                     return Ok(Some(Acquired { token: None, lease }));
@@ -136,7 +137,7 @@ async fn create(store: &Store, blob: &Blob, wants_token: bool) -> Result<Option<
         // The blob was created by another process, or by an earlier try whose response was lost. It might be leased, or
         // about to be deleted.
         Err(error) if failure::has_code(&error, &["BlobAlreadyExists", "LeaseIdMissing", "ConditionNotMet"]) => {
-            tracing::trace!(is_uncertain, "another process has created the blob of the lock");
+            logs::trace!(is_uncertain, "another process has created the blob of the lock");
             Ok(None)
         }
         Err(error) => {
@@ -215,7 +216,7 @@ async fn release_lease(store: &Store, blob: &Blob, id: &str, properties: Option<
             }
             Err(error) if failure::is_auth_failure(&error) => denied = Some(error),
             // The blob has new content, a snapshot or a policy that protects it, so it remains.
-            Err(error) => tracing::trace!(%error, "the blob of the lock remains"),
+            Err(error) => logs::trace!(%error, "the blob of the lock remains"),
         }
         may_have_deleted = has_lost_response && is_deleted(store, blob, &properties).await?;
     }

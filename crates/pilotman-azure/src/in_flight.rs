@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman_core::backend::{Attempt, AttemptId, Budget};
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
@@ -179,7 +180,7 @@ async fn run_attempt(
         Some(Ok(None)) | None => false,
     };
     while needs_undo && let Err(error) = hold::undo(&store, blob, &id).await {
-        tracing::debug!(%error, "can't release an unwanted lease yet");
+        logs::debug!(%error, "can't release an unwanted lease yet");
         // Retry only for an infinite lease. A finite one expires by itself.
         let (None, Some(environment)) = (request.lease, store.environment()) else { break };
         Sleep::new(environment.clock.clone(), EXTRA_TIME).await;

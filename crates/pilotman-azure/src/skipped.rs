@@ -3,6 +3,7 @@
 use std::sync::Mutex;
 
 use pilotman_core::backend::Finding;
+use pilotman_core::unstable::logs;
 
 use crate::failure;
 use crate::sync::lock;
@@ -28,7 +29,7 @@ impl Skipped {
 
     fn note(&self, blob: &str, reason: &str, advice: &str) {
         let what = format!("skipped the blob '{}', which {reason}", failure::printable(blob));
-        tracing::warn!(lock.backend = "azure", "{what}; {advice}");
+        logs::warn!(lock.backend = "azure", "{what}; {advice}");
         let warning = Finding::warning("skipped", what).advice(advice);
         let mut warnings = lock(&self.0);
         if warnings.contains(&warning) {

@@ -14,6 +14,7 @@ use azure_storage_blob::{
 };
 use pilotman_core::backend::Environment;
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Name, Result};
 
 use crate::bearer::Bearer;
@@ -215,8 +216,8 @@ impl Store {
         let before = lock(&self.no_deletes_until).replace(until);
         let error = failure::error("can't delete the blob of a lock", error);
         match before {
-            None => tracing::warn!(%error, lock.backend = "azure", "the blobs of released locks remain"),
-            Some(_) => tracing::debug!(%error, lock.backend = "azure", "the blobs of released locks still remain"),
+            None => logs::warn!(%error, lock.backend = "azure", "the blobs of released locks remain"),
+            Some(_) => logs::debug!(%error, lock.backend = "azure", "the blobs of released locks still remain"),
         }
     }
 

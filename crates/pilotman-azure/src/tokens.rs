@@ -6,6 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use azure_core::time::OffsetDateTime;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
 
 use crate::blob::{Blob, MARKER_KEY, Properties, TOKEN_KEY};
@@ -31,7 +32,7 @@ pub(crate) async fn next_token(store: &Store, blob: &Blob, id: &str, lease: &Blo
         if let Some(seen) =
             store.cached_properties(&blob.name).as_ref().and_then(last_token).filter(|seen| *seen >= token)
         {
-            tracing::warn!(seen, lock.backend = "azure", "the fencing token counter went back; raising it");
+            logs::warn!(seen, lock.backend = "azure", "the fencing token counter went back; raising it");
             store.has_lost_tokens.store(true, Ordering::Relaxed);
             token = seen.saturating_add(1);
         }
@@ -45,7 +46,7 @@ pub(crate) async fn next_token(store: &Store, blob: &Blob, id: &str, lease: &Blo
             // The blob was changed by the application, or by an earlier try whose response was lost. Retrying may leave
             // a gap in the tokens.
             Err(error) if failure::is_changed(&error) => {
-                tracing::trace!("the blob was changed under the lease")
+                logs::trace!("the blob was changed under the lease")
             }
             Err(error) => return Err(store.request_error("can't write the fencing token", &error)),
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use pilotman_core::LossReason;
 use pilotman_core::backend::Holding;
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 
 use crate::hold::{self, Lock, lease_id};
 use crate::store::Store;
@@ -22,7 +23,7 @@ pub(crate) async fn watch_hold(store: Arc<Store>, lock: Lock, holding: Weak<Hold
         match environment.within(environment.operation_timeout(), renewal).await {
             Ok(true) => {}
             Ok(false) => return environment.events.lost(id, LossReason::Gone),
-            Err(error) => tracing::debug!(%error, "can't check an infinite lease"),
+            Err(error) => logs::debug!(%error, "can't check an infinite lease"),
         }
         Sleep::new(environment.clock.clone(), CHECK_INTERVAL).await;
     }

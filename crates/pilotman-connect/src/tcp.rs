@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use pilotman_core::unstable::logs;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpStream, lookup_host};
 
@@ -83,7 +84,7 @@ pub fn keep_alive(stream: &TcpStream, idle: Duration, limit: Duration) -> io::Re
 /// Logs the refusal of a socket option that only tunes a connection. A broken connection fails at its next use.
 pub fn optional_setting(result: io::Result<()>) {
     if let Err(error) = result {
-        tracing::debug!(%error, "the system refused a socket option; continuing without it");
+        logs::debug!(%error, "the system refused a socket option; continuing without it");
     }
 }
 

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use pilotman_core::Result;
+use pilotman_core::unstable::logs;
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{
@@ -69,7 +70,7 @@ impl ServerCertVerifier for Verifier {
         match reloaded {
             Some(Ok(current)) => *trust = current,
             // A half-replaced file must not make a lease renewal fail.
-            Some(Err(error)) => tracing::warn!(%error, "can't reload the authorities; keeping the old ones"),
+            Some(Err(error)) => logs::warn!(%error, "can't reload the authorities; keeping the old ones"),
             None => {}
         }
         if self.check == CertificateCheck::Nothing || trust.pins.iter().any(|pin| pin == end_entity) {

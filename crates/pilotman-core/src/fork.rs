@@ -45,6 +45,13 @@ impl<T: Clone> PerProcess<T> {
     }
 }
 
+impl<T: Clone + Default> PerProcess<T> {
+    /// Like [`get_or_start`](Self::get_or_start), for a value that can't fail to start.
+    pub(crate) fn get_or_default(&self) -> T {
+        self.get_or_start(|| Ok(T::default())).unwrap_or_default()
+    }
+}
+
 /// Starts counting forks. A raw `clone` system call goes unnoticed.
 #[cfg(unix)]
 pub(crate) fn start_counting() {
@@ -60,7 +67,7 @@ pub(crate) fn start_counting() {
         #[allow(unsafe_code)]
         let error_code = unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
         if error_code != 0 {
-            tracing::warn!(errno = error_code, "can't install the fork handler; forks will go undetected");
+            crate::logs::warn!(errno = error_code, "can't install the fork handler; forks will go undetected");
         }
     });
 }

@@ -71,6 +71,8 @@ pub mod testing;
 pub mod unstable;
 mod votes;
 
+use unstable::logs;
+
 pub use capabilities::{Capabilities, Fencing, LeaseBounds, Waiting};
 pub use election::{Candidate, Election, Leader, LeaderStatus, Leadership, Observer, Term};
 pub use error::{Error, ErrorKind, Result};

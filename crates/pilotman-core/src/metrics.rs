@@ -10,18 +10,19 @@ use std::time::Duration;
 use crate::clock::{Clock, Time};
 use crate::{ErrorKind, Result, Target};
 
-/// Evaluates `$report` with each enabled version of the crate as `facade`, because each has its own recorder.
+/// Evaluates `$report` with each enabled version of the crate as `facade`, because each has its own recorder. A
+/// panic of that recorder ends here.
 macro_rules! report {
     ($report:expr) => {
         #[cfg(feature = "metrics")]
         {
             use ::metrics as facade;
-            $report;
+            crate::logs::shield(|| $report);
         }
         #[cfg(feature = "metrics-0-25")]
         {
             use ::metrics_0_25 as facade;
-            $report;
+            crate::logs::shield(|| $report);
         }
     };
 }

@@ -9,7 +9,7 @@ use crate::calls::budget::{Call, CallKind, Queueing};
 use crate::clock::{Sleep, Time};
 use crate::engine::Engine;
 use crate::select::within;
-use crate::{Error, Lock, Primitive, Result};
+use crate::{Error, Lock, Primitive, Result, logs};
 
 /// Reads and writes one record, with a timeout on each request.
 #[derive(Clone)]
@@ -70,7 +70,7 @@ impl Records {
         let change =
             async move { within(&engine.clock, limit, record_store(&engine)?.changed(&key, seen)).await.transpose() };
         if let Err(error) = self.engine.call_backend(change).await {
-            tracing::debug!(%error, "a record can't be watched; polling instead");
+            logs::debug!(%error, "a record can't be watched; polling instead");
             Sleep::until(self.engine.clock.clone(), deadline).await;
         }
     }

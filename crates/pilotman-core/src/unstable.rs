@@ -4,6 +4,7 @@
 //! A method can't stand in another module than its type. So the same goes for each method and field that is marked
 //! `#[doc(hidden)]`.
 
+pub mod logs;
 mod password;
 pub mod retry;
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, Grant, Outcome};
 use pilotman_core::clock::{Sleep, Time};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 
 use crate::client::Cluster;
@@ -46,7 +47,7 @@ pub(crate) async fn wait(cluster: &Arc<Cluster>, attempt: &Attempt) -> Result<Gr
         if waiter.contender.token() == 0 {
             return Err(lease_ended());
         }
-        tracing::warn!(key = waiter.contender.key, "the key of a waiter is gone, so it queues again");
+        logs::warn!(key = waiter.contender.key, "the key of a waiter is gone, so it queues again");
     }
 }
 

@@ -9,6 +9,7 @@ use pilotman_core::backend::{
     self, Attempt, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Identity, Inspection, Leftover,
     Outcome, RecordStore, Released, Renewal,
 };
+use pilotman_core::unstable::logs;
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 
 use crate::client::Cluster;
@@ -96,7 +97,7 @@ impl Backend for EtcdBackend {
     fn start(&self, environment: Environment) {
         self.cluster.environment.get_or_init(|| environment);
         for warning in self.warnings() {
-            tracing::warn!(advice = warning.advice, "{}", warning.what);
+            logs::warn!(advice = warning.advice, "{}", warning.what);
         }
     }
 

@@ -11,6 +11,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use pilotman_connect::{Host, connect_any_within, connect_timed_out, first_success};
 use pilotman_core::backend::{BoxFuture, Budget, Environment, within};
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{Error, Result};
 use tonic::{Code, Status};
@@ -110,7 +111,7 @@ impl Cluster {
                 Some(connection)
             }
             Err(error) => {
-                tracing::debug!(%error, "no other member of etcd can be reached");
+                logs::debug!(%error, "no other member of etcd can be reached");
                 None
             }
         }
@@ -186,7 +187,7 @@ impl Cluster {
         while let Some(answer) = pings.next().await {
             match answer {
                 Ok(()) => return true,
-                Err(error) => tracing::debug!(%error, "a member of etcd doesn't answer"),
+                Err(error) => logs::debug!(%error, "a member of etcd doesn't answer"),
             }
         }
         false

@@ -12,7 +12,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use pilotman_connect::{CertificateCheck, Host, keep_alive, optional_setting, tls_cause, tls_error};
 use pilotman_core::backend::{Environment, within};
 use pilotman_core::clock::{Clock, Sleep, Time};
-use pilotman_core::unstable::explain_refusal;
+use pilotman_core::unstable::{explain_refusal, logs};
 use pilotman_core::{Error, Result};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncWrite};
@@ -163,7 +163,7 @@ impl Connection {
         let ended = retired.clone();
         tasks.spawn(async move {
             if let Err(error) = driver.await {
-                tracing::debug!(%error, "a connection to etcd broke");
+                logs::debug!(%error, "a connection to etcd broke");
             }
             ended.send_replace(true);
         });

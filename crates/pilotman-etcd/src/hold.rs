@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::Holding;
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 use pilotman_core::{LossReason, Result};
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
@@ -51,7 +52,7 @@ impl Drop for Hold {
 async fn report_deletion(contender: Arc<Contender>) {
     let environment = contender.cluster.environment();
     while let Err(error) = deleted(&contender).await {
-        tracing::debug!(%error, "can't watch the key of a hold; its renewals still check it");
+        logs::debug!(%error, "can't watch the key of a hold; its renewals still check it");
         Sleep::new(environment.clock.clone(), RETRY_PAUSE).await;
     }
     environment.events.lost(contender.attempt.id, LossReason::Gone);

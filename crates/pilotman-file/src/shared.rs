@@ -10,6 +10,7 @@ use pilotman_core::LossReason;
 use pilotman_core::backend::{AttemptId, Environment};
 use pilotman_core::clock::{Clock, SystemClock, Time};
 use pilotman_core::random::{Random, SystemRandom};
+use pilotman_core::unstable::logs;
 
 use crate::FileOptions;
 use crate::disk::directory::Trust;
@@ -47,7 +48,7 @@ impl Shared {
 
     pub(crate) fn start(&self, environment: Environment) {
         if self.environment.set(environment).is_err() {
-            tracing::warn!("the file backend was started twice; keeping its first environment");
+            logs::warn!("the file backend was started twice; keeping its first environment");
         }
     }
 
@@ -138,7 +139,7 @@ pub(crate) fn observe(
     let subscription = match subscribe(file.fd(), Interest::Loss, Arc::new(move |_| listener())) {
         Ok(subscription) => Some(subscription),
         Err(errno) => {
-            tracing::warn!(%errno, "can't watch a lock file; its loss is only noticed when the guard is checked");
+            logs::warn!(%errno, "can't watch a lock file; its loss is only noticed when the guard is checked");
             None
         }
     };

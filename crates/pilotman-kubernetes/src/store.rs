@@ -10,6 +10,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::core::WatchEvent;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use pilotman_core::backend::{Budget, Environment, Finding, Page};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Name, Result};
 use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store};
 use serde_json::{Value, json};
@@ -78,7 +79,7 @@ impl Store for Leases {
 
     fn start(&self, _: &Environment) {
         for warning in &self.warnings() {
-            tracing::warn!(lock.backend = Self::KIND, "{}", warning.what);
+            logs::warn!(lock.backend = Self::KIND, "{}", warning.what);
         }
     }
 

@@ -12,6 +12,7 @@ use mongodb::bson::oid::ObjectId;
 use mongodb::bson::{Bson, Document, doc};
 use mongodb::error::Result as Reply;
 use pilotman_core::backend::{Environment, Finding, Page, printable};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Name, Result};
 use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store};
 
@@ -166,7 +167,7 @@ impl Store for Documents {
     fn start(&self, environment: &Environment) {
         self.connection.start(environment);
         for warning in self.warnings() {
-            tracing::warn!(lock.backend = Self::KIND, "{warning}");
+            logs::warn!(lock.backend = Self::KIND, "{warning}");
         }
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::within;
 use pilotman_core::clock::Clock;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use pilotman_session::{Stop, Tokens};
 
@@ -134,7 +135,9 @@ impl MsSqlSession {
             .await
             .unwrap_or_else(timed_out);
         if let Err(failure) = cancelled {
-            tracing::debug!(%failure, "can't cancel a wait; closing its session");
+            // The session's holders don't know yet.
+            let _held_back = logs::hold_back();
+            logs::debug!(%failure, "can't cancel a wait; closing its session");
             self.mark_lost();
         }
     }
@@ -148,7 +151,9 @@ impl MsSqlSession {
         match self.query_value(MODE, &[resource.into()]).await {
             Ok(Some(Value::Text(mode))) => (mode != "NoLock").then_some(mode),
             answer => {
-                tracing::debug!(?answer, "can't read the state of a session; closing it");
+                // The session's holders don't know yet.
+                let _held_back = logs::hold_back();
+                logs::debug!(?answer, "can't read the state of a session; closing it");
                 self.mark_lost();
                 None
             }

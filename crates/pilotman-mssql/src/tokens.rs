@@ -3,6 +3,7 @@
 //! Before its first token, each session advances the sequence to the server's time with `sp_sequence_get_range`, which
 //! needs only `UPDATE`. An application lock lets one session at a time do that.
 
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 
 use crate::driver::Value;
@@ -60,7 +61,7 @@ async fn check_sequence(session: &mut MsSqlSession, sequence: &str) -> Result<i6
         // `least` exceeds 1 only if this client has already had a token, so the sequence once existed.
         if least > 1 {
             session.tokens().record_gap();
-            tracing::warn!(lock.backend = "mssql", sequence, "the fencing token sequence was dropped; recreating it");
+            logs::warn!(lock.backend = "mssql", sequence, "the fencing token sequence was dropped; recreating it");
         }
         create(session, sequence, now.max(least)).await?;
         settings = self::settings(session, sequence).await?;

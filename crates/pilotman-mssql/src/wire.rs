@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::{Clock, Sleep};
+use pilotman_core::unstable::logs;
 use pilotman_session::Stop;
 use tiberius::{ColumnData, Command, CommandItem, Config, Query};
 use tokio::net::TcpStream;
@@ -162,7 +163,7 @@ impl Client for Tiberius {
 
     async fn end(self) {
         if let Err(error) = catch_panic(self.inner.close()).await {
-            tracing::debug!(%error, "a session didn't end cleanly");
+            logs::debug!(%error, "a session didn't end cleanly");
         }
     }
 }

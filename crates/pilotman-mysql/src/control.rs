@@ -16,6 +16,7 @@ use std::time::Duration;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::ConnectionLimit;
 
@@ -147,15 +148,15 @@ pub(crate) async fn until_wait_is_broken(connector: &Arc<Connector>, server: &Se
             Ok(Some(_)) => failed_checks = 0,
             // The password may have changed. More failed logins could make the server lock the account.
             Err(error) if is_final(connector, &error) => {
-                tracing::warn!(lock.backend = "mysql", %error, "a wait continues without checks of its connection");
+                logs::warn!(lock.backend = "mysql", %error, "a wait continues without checks of its connection");
                 return std::future::pending().await;
             }
             // Neither an unreadable password nor a full server suggests that the waiting session is broken.
             Err(error) if error.kind() == ErrorKind::Misconfigured || ConnectionLimit::is_cause_of(&error) => {
-                tracing::debug!(%error, "skipping a check of a wait");
+                logs::debug!(%error, "skipping a check of a wait");
             }
             Err(error) => {
-                tracing::debug!(%error, "can't check a wait");
+                logs::debug!(%error, "can't check a wait");
                 failed_checks += 1;
             }
         }
@@ -211,15 +212,15 @@ pub(crate) async fn end_session(connector: Arc<Connector>, server: Server, ident
             Ok(()) => return true,
             // Retrying a refused login could make the server lock the account.
             Err(error) if is_final(&connector, &error) => {
-                tracing::warn!(lock.backend = "mysql", connection = identity.id, %error, "can't end a session");
+                logs::warn!(lock.backend = "mysql", connection = identity.id, %error, "can't end a session");
                 return false;
             }
-            Err(error) => tracing::debug!(%error, "can't end a session"),
+            Err(error) => logs::debug!(%error, "can't end a session"),
         }
         drop(connector);
         if nth == MIN_KILL_TRIES {
             strong_connector = None;
-            tracing::warn!(
+            logs::warn!(
                 lock.backend = "mysql",
                 connection = identity.id,
                 "can't end a session yet; its locks stay until that succeeds or the server notices that the connection \

@@ -4,6 +4,7 @@ use std::sync::OnceLock;
 
 use mysql_async::Row;
 use pilotman_core::backend::Finding;
+use pilotman_core::unstable::logs;
 
 use crate::statements::{is_on, number};
 
@@ -13,8 +14,7 @@ pub(crate) const PROBE: [&str; 2] = ["SHOW VARIABLES LIKE 'wsrep_on'", "SHOW GLO
 /// Reads the answers to [`PROBE`]. Returns `None` if the server has no Galera, or the probe has failed.
 pub(crate) fn cluster_size(results: impl IntoIterator<Item = mysql_async::Result<Vec<Row>>>) -> Option<u64> {
     let mut results = results.into_iter();
-    let mut next_row =
-        || results.next()?.inspect_err(|error| tracing::debug!(%error, "can't detect Galera")).ok()?.pop();
+    let mut next_row = || results.next()?.inspect_err(|error| logs::debug!(%error, "can't detect Galera")).ok()?.pop();
     if is_on(&next_row()?, 1) { number(&next_row()?, 1) } else { None }
 }
 
@@ -53,7 +53,7 @@ impl Galera {
         if let Some(&Some(size)) = self.size.get() {
             self.warning.get_or_init(|| {
                 let warning = finding(size);
-                tracing::warn!(lock.backend = "mysql", advice = warning.advice.as_deref(), "{}", warning.what);
+                logs::warn!(lock.backend = "mysql", advice = warning.advice, "{}", warning.what);
                 warning
             });
         }

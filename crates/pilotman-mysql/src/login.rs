@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use mysql_async::{Conn, OptsBuilder};
 use pilotman_core::Result;
-use pilotman_core::unstable::explain_refusal;
+use pilotman_core::unstable::{explain_refusal, logs};
 use pilotman_session::ConnectionLimit;
 use pilotman_session::{Host, Source};
 
@@ -46,7 +46,7 @@ impl Transport {
 /// aborted, and MariaDB logs a warning.
 pub(crate) async fn log_out(conn: Conn) {
     if let Err(error) = catch_panic(conn.disconnect()).await {
-        tracing::debug!(%error, "a session didn't end cleanly");
+        logs::debug!(%error, "a session didn't end cleanly");
     }
 }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row, Statement};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use pilotman_session::{CachedStatement, ConnectionLimit, Stop, hex};
 
@@ -208,7 +209,9 @@ impl MySqlSession {
         }
         match self.rows(&statements::release_if_held(name)).await {
             Err(error) if !failure::is_bad_name(&error) => {
-                tracing::debug!(%error, "can't read the state of a session; closing it");
+                // The session's holders don't know yet.
+                let _held_back = logs::hold_back();
+                logs::debug!(%error, "can't read the state of a session; closing it");
                 self.is_lost = true;
             }
             // Either the statement succeeded, or the server rejects the name, in which case nobody can hold the lock.

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 
 use mysql_async::Row;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::{from_hex, hex};
 
@@ -192,7 +193,7 @@ async fn check_for_lost_tokens(session: &mut MySqlSession) -> Result<()> {
     };
     if !is_intact {
         session.tokens().gaps.record_gap();
-        tracing::warn!(
+        logs::warn!(
             lock.backend = "mysql",
             lock.name = name,
             last,

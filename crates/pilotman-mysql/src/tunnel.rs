@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use mysql_async::consts::CapabilityFlags;
 use mysql_async::{Conn, DriverError, OptsBuilder, Result, TlsError};
+use pilotman_core::unstable::logs;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -98,7 +99,9 @@ async fn start_relay(
             ended = tokio::io::copy(&mut from_server, &mut to_driver) => ended,
         };
         if let Err(error) = ended {
-            tracing::debug!(%error, "an encrypted connection has failed");
+            // The session's holders don't know yet.
+            let _held_back = logs::hold_back();
+            logs::debug!(%error, "an encrypted connection has failed");
         }
     });
     Ok(())

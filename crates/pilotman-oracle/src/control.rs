@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pilotman_core::ErrorKind;
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 
 use crate::connect::Connector;
 use crate::failure;
@@ -40,7 +41,7 @@ pub(crate) async fn end_session(connector: Arc<Connector>, id: SessionId) {
             Ok(Ok(_)) => return,
             Ok(Err(failure)) if ALREADY_ENDED.contains(&failure.code) => return,
             Ok(Err(failure)) if failure::is_forbidden(&failure) => {
-                tracing::warn!(
+                logs::warn!(
                     lock.backend = "oracle",
                     session = id.sid,
                     "a session is unreachable, and this user has no permission to end it: its locks remain until the \
@@ -50,7 +51,7 @@ pub(crate) async fn end_session(connector: Arc<Connector>, id: SessionId) {
             }
             // Each login with an outdated password counts toward `FAILED_LOGIN_ATTEMPTS`, which locks the account.
             Err(error) if error.kind() == ErrorKind::Misconfigured => {
-                tracing::warn!(
+                logs::warn!(
                     lock.backend = "oracle",
                     session = id.sid,
                     %error,
@@ -59,8 +60,8 @@ pub(crate) async fn end_session(connector: Arc<Connector>, id: SessionId) {
                 );
                 return;
             }
-            Ok(Err(error)) => tracing::debug!(%error, "can't end a session"),
-            Err(error) => tracing::debug!(%error, "can't end a session"),
+            Ok(Err(error)) => logs::debug!(%error, "can't end a session"),
+            Err(error) => logs::debug!(%error, "can't end a session"),
         }
         drop(connector);
         Sleep::new(clock.clone(), pause).await;

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use pilotman_core::clock::{Clock, Sleep, Time};
+use pilotman_core::unstable::logs;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// How long past its timeout a hung login keeps its [`LoginPermit`]. The permit is then freed for other logins, but the
@@ -68,7 +69,7 @@ impl Logins {
             if now < login.expires_at {
                 return true;
             }
-            tracing::debug!("freeing the permit of a hung login");
+            logs::debug!("freeing the permit of a hung login");
             permit.lock().unwrap_or_else(PoisonError::into_inner).take();
             false
         });

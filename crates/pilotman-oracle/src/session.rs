@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::{Stop, Tokens};
 
@@ -276,7 +277,9 @@ impl OracleSession {
         let answer = self.run(statements::release(std::iter::once(handle))).await;
         // After a release, `OwnershipMismatch` means that the session didn't hold the lock.
         if !matches!(self.parse_result(answer, 0), Ok(Answer::Done | Answer::OwnershipMismatch)) {
-            tracing::debug!("can't release an unwanted lock; ending the session");
+            // The session's holders don't know yet.
+            let _held_back = logs::hold_back();
+            logs::debug!("can't release an unwanted lock; ending the session");
             self.is_lost = true;
         }
     }
@@ -291,7 +294,7 @@ impl OracleSession {
             Ok(outputs) => outputs,
             Err(failure) if failure.is_session_usable() => {
                 let error = self.error(failure);
-                tracing::warn!(
+                logs::warn!(
                     lock.backend = "oracle",
                     lock.name = name.as_str(),
                     %error,

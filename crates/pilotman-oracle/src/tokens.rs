@@ -4,6 +4,7 @@
 //! current time, by briefly changing its increment. A client that draws a token at that moment moves the sequence ahead
 //! of the clock; until the clock catches up, another restore could repeat tokens.
 
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Primitive, Result};
 
 use crate::failure::{self, Answer};
@@ -133,7 +134,7 @@ async fn next_with_repairs(session: &mut OracleSession) -> Result<u64> {
                     )));
                 }
                 // After an ordinary restart, tokens must keep working for users without ALTER.
-                tracing::warn!(
+                logs::warn!(
                     lock.backend = "oracle",
                     sequence,
                     error = %failure,
@@ -150,7 +151,7 @@ async fn next_with_repairs(session: &mut OracleSession) -> Result<u64> {
             Err(failure) if failure::is_missing(&failure) => {
                 if last_token_plus_one > 1 {
                     session.tokens().record_gap();
-                    tracing::warn!(
+                    logs::warn!(
                         lock.backend = "oracle",
                         sequence,
                         "the fencing token sequence was dropped; recreating it"
@@ -173,7 +174,7 @@ async fn reset_increment(session: &mut OracleSession, sequence: &str, error: Err
     let error =
         error.with_advice(format!("if the increment has changed, run: ALTER SEQUENCE {sequence} INCREMENT BY 1"));
     // Log the error too, because a waiting caller retries and never sees it.
-    tracing::warn!(lock.backend = "oracle", %error, "can't reset the increment of the fencing token sequence");
+    logs::warn!(lock.backend = "oracle", %error, "can't reset the increment of the fencing token sequence");
     error
 }
 

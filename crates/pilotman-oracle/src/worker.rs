@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use tokio::sync::oneshot;
 
@@ -138,7 +139,7 @@ fn finish(connection: Box<dyn Connection>, abort: bool) {
         Ok(())
     });
     if let Err(failure) = done {
-        tracing::debug!(error = %failure, "can't end a session cleanly");
+        logs::debug!(error = %failure, "can't end a session cleanly");
     }
 }
 

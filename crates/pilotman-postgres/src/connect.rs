@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use pilotman_connect::connect_any_within;
-use pilotman_core::unstable::explain_refusal;
+use pilotman_core::unstable::{explain_refusal, logs};
 use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, Host, QueueTimer, Tokens, catch_panic};
 use tokio::sync::{Notify, watch};
@@ -194,7 +194,7 @@ impl Connector {
         let notify = notified.clone();
         // This task lives as long as the connection, and reports its end.
         let task = tokio::spawn(async move {
-            loop {
+            let error = loop {
                 match poll_fn(|cx| connection.poll_message(cx)).await {
                     Some(Ok(AsyncMessage::Notification(_))) => notify.notify_one(),
                     Some(Ok(AsyncMessage::Notice(notice))) => {
@@ -203,12 +203,14 @@ impl Connector {
                         }
                     }
                     Some(Ok(_)) => {}
-                    Some(Err(error)) => {
-                        tracing::debug!(%error, "a session's connection has failed");
-                        break;
-                    }
-                    None => break,
+                    Some(Err(error)) => break Some(error),
+                    None => break None,
                 }
+            };
+            // The session's holders don't know yet.
+            let _held_back = logs::hold_back();
+            if let Some(error) = error {
+                logs::debug!(%error, "a session's connection has failed");
             }
             let _ = closed_sender.send(true);
         });

@@ -3,6 +3,7 @@
 //! The holds may have taken all connections of a pooler or a role, so a record can't count on another one. An error
 //! would abort the transaction and free the lock, so the statements run under a savepoint.
 
+use pilotman_core::unstable::logs;
 use tokio_postgres::{Error, SimpleQueryMessage};
 
 use crate::key::PostgresKey;
@@ -55,10 +56,15 @@ impl PostgresSession {
         if answer.is_err()
             && let Err(error) = self.query(UNDO).await
         {
-            tracing::debug!(%error, "a record has failed outside its savepoint; closing the session");
-            self.mark_lost();
+            {
+                // The session's holder doesn't know yet.
+                let _held_back = logs::hold_back();
+                logs::debug!(%error, "a record has failed outside its savepoint; closing the session");
+                self.mark_lost();
+            }
             if let Err(error) = self.query(&hold.abort_sql()).await {
-                tracing::debug!(%error, "can't release the hold of a lost session");
+                let _held_back = logs::hold_back();
+                logs::debug!(%error, "can't release the hold of a lost session");
             }
         }
         answer

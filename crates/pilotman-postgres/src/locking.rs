@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::{join, join_all};
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
 use pilotman_session::{Attempted, Driver, Granted, QueueTimer, Session, Stop};
 use tokio_postgres::error::SqlState;
@@ -203,7 +204,7 @@ impl PostgresSession {
             if !notifications.is_empty()
                 && let Err(error) = self.query(&format!("set local lock_timeout=100;{notifications}")).await
             {
-                tracing::debug!(%error, "can't notify a waiter");
+                logs::debug!(%error, "can't notify a waiter");
             }
         };
         let (released, ()) = join(self.query(&format!("{}{}", self.pooler_check(None), sql.join(";"))), notify).await;
@@ -235,7 +236,7 @@ impl Session for PostgresSession {
             match self.try_lock_fast(&keys).await {
                 Ok(granted) => return granted.into_iter().map(fast_path_result).map(Ok).collect(),
                 Err(error) if !self.is_usable() => return keys.iter().map(|_| Err(error.clone())).collect(),
-                Err(error) => tracing::debug!(%error, "a statement with several attempts failed"),
+                Err(error) => logs::debug!(%error, "a statement with several attempts failed"),
             }
         }
         self.shares_lock_timeout = requests.iter().filter(|(request, _)| request.wants_token).count() > 1;
@@ -359,7 +360,7 @@ impl Session for PostgresSession {
                 Sleep::new(environment.clock.clone(), pause).await;
                 pause *= 2;
             }
-            tracing::warn!(
+            logs::warn!(
                 lock.backend = "postgres",
                 process,
                 "can't end a session; its locks stay until the server notices that the connection is gone"

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use pilotman_session::{Host, QueueTimer, Stop};
 use tokio::sync::Notify;
@@ -234,12 +235,12 @@ impl PostgresSession {
             match self.cancel().await {
                 Ok(()) => sent += 1,
                 Err(CancelFailure::NoConnection(error)) if stop.decline() => {
-                    tracing::debug!(%error, "can't end a waiter's turn");
+                    logs::debug!(%error, "can't end a waiter's turn");
                     return None;
                 }
-                Err(CancelFailure::NoConnection(error)) => tracing::debug!(%error, "can't cancel a wait yet"),
+                Err(CancelFailure::NoConnection(error)) => logs::debug!(%error, "can't cancel a wait yet"),
                 Err(CancelFailure::Other(error)) => {
-                    tracing::debug!(%error, "can't cancel a wait");
+                    logs::debug!(%error, "can't cancel a wait");
                     // The cancel request may still arrive, and hit a later statement.
                     self.mark_lost();
                     return Some(statement.await);
@@ -260,7 +261,7 @@ impl PostgresSession {
 
     fn warn_of_lost_cancels(&self) {
         if !self.connector.has_warned_of_lost_cancels.swap(true, Ordering::Relaxed) {
-            tracing::warn!(
+            logs::warn!(
                 lock.backend = "postgres",
                 "cancel requests get lost, so waits end late and waiters get few turns; if several PgBouncers share \
                  this address, set up their peering, or use scope=lease"
@@ -321,7 +322,9 @@ impl PostgresSession {
         }
         let error = failure::statement_error(error);
         if let Err(release_error) = self.query(release).await {
-            tracing::debug!(error = %release_error, "the state of a session is unknown; closing it");
+            // The session's holders don't know yet.
+            let _held_back = logs::hold_back();
+            logs::debug!(error = %release_error, "the state of a session is unknown; closing it");
             self.mark_lost();
         }
         error

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::TokenFloor;
 use tokio_postgres::SimpleQueryMessage;
@@ -153,7 +154,7 @@ impl PostgresSession {
         let is_recent = now.saturating_sub(number) <= MAX_LAG_MICROS;
         let Ok(number) = u64::try_from(number) else {
             self.sequence().tokens.record_gap();
-            tracing::warn!(lock.backend = "postgres", "the fencing token sequence was dropped; creating it again");
+            logs::warn!(lock.backend = "postgres", "the fencing token sequence was dropped; creating it again");
             self.recreate_sequence().await?;
             return self.raise(floor).await;
         };

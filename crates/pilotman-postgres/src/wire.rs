@@ -13,6 +13,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use pilotman_connect::{connect_tcp, keep_alive, tls_cause, tls_error};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use pilotman_session::{Host, SilenceTimes};
 use rustls::pki_types::ServerName;
@@ -56,7 +57,7 @@ impl Connected {
 pub(crate) async fn connect(postgres: &Postgres, host: &Host, address: Option<SocketAddr>) -> Result<Connected> {
     match open_stream(postgres, postgres.tls, host, address).await {
         Err(ConnectError::Tls(error)) if postgres.tls == TlsMode::Prefer => {
-            tracing::debug!(%error, "TLS failed; connecting without it");
+            logs::debug!(%error, "TLS failed; connecting without it");
             let connected = connect_with(postgres, TlsMode::Disable, host, address).await?;
             Ok(Connected { tls_error: Some(error), ..connected })
         }

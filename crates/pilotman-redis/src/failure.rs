@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_connect::{tls_cause, tls_error};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind};
 use redis::RedisError;
 
@@ -325,7 +326,7 @@ fn echoes_arguments(error: &RedisError) -> bool {
 
 /// Returns the error for a reply that the scripts never produce.
 pub(crate) fn unexpected_reply(request: &str, answer: &redis::Value) -> Error {
-    tracing::debug!(?answer, "unexpected reply to {request}");
+    logs::debug!(?answer, "unexpected reply to {request}");
     Error::new(ErrorKind::Internal, format!("Redis sent an unexpected reply to {request}"))
         .with_advice("check for a proxy that alters replies")
 }

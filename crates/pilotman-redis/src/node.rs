@@ -10,6 +10,7 @@ use std::time::Duration;
 use pilotman_connect::Resolver;
 use pilotman_core::backend::{Attempt, AttemptId, Environment, OPERATION_LIMIT};
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, RedisError, RedisResult, Value};
@@ -422,7 +423,7 @@ impl Node {
             // The cluster driver reconnects by itself.
             return;
         }
-        tracing::debug!(server = live.server, %error, "dropping a connection");
+        logs::debug!(server = live.server, %error, "dropping a connection");
         self.invalidate(live.generation);
     }
 
@@ -450,7 +451,7 @@ impl Node {
         }
         let subscribed = cluster.channels.subscribe(format!("{channels}{}", self.process()));
         let Ok(subscribed) = tokio::time::timeout(CHECK_INTERVAL, subscribed).await else {
-            tracing::debug!(slot, "no answer to a subscription");
+            logs::debug!(slot, "no answer to a subscription");
             return Ok(());
         };
         match subscribed {
@@ -459,11 +460,11 @@ impl Node {
             }
             // A user-supplied client might not speak RESP3. Waiters then poll.
             Err(error) if error.kind() == redis::ErrorKind::InvalidClientConfig => {
-                tracing::debug!(%error, "no pushes from this cluster");
+                logs::debug!(%error, "no pushes from this cluster");
                 lock(&live.channels).insert(slot);
             }
             // Waiters also poll, and each poll retries the subscription.
-            Err(error) => tracing::debug!(%error, slot, "no subscription"),
+            Err(error) => logs::debug!(%error, slot, "no subscription"),
         }
         Ok(())
     }

@@ -16,6 +16,7 @@ use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectMeta, ObjectStore, PutMode, PutOptions, UpdateVersion};
 use pilotman_core::backend::{BoxFuture, Environment, Finding, Page, within};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Name, Result};
 use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store};
 use tokio::sync::OnceCell;
@@ -176,7 +177,7 @@ impl Store for Objects {
     fn start(&self, environment: &Environment) {
         self.environment.get_or_init(|| environment.clone());
         for warning in &self.warnings() {
-            tracing::warn!(lock.backend = Self::KIND, "{}", warning.what);
+            logs::warn!(lock.backend = Self::KIND, "{}", warning.what);
         }
     }
 

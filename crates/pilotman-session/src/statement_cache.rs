@@ -1,5 +1,7 @@
 //! Decides when a session prepares a statement.
 
+use pilotman_core::unstable::logs;
+
 /// How many times a statement is sent as text before it is prepared. A program that locks only once should not pay for
 /// the extra round trip.
 const USES_BEFORE_PREPARE: u8 = 2;
@@ -27,7 +29,7 @@ impl<T> CachedStatement<T> {
     /// Stores the result of preparing. Preparing can fail because servers limit the number of prepared statements. The
     /// session then keeps sending text.
     pub fn set(&mut self, prepared: Result<T, impl std::fmt::Display>) {
-        self.prepared = prepared.inspect_err(|error| tracing::debug!(%error, "can't prepare a statement")).ok();
+        self.prepared = prepared.inspect_err(|error| logs::debug!(%error, "can't prepare a statement")).ok();
     }
 
     /// Returns the prepared statement, or `None` if the caller must send text.

@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use pilotman_core::backend::{Finding, Severity};
+use pilotman_core::unstable::logs;
 
 /// Validates the values of a database counter for use as fencing tokens. Each token is greater than all before it,
 /// unless the server's clock goes back.
@@ -57,7 +58,7 @@ impl Tokens {
     /// Returns the number as a token, or `None` if the driver must raise the counter first.
     pub fn accept(&self, number: u64, floor: TokenFloor) -> Option<u64> {
         if number <= floor.last && floor.last > 0 {
-            tracing::warn!(number, last = floor.last, "the server's counter of fencing tokens went back; raising it");
+            logs::warn!(number, last = floor.last, "the server's counter of fencing tokens went back; raising it");
             self.record_gap();
         }
         (number >= floor.least()).then(|| self.raised(number))

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, Budget, Grant, Outcome, next_pause, within};
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 
 use crate::contender::{Contender, Look};
@@ -88,7 +89,7 @@ impl<S: Store> Lock<S> {
                         pushed = object;
                         watched_for = self.requests.now().since(now);
                     }
-                    Some(Err(error)) => tracing::debug!(%error, key = self.key, "can't watch the lock; polling it"),
+                    Some(Err(error)) => logs::debug!(%error, key = self.key, "can't watch the lock; polling it"),
                     None => {}
                 }
             }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use pilotman_core::backend::{Holder, Inspection, Leftover, ListedJob, Page};
-use pilotman_core::unstable::is_job_record_needed;
 use pilotman_core::unstable::retry::repeat;
+use pilotman_core::unstable::{is_job_record_needed, logs};
 use pilotman_core::{Name, Result, Target};
 
 use crate::clock::{Comparison, stamp};
@@ -146,7 +146,7 @@ impl<S: Store> StoreBackend<S> {
             Ok(_) => {}
             Err(error) if error.is_retryable() => return Err(error),
             // The user may be allowed only to list and to delete.
-            Err(error) => tracing::warn!(%error, "can't compare the store's clocks; keeping the locks of dead holders"),
+            Err(error) => logs::warn!(%error, "can't compare the store's clocks; keeping the locks of dead holders"),
         }
         Ok(0)
     }

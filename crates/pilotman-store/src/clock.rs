@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pilotman_core::backend::{Finding, Severity};
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 
 use crate::record::Stamp;
 use crate::{Snapshot, Store, locked};
@@ -108,7 +109,7 @@ impl StoreClock {
             Some(written) => Comparison::Differ(Offset((i128::from(answered) - i128::from(written)) / 1_000_000)),
         };
         if let Comparison::Differ(offset) = comparison {
-            tracing::warn!("{}", offset.finding(Severity::Warning));
+            logs::warn!("{}", offset.finding(Severity::Warning));
         }
         *locked(&self.comparison) = Some((comparison, now));
         comparison

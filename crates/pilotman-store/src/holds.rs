@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pilotman_core::backend::{AttemptId, Budget, Released, Renewal};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, LossReason, Result};
 
 use crate::lock::{Change, Decision, Lock, Start};
@@ -154,7 +155,7 @@ impl<S: Store> Lock<S> {
                         removed += 1;
                     }
                 }
-                tracing::trace!(key = self.key, removed, "abandoning attempts");
+                logs::trace!(key = self.key, removed, "abandoning attempts");
                 // Only a read is sure to be as new as the version that the attempt expected.
                 let was_overwritten = draft.is_current
                     && draft.version.is_some()

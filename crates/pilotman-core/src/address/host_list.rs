@@ -4,7 +4,7 @@
 
 use super::Address;
 use crate::backend::Finding;
-use crate::{Error, Result};
+use crate::{Error, Result, logs};
 
 impl Address {
     /// Checks the path of a URL that can list several hosts, and logs [`Self::hosts_in_path`].
@@ -26,7 +26,7 @@ impl Address {
             return Err(Error::misconfigured(what).with_advice(advice));
         }
         if let Some(warning) = self.hosts_in_path() {
-            tracing::warn!("{}; {}", warning.what, warning.advice.unwrap_or_default());
+            logs::warn!("{}; {}", warning.what, warning.advice.unwrap_or_default());
         }
         Ok(())
     }

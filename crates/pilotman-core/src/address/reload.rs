@@ -7,7 +7,7 @@ use std::io::Read;
 use std::sync::{Arc, Mutex};
 
 use crate::sync::lock;
-use crate::{Error, Result};
+use crate::{Error, Result, logs};
 
 /// A file or environment variable whose content may change while the program runs.
 ///
@@ -48,7 +48,7 @@ impl Reloadable {
         match (self.load(), last_content) {
             (Ok(content), _) => Ok(lock(&self.last_content).insert(content).clone()),
             (Err(error), Some(last_content)) => {
-                tracing::debug!(%error, "using the content that was read last");
+                logs::debug!(%error, "using the content that was read last");
                 Ok(last_content)
             }
             (Err(error), None) => Err(error),

@@ -7,6 +7,7 @@ use std::task::{Wake, Waker};
 use super::timetable::Timetable;
 use crate::attempt_id::AttemptId;
 use crate::clock::{Clock, Time};
+use crate::logs;
 use crate::sync::lock;
 
 /// Something with a deadline.
@@ -141,6 +142,7 @@ impl Wake for Deadlines {
         };
 
         self.arm(next_alarm);
+        let _held_back = logs::hold_back();
         for timed in due {
             timed.expire();
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::{Alarm, Alarms, Clock, Time};
 use crate::fork::PerProcess;
 use crate::sync::{lock, wake_all};
-use crate::{Error, Result};
+use crate::{Error, Result, logs};
 
 /// How often tasks poll the clock if the timer thread can't start.
 const FALLBACK_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -117,6 +117,7 @@ impl TimerThread {
     }
 
     fn run(&self) -> ! {
+        logs::set_thread_kind(logs::ThreadKind::Watcher);
         loop {
             self.timer.wait();
             let due = {
@@ -128,6 +129,7 @@ impl TimerThread {
                 }
                 due
             };
+            let _held_back = logs::hold_back();
             // `wake_all` catches panics, so a bad waker can't stop this thread.
             wake_all(due);
         }

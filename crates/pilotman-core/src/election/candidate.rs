@@ -11,7 +11,7 @@ use crate::clock::{Sleep, Time};
 use crate::loop_retries::LoopRetries;
 use crate::select::{Either, either};
 use crate::shutdown::Shutdown;
-use crate::{Error, Result};
+use crate::{Error, Result, logs};
 
 /// Campaigns term after term, until the program shuts down; see [`Election::candidate`].
 pub struct Candidate {
@@ -101,7 +101,7 @@ impl Candidate {
                 Err(error) => error,
             };
             let Some(pause) = self.retries.pause_after(&error) else { return Err(error) };
-            tracing::warn!(%error, "a campaign failed and will be retried");
+            logs::warn!(%error, "a campaign failed and will be retried");
             self.postpone(pause);
         }
     }

@@ -15,7 +15,7 @@ use crate::records::Records;
 use crate::select::{Either, either};
 use crate::shutdown::Shutdown;
 use crate::sync::lock;
-use crate::{Error, Fence, FencedGuard, Held, LossReason, Release, Result};
+use crate::{Error, Fence, FencedGuard, Held, LossReason, Release, Result, logs};
 
 /// How long the record of a resignation is kept.
 const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
@@ -125,7 +125,7 @@ impl Term {
         if self.ensure_held().is_ok()
             && let Err(error) = self.write(String::new()).await
         {
-            tracing::debug!(%error, "can't clear the leader's record; the next leader will replace it");
+            logs::debug!(%error, "can't clear the leader's record; the next leader will replace it");
         }
     }
 
@@ -243,7 +243,7 @@ impl Leadership {
 
     pub(crate) async fn resign_or_log(self) {
         if let Err(error) = self.resign().await {
-            tracing::debug!(%error, "the release after a term failed; retrying in the background");
+            logs::debug!(%error, "the release after a term failed; retrying in the background");
         }
     }
 }

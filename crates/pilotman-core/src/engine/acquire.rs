@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tracing::{Instrument, Span};
 
 use super::lock_queue::Waiter;
 use super::{LockQueue, Ownership};
@@ -15,7 +14,7 @@ use crate::calls::admission::AttemptSlot;
 use crate::clock::Time;
 use crate::engine::route::adapter::{Route, catch_panic};
 use crate::select::within;
-use crate::{Error, ErrorKind, Result, Verdict};
+use crate::{Error, ErrorKind, Result, Verdict, logs};
 use attempt::AttemptGuard;
 use early_admission::EarlyAdmission;
 use extension::Extension;
@@ -140,7 +139,7 @@ async fn acquire(
 
     // Contended, or not yet known: the I/O thread takes over, and the caller awaits its answer.
     let span = caller.span();
-    let answer = Box::pin(caller.await_answer(undecided).instrument(span)).await;
+    let answer = Box::pin(span.around(caller.await_answer(undecided))).await;
     caller.check_timeout(&answer)?;
     answer
 }
@@ -285,9 +284,9 @@ impl<'a> Caller<'a> {
         error
     }
 
-    fn span(&self) -> Span {
+    fn span(&self) -> logs::Span {
         let LockQueue { spec, engine, .. } = &**self.lock_queue;
-        tracing::debug_span!(
+        logs::debug_span!(
             "acquire",
             lock.name = spec.target.name.as_str(),
             lock.backend = engine.kind,

@@ -7,10 +7,10 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use super::{Engine, LockQueue};
-use crate::Error;
 use crate::backend::SHORT_OUTAGE;
 use crate::clock::Time;
 use crate::select::within;
+use crate::{Error, logs};
 
 /// How long the members get to answer. They need no leader for that, so silence means that they are down.
 const ANSWER_LIMIT: Duration = Duration::from_secs(1);
@@ -25,7 +25,7 @@ pub(super) struct MemberCheck {
 impl LockQueue {
     /// Warns that a wait goes on although its server has become read-only.
     pub(super) fn report_demotion(&self, error: &Error) {
-        tracing::warn!(
+        logs::warn!(
             lock.name = self.spec.target.name.as_str(),
             lock.backend = self.engine.kind,
             %error,

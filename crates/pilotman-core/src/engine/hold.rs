@@ -10,14 +10,16 @@ use crate::backend::{AttemptId, Holding, drift};
 use crate::calls::deadlines::Timed;
 use crate::clock::Time;
 use crate::sync::wake_all;
-use crate::{HoldState, LossReason};
+use crate::{HoldState, LossReason, logs};
 use lease_state::LeaseState;
+use unlogged::UnloggedLoss;
 
 pub(super) mod detach;
 pub(super) mod grant;
 pub(super) mod lease_state;
 pub(super) mod ownership;
 pub(super) mod renewer;
+pub(super) mod unlogged;
 
 /// A hold of this process. Each local hand-off passes it to a new *owner*: the next task that acquires the lock.
 pub(crate) struct Hold {
@@ -79,14 +81,14 @@ impl Hold {
         if self.lease.set_at_risk(at_risk) {
             let remaining = self.remaining();
             if at_risk {
-                tracing::warn!(
+                logs::warn!(
                     lock.name = self.lock_queue.spec.target.name.as_str(),
                     lock.backend = self.lock_queue.engine.kind,
                     lock.remaining_ms = remaining.map(|remaining| remaining.as_millis() as u64),
                     "at risk: a renewal failed"
                 );
             } else {
-                tracing::info!(
+                logs::info!(
                     lock.name = self.lock_queue.spec.target.name.as_str(),
                     lock.backend = self.lock_queue.engine.kind,
                     "held safely again"
@@ -148,20 +150,21 @@ impl Hold {
 
     /// Marks the hold lost. Does nothing if it is already lost or released, or if `epoch` is stale.
     pub(super) fn lose(self: &Arc<Self>, reason: LossReason, epoch: Option<u32>) {
-        let wakers = {
+        let _held_back = logs::hold_back();
+        let (wakers, unlogged) = {
             let mut status = self.lease.status();
             let stale = epoch.is_some_and(|epoch| epoch != self.epoch.load(Ordering::Acquire));
             if !status.is_live() || stale {
                 return;
             }
             status.loss = Some(reason.clone());
-            status.wakers.take()
+            // Announce the line under the mutex, because the holder can see the loss from then on.
+            (status.wakers.take(), self.engine().announce_loss())
         };
+        self.log_loss(&reason, unlogged);
         self.remove_from_gauge();
         self.lock_queue.metrics.lost(reason.as_str());
         self.lock_queue.on_loss(self, &reason, || wake_all(wakers));
-        // Log last, because a tracing subscriber may block.
-        self.log_loss(&reason);
     }
 
     /// Counts and logs a loss that the release detected, unless the loss is already known.
@@ -170,7 +173,7 @@ impl Hold {
         // request removed it.
         if self.release_requests.load(Ordering::Relaxed) <= 1 && self.lease.status().loss.is_none() {
             self.lock_queue.metrics.lost(reason.as_str());
-            self.log_loss(reason);
+            self.log_loss(reason, self.engine().announce_loss());
         }
     }
 
@@ -180,14 +183,17 @@ impl Hold {
         &self.holding
     }
 
-    fn log_loss(&self, reason: &LossReason) {
-        tracing::warn!(
+    fn log_loss(&self, reason: &LossReason, unlogged: Option<UnloggedLoss>) {
+        let Some(unlogged) = unlogged else { return };
+        let _held_back = logs::hold_back();
+        logs::warn!(
             lock.name = self.lock_queue.spec.target.name.as_str(),
             lock.backend = self.lock_queue.engine.kind,
             lock.primitive = self.lock_queue.spec.target.primitive.as_str(),
             lock.loss = reason.as_str(),
             "lost"
         );
+        logs::write_later(move || drop(unlogged));
     }
 
     /// Polls for a loss on behalf of the owner with this `epoch`. Stays pending forever after a release. `id` stores

@@ -16,7 +16,7 @@ use crate::calls::lateness::LATE;
 use crate::clock::{Clock, Time};
 use crate::metrics::LockMetrics;
 use crate::sync::lock;
-use crate::{Error, Result, Waiting};
+use crate::{Error, Result, Waiting, logs};
 
 /// A task that is waiting for the lock.
 pub(crate) struct Waiter {
@@ -133,7 +133,7 @@ impl LockQueue {
     }
 
     pub(super) fn log_waiting(&self) {
-        tracing::debug!(
+        logs::debug!(
             lock.name = self.spec.target.name.as_str(),
             lock.backend = self.engine.kind,
             lock.primitive = self.spec.target.primitive.as_str(),

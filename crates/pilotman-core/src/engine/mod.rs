@@ -54,6 +54,7 @@
 //! 1. A deadline passes ([deadlines]), a renewal finds the hold gone ([renewer]), or the backend reports a loss.
 //! 2. [`Hold::lose`] records the reason.
 //! 3. [`LockQueue::on_loss`] wakes the holder, cleans up, and lets the next waiter ask the backend.
+//! 4. The loss is logged, because all lines were [held back](crate::logs::hold_back) until now.
 
 use std::fmt;
 use std::future::Future;
@@ -120,6 +121,8 @@ pub(crate) struct Engine {
     admission: Option<Arc<admission::Admission>>,
     renewer: Arc<renewer::Renewer>,
     releaser: releaser::Releaser,
+    /// The losses whose lines are not yet [in the log](hold::unlogged).
+    unlogged_losses: Arc<release::wait_group::WaitGroup>,
     /// See [`Self::unanswered`].
     unanswered: AtomicU64,
     /// The builder's setting, for locks that have none of their own.
@@ -176,6 +179,7 @@ impl Engine {
             labels,
             subscribed_holds: Mutex::default(),
             enqueued: Mutex::default(),
+            unlogged_losses: Arc::default(),
             unanswered: AtomicU64::new(0),
             outage_log: OutageLog::default(),
             member_check: Arc::default(),

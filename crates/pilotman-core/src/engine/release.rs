@@ -12,7 +12,7 @@ use crate::backend::Released;
 use crate::calls::budget::{Call, CallKind, no_answer};
 use crate::engine::route::adapter::Route;
 use crate::engine::route::request::Answer;
-use crate::{Error, ErrorKind, LossReason, Release, Result, Waiting};
+use crate::{Error, ErrorKind, LossReason, Release, Result, Waiting, logs};
 use releaser::{Delay, Work};
 
 pub(super) mod close;
@@ -90,7 +90,7 @@ impl LockQueue {
             Err(error) => {
                 let error = self.add_context(error);
                 self.metrics.background_error("release");
-                tracing::warn!(%error, "a release failed; leaving it to the backend to free the lock");
+                logs::warn!(%error, "a release failed; leaving it to the backend to free the lock");
                 Err(error)
             }
         };
@@ -123,7 +123,7 @@ impl LockQueue {
         if *reason != LossReason::Expired
             && let Some(Err(error)) = self.engine.release_if_local(hold.holding())
         {
-            tracing::debug!(error = %self.add_context(error), "a lost hold could not be cleaned up");
+            logs::debug!(error = %self.add_context(error), "a lost hold could not be cleaned up");
         }
         self.update(Queue::returned);
         self.engine.close_backend_if_unused();

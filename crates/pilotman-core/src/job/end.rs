@@ -6,7 +6,7 @@ use super::run::{EndWrite, State};
 use super::{Job, JobOutcome, JobRun};
 use crate::clock::Time;
 use crate::error::with_causes;
-use crate::{Error, Guard, Held, LossReason, Result};
+use crate::{Error, Guard, Held, LossReason, Result, logs};
 
 /// How the work of a run has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -142,7 +142,7 @@ impl Job {
     /// Fails only if the run counts as lost.
     async fn record_and_release(&self, end: &mut RunEnd, guard: Guard) -> Result<()> {
         if let Err(error) = end.record().await {
-            tracing::warn!(error = %with_causes(&error), "the end of a job could not be recorded, so the run counts as crashed");
+            logs::warn!(error = %with_causes(&error), "the end of a job could not be recorded, so the run counts as crashed");
         }
 
         let released = guard.release_after_work().await;
@@ -150,7 +150,7 @@ impl Job {
         let Some(reason) = end.fatal_loss(reported.as_ref()) else { return Ok(()) };
 
         if let Err(error) = end.record_loss(None).await {
-            tracing::warn!(error = %with_causes(&error), "the job lost its lock, but may still count as a successful run");
+            logs::warn!(error = %with_causes(&error), "the job lost its lock, but may still count as a successful run");
         }
         Err(Error::lost(reason).with_lock(self.mutex.name()).with_backend(self.mutex.engine().kind))
     }

@@ -9,7 +9,7 @@ use super::history::History;
 use super::status::read_history;
 use crate::backend::{ListedJob, Record};
 use crate::records::record_store;
-use crate::{Locks, Mutex, Name, Result};
+use crate::{Locks, Mutex, Name, Result, logs};
 
 /// How many records are read at once, unless the backend has a limit.
 const CONCURRENT_READS: usize = 64;
@@ -52,7 +52,7 @@ impl Locks {
                 Ok(listed) => records.extend(listed.into_iter().filter_map(|job| self.named_record(job))),
                 Err(error) if error.is_outage() => return Err(error),
                 // The user may be allowed to read, but not to list.
-                Err(error) => tracing::debug!(%error, "can't list the jobs; reading each record instead"),
+                Err(error) => logs::debug!(%error, "can't list the jobs; reading each record instead"),
             }
         }
 

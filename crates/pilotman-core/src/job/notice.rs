@@ -5,9 +5,9 @@ use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use super::{Job, LastRun, MissCause, Ticks};
-use crate::Error;
 use crate::error::{spell_duration, with_causes};
 use crate::outage_log::OutageLog;
+use crate::{Error, logs};
 
 /// Something that the library logs about a job. The command has a log of its own, and gets these values.
 #[derive(Debug, Clone)]
@@ -131,10 +131,10 @@ impl Job {
         let name = self.mutex.name();
         let backend = self.mutex.engine().kind;
         if notice.is_warning() {
-            let error = notice.error().map(tracing::field::display);
-            tracing::warn!(lock.name = name, lock.backend = backend, error, "{notice}");
+            let error = notice.error().map(logs::display);
+            logs::warn!(lock.name = name, lock.backend = backend, error, "{notice}");
         } else {
-            tracing::info!(lock.name = name, lock.backend = backend, "{notice}");
+            logs::info!(lock.name = name, lock.backend = backend, "{notice}");
         }
         if let Some(listener) = &self.listener {
             // A listener that is gone has lost its interest.
@@ -153,7 +153,7 @@ impl Job {
         if log.note_error(self.mutex.engine().clock.now(), error) {
             self.notify(notice);
         } else {
-            tracing::debug!(lock.name = self.mutex.name(), %error, "{notice}");
+            logs::debug!(lock.name = self.mutex.name(), %error, "{notice}");
         }
     }
 

@@ -18,7 +18,7 @@ use crate::outage_log::OutageLog;
 use crate::records::Records;
 use crate::select::{Either, either};
 use crate::shutdown::Shutdown;
-use crate::{Error, ErrorKind, Guard, Result, Schedule};
+use crate::{Error, ErrorKind, Guard, Result, Schedule, logs};
 
 mod change;
 mod gaps;
@@ -329,9 +329,9 @@ impl Scheduler {
         let tick = self.running.map(Schedule::tick).unwrap_or_default();
         match result {
             Ok(JobOutcome::Ran(_)) => {}
-            Ok(outcome) => tracing::warn!(lock.name = name, "the run of {tick} has not succeeded: {outcome}"),
+            Ok(outcome) => logs::warn!(lock.name = name, "the run of {tick} has not succeeded: {outcome}"),
             Err(error) => {
-                tracing::warn!(lock.name = name, error = %with_causes(error), "the run of {tick} has not succeeded");
+                logs::warn!(lock.name = name, error = %with_causes(error), "the run of {tick} has not succeeded");
             }
         }
         self.conclude(end);
@@ -365,7 +365,7 @@ impl Scheduler {
         }
         let Some(pause) = self.retries.pause_after(error) else {
             // A service may look at the scheduler's result only when it shuts down.
-            tracing::error!(lock.name = self.job.mutex.name(), error = %with_causes(error), "a job's scheduler ends");
+            logs::error!(lock.name = self.job.mutex.name(), error = %with_causes(error), "a job's scheduler ends");
             return Err(error.clone());
         };
         let concerns_all_jobs = error.is_outage() || error.is_read_only();

@@ -8,7 +8,7 @@ use super::history::History;
 use crate::backend::{Holder, Record, RecordKind};
 use crate::error::printable_name;
 use crate::records::{Records, mutex_holders};
-use crate::{Mutex, Result};
+use crate::{Mutex, Result, logs};
 
 /// How far a run of a [`Job`] has got.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -177,7 +177,7 @@ pub(super) async fn read_history(mutex: &Mutex) -> Result<(Option<Record>, Histo
             },
             Err(error) if error.is_outage() => return Err(records.add_context(error)),
             Err(error) => {
-                tracing::debug!(%error, "can't tell whether an unfinished run holds its lock");
+                logs::debug!(%error, "can't tell whether an unfinished run holds its lock");
                 JobState::Unfinished
             }
         };

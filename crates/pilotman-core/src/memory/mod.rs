@@ -100,6 +100,7 @@ impl MemoryBackend {
     fn evict(&self, target: &Target, is_selected: impl Fn(&Holder) -> bool) -> Vec<Holder> {
         let now = self.environment().clock.now();
         let evicted = self.space.with(&Key::for_target(target), now, |entry| entry.evict(now, is_selected));
+        let _held_back = crate::logs::hold_back();
         for (_, events, id) in &evicted {
             events.lost(*id, LossReason::Gone);
         }

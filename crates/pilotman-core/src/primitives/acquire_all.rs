@@ -21,7 +21,7 @@ use crate::calls::lateness::is_late;
 use crate::clock::{Sleep, Time};
 use crate::engine::{Arrival, Engine, Extension, Ownership, Wait};
 use crate::select::{until, within};
-use crate::{Error, ErrorKind, Locks, Primitive, Release, Result};
+use crate::{Error, ErrorKind, Locks, Primitive, Release, Result, logs};
 
 /// How far an attempt or a rollback (releasing the locks acquired so far) may overrun the timeout.
 const GRACE: Duration = Duration::from_millis(20);
@@ -421,7 +421,7 @@ impl AcquireAll {
         let limit = self.engine.operation_timeout();
         let limit = self.remaining().map_or(limit, |remaining| limit.min(remaining.max(GRACE)));
         if let Some(Err(error)) = within(&self.engine.clock, limit, held.release()).await {
-            tracing::debug!(%error, "rolling back a partial acquire failed; retrying in the background");
+            logs::debug!(%error, "rolling back a partial acquire failed; retrying in the background");
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::guard::Guard;
 use crate::engine::Gathering;
-use crate::{ErrorKind, HoldState, LossReason, Release, Result};
+use crate::{ErrorKind, HoldState, LossReason, Release, Result, logs};
 
 /// With more guards than this, the releases go out in batches.
 const MAX_SINGLE_RELEASES: usize = 16;
@@ -157,7 +157,7 @@ fn loss_or_error<T>(results: Vec<Result<T>>, is_loss: impl Fn(&Result<T>) -> boo
     let mut errors = others.into_iter().filter_map(Result::err);
     let Some(loss) = losses.into_iter().next() else { return errors.next().map(Err) };
     for error in errors {
-        tracing::warn!(%error, "one lock was lost, and the release of another failed");
+        logs::warn!(%error, "one lock was lost, and the release of another failed");
     }
     Some(loss)
 }

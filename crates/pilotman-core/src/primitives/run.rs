@@ -6,7 +6,7 @@ use std::pin::pin;
 use super::guard::{Guard, Held};
 use crate::clock::Sleep;
 use crate::select::{Either, either};
-use crate::{Error, ErrorKind, HoldState, LossReason, Result};
+use crate::{Error, ErrorKind, HoldState, LossReason, Result, logs};
 
 pub(super) async fn run<F, Fut, T>(guard: Guard, work: F) -> Result<T>
 where
@@ -35,7 +35,7 @@ impl Guard {
         self.ensure_held()?;
         match self.finish().await {
             Err(error) if error.kind() != ErrorKind::Lost => {
-                tracing::debug!(%error, "the release after the work failed; retrying in the background");
+                logs::debug!(%error, "the release after the work failed; retrying in the background");
                 Ok(())
             }
             result => result,

@@ -1,6 +1,7 @@
 //! A *slot*: the open files and other state of one name, primitive and set of options, kept between attempts and holds.
 
 use pilotman_core::backend::{Attempt, AttemptId, FreeTurns, Grant, Holding, Outcome, Released};
+use pilotman_core::unstable::logs;
 use pilotman_core::{LockOptions, LossReason, Primitive, Result, Target};
 use serde_json::json;
 
@@ -181,7 +182,7 @@ impl FileSlot {
             && let Some(holder_record) = self.holder_record(file_hold)
             && let Err(error) = holder_record.and_then(|lock_path| owner::write(&lock_path, shared, id, token))
         {
-            tracing::warn!(%error, "the lock is held, but its holder can't be recorded");
+            logs::warn!(%error, "the lock is held, but its holder can't be recorded");
         }
     }
 
@@ -192,7 +193,7 @@ impl FileSlot {
             && let Some(holder_record) = self.holder_record(file_hold)
             && let Err(error) = holder_record.and_then(|lock_path| owner::clear(&lock_path, shared, id))
         {
-            tracing::warn!(%error, "can't clear the holder's record");
+            logs::warn!(%error, "can't clear the holder's record");
         }
     }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use pilotman_core::Result;
 use pilotman_core::backend::{Attempt, AttemptId, BoxFuture, Watch};
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 
 use crate::acquire::slot::{FileSlot, Files};
 use crate::disk::file::FileId;
@@ -117,7 +118,7 @@ impl FileWatch {
             pause: FIRST_POLL_INTERVAL,
         };
         if joins_queue && let Err(error) = watch.join_queue() {
-            tracing::debug!(%error, "competing for the lock without its queue");
+            logs::debug!(%error, "competing for the lock without its queue");
         }
         watch.watch_current_file()?;
         watch.prepare()?;
@@ -134,7 +135,7 @@ impl FileWatch {
                 self.ticket = Some(ticket);
             }
             // Drop the ticket: a polling waiter at the head of the queue would leave the lock idle between polls.
-            Err(errno) => tracing::debug!(%errno, "file events are not available; polling without the queue"),
+            Err(errno) => logs::debug!(%errno, "file events are not available; polling without the queue"),
         }
         Ok(())
     }
@@ -182,7 +183,7 @@ impl FileWatch {
         let events = match subscribe(file, Interest::Wake, Arc::new(listener)) {
             Ok(events) => Some(events),
             Err(errno) => {
-                tracing::debug!(%errno, "file events are not available; polling instead");
+                logs::debug!(%errno, "file events are not available; polling instead");
                 None
             }
         };
@@ -242,7 +243,7 @@ impl FileWatch {
             Ok(true) => return,
             Ok(false) => {}
             // The next attempt reports this error.
-            Err(error) => tracing::debug!(%error, "can't watch the lock file"),
+            Err(error) => logs::debug!(%error, "can't watch the lock file"),
         }
         let close_retries_before = self.close_retries;
         let mut sleep = Sleep::new(self.shared.clock(), self.next_pause());
@@ -271,7 +272,7 @@ impl Watch for FileWatch {
         Box::pin(async {
             self.wait().await;
             if let Err(error) = self.prepare() {
-                tracing::debug!(%error, "can't close the gate; readers may go first");
+                logs::debug!(%error, "can't close the gate; readers may go first");
             }
         })
     }

@@ -6,6 +6,7 @@ use std::num::NonZeroU32;
 use std::path::Path;
 
 use pilotman_core::backend::{Holder, Inspection};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, NameRule, Primitive, Result, Target};
 
 use crate::acquire::sizes::permit_numbers;
@@ -130,7 +131,7 @@ pub(crate) fn list(shared: &Shared) -> Result<Vec<Inspection>> {
             Ok(inspection) => inspection,
             Err(error) if error.is_retryable() => return Err(error),
             Err(error) => {
-                tracing::warn!(%error, "can't check a lock; omitting it from the list");
+                logs::warn!(%error, "can't check a lock; omitting it from the list");
                 continue;
             }
         };
@@ -245,7 +246,7 @@ pub(crate) fn force_release(shared: &Shared, target: &Target, shown: Option<&[Ho
     }
     match first_error {
         Some(error) if evicted.is_empty() || shown.is_none() => return Err(error.no_effect(evicted.is_empty())),
-        Some(error) => tracing::warn!(%error, "can't free every permit"),
+        Some(error) => logs::warn!(%error, "can't free every permit"),
         None => {}
     }
     Ok(evicted)

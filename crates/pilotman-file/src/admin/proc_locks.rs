@@ -4,6 +4,8 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::Read;
 
+use pilotman_core::unstable::logs;
+
 use crate::disk::file::FileId;
 
 /// The maximum number of times to read the list in search of a consistent result.
@@ -40,7 +42,7 @@ impl Locks {
             let list = match File::open("/proc/locks").and_then(read_list) {
                 Ok(list) => Self::parse(&list, &wanted),
                 Err(error) => {
-                    tracing::debug!(%error, "can't read the kernel's list of locks; holders are not named");
+                    logs::debug!(%error, "can't read the kernel's list of locks; holders are not named");
                     return Self::default();
                 }
             };

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pilotman_core::backend::Leftover;
-use pilotman_core::unstable::is_job_record_needed;
+use pilotman_core::unstable::{is_job_record_needed, logs};
 use pilotman_core::{Error, NameRule, Primitive, Result};
 
 use crate::admin::holders::Holders;
@@ -44,7 +44,7 @@ pub(crate) fn prune(shared: &Shared, older_than: Duration, is_dry_run: bool) -> 
     if let Some(guard) = guard
         && let Err(error) = sys::remove_locked(guard.fd(), &handle, &prune_lock.name)
     {
-        tracing::debug!(%error, "an interrupted prune of another user left its file");
+        logs::debug!(%error, "an interrupted prune of another user left its file");
     }
     Ok(leftovers)
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use pilotman_core::Error;
+use pilotman_core::unstable::logs;
 
 use crate::disk::sys::{self, Errno};
 
@@ -18,7 +19,7 @@ pub(crate) fn failed(what: &str, path: &Path, errno: Errno) -> Error {
 pub(crate) fn skip_unusable<T: Default>(result: Result<T, Error>) -> Result<T, Error> {
     match result {
         Err(error) if error.kind() == pilotman_core::ErrorKind::Misconfigured => {
-            tracing::debug!(%error, "skipping an unusable file");
+            logs::debug!(%error, "skipping an unusable file");
             Ok(T::default())
         }
         result => result,

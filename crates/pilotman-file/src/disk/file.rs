@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::LossReason;
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 
 use crate::disk::byte_locks;
 use crate::disk::sys::{self, Fd, Handle, RawPath, Result};
@@ -132,7 +133,7 @@ impl LockFile {
         if !self.is_remote
             && let Err(errno) = byte_locks::share(self, 0..1)
         {
-            tracing::debug!(%errno, "can't mark a status check; a simultaneous single attempt may fail");
+            logs::debug!(%errno, "can't mark a status check; a simultaneous single attempt may fail");
         }
     }
 
@@ -170,7 +171,7 @@ impl LockFile {
             Ok(true) => None,
             Ok(false) => Some(LossReason::Replaced),
             Err(errno) => {
-                tracing::debug!(%errno, "can't check a lock file");
+                logs::debug!(%errno, "can't check a lock file");
                 None
             }
         }

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use pilotman_core::random::{Random, SystemRandom};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 
 use crate::disk::directory::{self, MAX_RACES, Trust};
@@ -50,7 +51,7 @@ pub(crate) fn open_or_create(
 pub(crate) fn write_note(file: Fd<'_>, lock_path: &LockPath, note: Option<&str>) {
     if let Some(Err(errno)) = note.map(|note| write_at(file, note.as_bytes(), 0)) {
         // The lock works without the note, which only helps to identify the file.
-        tracing::debug!(path = %lock_path.path.display(), %errno, "can't write the lock's name into its file");
+        logs::debug!(path = %lock_path.path.display(), %errno, "can't write the lock's name into its file");
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use pilotman_core::backend::AttemptId;
+use pilotman_core::unstable::logs;
 use pilotman_core::{ErrorKind, Result};
 
 use crate::disk::directory::MAX_RACES;
@@ -134,7 +135,7 @@ impl Gate {
         if let Some(file) = &state.file
             && let Err(errno) = file.unlock()
         {
-            tracing::debug!(%errno, path = %self.lock_path.path.display(), "can't unlock the gate; closing its file instead");
+            logs::debug!(%errno, path = %self.lock_path.path.display(), "can't unlock the gate; closing its file instead");
             state.file = None;
         }
     }
@@ -155,7 +156,7 @@ fn record_attempt(gate: &LockFile) {
     };
     let timestamp = format!("{:020}\n", unix_millis());
     if let Err(errno) = sys::write_at(gate.fd(), timestamp.as_bytes(), 0).or_else(record_without_space) {
-        tracing::debug!(%errno, "can't record the attempt of a waiting writer; readers wait as long as it does");
+        logs::debug!(%errno, "can't record the attempt of a waiting writer; readers wait as long as it does");
     }
 }
 

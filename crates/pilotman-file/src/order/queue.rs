@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use pilotman_core::Result;
 use pilotman_core::backend::{Attempt, AttemptId};
+use pilotman_core::unstable::logs;
 
 use crate::disk::byte_locks;
 use crate::disk::failure::failed;
@@ -100,7 +101,7 @@ impl Queue {
             return false;
         };
         found.unwrap_or_else(|error| {
-            tracing::debug!(%error, "competing for the lock without its queue");
+            logs::debug!(%error, "competing for the lock without its queue");
             false
         })
     }
@@ -147,7 +148,7 @@ impl Drop for Ticket {
         // Unlock explicitly. Closing the file isn't enough: the kernel would wake the waiters first, and only then
         // remove the ticket's lock.
         if let Err(errno) = byte_locks::unlock_from(&self.file, 0) {
-            tracing::debug!(%errno, "can't remove a ticket; closing its file instead");
+            logs::debug!(%errno, "can't remove a ticket; closing its file instead");
         }
     }
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use pilotman_core::backend::FreeTurns;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 
 use crate::disk::failure::failed;
@@ -96,7 +97,7 @@ impl FreeTurnMarker {
         if (begins_on_release || self.is_due() && somebody_waits())
             && let Err(error) = self.begin(shared)
         {
-            tracing::debug!(%error, "can't leave a lock free for other programs");
+            logs::debug!(%error, "can't leave a lock free for other programs");
         }
     }
 

@@ -20,6 +20,7 @@ mod source;
 #[path = "events/none.rs"]
 mod source;
 
+use pilotman_core::unstable::logs;
 use source::{Report, Source};
 
 /// How often loss listeners are called without an event.
@@ -104,7 +105,7 @@ pub(crate) fn check(file: Fd<'_>) -> Result<(), Errno> {
 fn warn_once(errno: Errno) {
     static WARNED: AtomicBool = AtomicBool::new(false);
     if source::IS_EXPECTED_TO_WORK && !WARNED.swap(true, Ordering::Relaxed) {
-        tracing::warn!(%errno, "file events are not available: holders notice a lost lock after up to a second, and waiters poll");
+        logs::warn!(%errno, "file events are not available: holders notice a lost lock after up to a second, and waiters poll");
     }
 }
 
@@ -199,6 +200,7 @@ impl Watcher {
 
     /// Runs until there has been no subscription for a while.
     fn run(&self) {
+        logs::set_thread_kind(logs::ThreadKind::Watcher);
         let mut last_check = Instant::now();
         loop {
             let until_check = CHECK_INTERVAL.saturating_sub(last_check.elapsed());
@@ -244,10 +246,11 @@ impl Watcher {
 }
 
 fn call(listeners: Vec<Listener>, event: Event) {
+    let _held_back = logs::hold_back();
     for listener in listeners {
         // Listeners call user-supplied wakers, whose panics must not end the event thread.
         if std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| listener(event))).is_err() {
-            tracing::error!("a listener of file events panicked");
+            logs::error!("a listener of file events panicked");
         }
     }
 }

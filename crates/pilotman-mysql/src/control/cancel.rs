@@ -4,6 +4,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use pilotman_session::{ConnectionLimit, Stop};
 use tokio::sync::oneshot;
@@ -69,7 +70,7 @@ pub(crate) async fn run_until_stopped<T>(
         match outcome {
             // On a full server, turns would never end unless one of them gave up its session.
             Kill::NoConnection(error) if was_killed || ConnectionLimit::is_cause_of(&error) => return Err(error),
-            Kill::NoConnection(error) if stop.decline() => tracing::debug!(%error, "can't end a waiter's turn"),
+            Kill::NoConnection(error) if stop.decline() => logs::debug!(%error, "can't end a waiter's turn"),
             Kill::NoConnection(error) => return Err(error),
             Kill::Unneeded => {}
             Kill::Confirmed => {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::within;
 use pilotman_core::clock::{Clock, Sleep, Time};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use pilotman_session::ConnectionLimit;
 
@@ -155,7 +156,7 @@ pub(super) async fn borrow<'a>(
                 return Ok(Borrowed { connection, has_found_session: true, connector, server, keep });
             }
             Ok(false) => connection.log_out().await,
-            Err(error) => tracing::debug!(%error, "the kept control connection has failed"),
+            Err(error) => logs::debug!(%error, "the kept control connection has failed"),
         }
     }
 

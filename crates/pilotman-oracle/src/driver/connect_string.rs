@@ -6,6 +6,7 @@ use std::net::ToSocketAddrs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use oracledb::{Config, ErrorKind};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 
 use crate::options::CONNECT_STRING_ADVICE;
@@ -54,7 +55,7 @@ pub(super) fn without_unresolvable_hosts(config: &Config) -> Option<Config> {
         let address = original[start..].split_inclusive("))").next()?;
         let host = address.split_once("(HOST=")?.1.split_once(')')?.0;
         if let Err(error) = (host, 0).to_socket_addrs() {
-            tracing::debug!(host, %error, "skipping a host that doesn't resolve");
+            logs::debug!(host, %error, "skipping a host that doesn't resolve");
             reduced = reduced.replace(address, "");
         }
     }

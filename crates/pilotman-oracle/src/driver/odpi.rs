@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use oracle::Connector;
 use oracle::sql_type::{OracleType, ToSql};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use pilotman_session::Source;
 
@@ -150,7 +151,7 @@ impl Connection for Session {
 
     fn close(self: Box<Self>) {
         if let Err(error) = self.0.close() {
-            tracing::debug!(error = %map_driver_error(&error), "can't log off a session");
+            logs::debug!(error = %map_driver_error(&error), "can't log off a session");
         }
     }
 

@@ -17,6 +17,7 @@ use std::time::Duration;
 use oracledb::{
     Cursor, DB_TYPE_CURSOR, DB_TYPE_NUMBER, DB_TYPE_VARCHAR, DbType, ErrorKind, OracleNumber, Row, ToDbValue,
 };
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use pilotman_session::Source;
 
@@ -226,7 +227,7 @@ impl Connection for Session {
 
     fn close(mut self: Box<Self>) {
         if let Err(error) = self.0.close() {
-            tracing::debug!(error = %map_driver_error(error), "can't log off a session");
+            logs::debug!(error = %map_driver_error(error), "can't log off a session");
         }
     }
 

@@ -9,6 +9,7 @@ use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Inspection, LocalBackend, Outcome,
     Prepared, Released, Watch,
 };
+use pilotman_core::unstable::logs;
 use pilotman_core::{Capabilities, Error, ErrorKind, Fencing, LockOptions, LossReason, Result, Target, Waiting};
 
 use super::doctor;
@@ -171,7 +172,7 @@ impl Backend for OsBackend {
             Ok(Some(true)) => Some(LossReason::Replaced),
             Ok(None) => Some(LossReason::Gone),
             Err(error) => {
-                tracing::debug!(%error, "can't check a hold");
+                logs::debug!(%error, "can't check a hold");
                 None
             }
         }
@@ -193,7 +194,7 @@ impl Backend for OsBackend {
             Ok(Some(())) => {}
             Ok(None) => environment.events.lost(id, LossReason::Gone),
             Err(error) => {
-                tracing::debug!(%error, "can't watch a hold; its loss is noticed when its guard is checked")
+                logs::debug!(%error, "can't watch a hold; its loss is noticed when its guard is checked")
             }
         }
     }

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pilotman_core::backend::AttemptId;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 
 use super::latch::{ATTEMPT_TIMEOUT, Latched, RELEASE_TIMEOUT, RETRY_TIMEOUT};
@@ -256,7 +257,7 @@ impl Process {
                 Ok(mut latched) => latched.reap_all()?,
                 // A process was stopped while it changed this chain. Continue with the others.
                 Err(error) => {
-                    tracing::debug!(%error, "can't sweep a chain of the table yet");
+                    logs::debug!(%error, "can't sweep a chain of the table yet");
                     is_complete = false;
                 }
             }

@@ -3,6 +3,8 @@
 use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use pilotman_core::unstable::logs;
+
 static GENERATION: AtomicU32 = AtomicU32::new(0);
 
 /// Returns the number of forks between the process that first called [`start_counting`] and this one. A direct `clone`
@@ -23,7 +25,7 @@ pub(crate) fn start_counting() {
         #[allow(unsafe_code)]
         let errno = unsafe { libc::pthread_atfork(None, None, Some(in_child)) };
         if errno != 0 {
-            tracing::warn!(errno, "can't detect forks; a forked child may use the locks of its parent");
+            logs::warn!(errno, "can't detect forks; a forked child may use the locks of its parent");
         }
     });
 }

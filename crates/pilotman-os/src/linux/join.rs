@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 use std::time::Duration;
 
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use rustix::io::Errno;
 
@@ -50,6 +51,7 @@ fn start(table: Arc<Table>) -> Result<Arc<Process>> {
     let thread_cell = process_cell.clone();
     let fail = |errno| failed("can't join the lock table", &table.location.path, errno);
     let spawned = std::thread::Builder::new().name("pilotman-os".into()).stack_size(256 * 1024).spawn(move || {
+        logs::set_thread_kind(logs::ThreadKind::Watcher);
         let tid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
         let claimed = robust.register().and_then(|()| claim(&thread_table, robust, tid));
         let index = claimed.ok().flatten();
@@ -82,7 +84,7 @@ fn start(table: Arc<Table>) -> Result<Arc<Process>> {
     process.wake(process.member());
     // Remove the entries of dead processes now. Otherwise they would pile up if nobody ever waits for a lock.
     if let Err(error) = process.sweep(ATTEMPT_TIMEOUT) {
-        tracing::debug!(%error, "can't remove the entries of dead processes yet");
+        logs::debug!(%error, "can't remove the entries of dead processes yet");
     }
     Ok(process)
 }

@@ -6,6 +6,7 @@ use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use rustix::fs::Timespec;
 use rustix::io::Errno;
@@ -263,7 +264,7 @@ impl Drop for Latched<'_> {
         if word & WAITERS != 0
             && let Err(errno) = futex::wake(&self.bucket.latch, futex::Flags::empty(), 1)
         {
-            tracing::debug!(%errno, "can't wake a latch waiter; it will retry after its timeout");
+            logs::debug!(%errno, "can't wake a latch waiter; it will retry after its timeout");
         }
         self.process.robust.end();
         for owner in self.notify.drain(..) {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use pilotman_core::backend::{AttemptId, Events};
+use pilotman_core::unstable::logs;
 
 use super::dying;
 use super::fork;
@@ -113,7 +114,7 @@ impl Process {
     pub(super) fn wake(&self, member: &Member) {
         member.inbox.fetch_add(1, Ordering::SeqCst);
         if let Err(errno) = rustix::thread::futex::wake(&member.inbox, rustix::thread::futex::Flags::empty(), 1) {
-            tracing::debug!(%errno, "can't wake a waiter; it will retry after its timeout");
+            logs::debug!(%errno, "can't wake a waiter; it will retry after its timeout");
         }
     }
 
@@ -161,7 +162,7 @@ impl Process {
                 && dying::is_gone(member.pid.load(Ordering::SeqCst), member.start.load(Ordering::SeqCst))
                 && member.word.compare_exchange(word, DIED, Ordering::SeqCst, Ordering::SeqCst).is_ok()
             {
-                tracing::warn!(
+                logs::warn!(
                     pid = member.pid.load(Ordering::SeqCst),
                     "the kernel did not report the death of a process"
                 );

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::backend::Environment;
 use pilotman_core::clock::{Clock, SystemClock};
 use pilotman_core::random::{Random, SystemRandom};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 
 use super::join::join;
@@ -62,7 +63,7 @@ impl Shared {
 
     pub(crate) fn start(&self, environment: Environment) {
         if self.environment.set(environment).is_err() {
-            tracing::warn!("an os backend was started twice; it keeps its first environment");
+            logs::warn!("an os backend was started twice; it keeps its first environment");
         }
     }
 

@@ -10,6 +10,7 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use rustix::fs::{AtFlags, CWD, FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::{Errno, retry_on_intr};
@@ -229,7 +230,7 @@ impl Table {
             Ok(stat) => (stat.st_dev, stat.st_ino) != self.id || stat.st_nlink == 0,
             Err(Errno::NOENT | Errno::NOTDIR) => true,
             Err(errno) => {
-                tracing::debug!(%errno, path = %self.location.path.display(), "can't check the path of the lock table");
+                logs::debug!(%errno, path = %self.location.path.display(), "can't check the path of the lock table");
                 false
             }
         }
@@ -241,7 +242,7 @@ impl Drop for Table {
         // SAFETY: the mapping was made by `map` and nothing borrowed from it outlives `self`.
         #[allow(unsafe_code)]
         if let Err(errno) = unsafe { rustix::mm::munmap(self.layout.as_ptr().cast(), SIZE) } {
-            tracing::debug!(%errno, "can't unmap the lock table");
+            logs::debug!(%errno, "can't unmap the lock table");
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use pilotman_core::LossReason;
 use pilotman_core::backend::AttemptId;
+use pilotman_core::unstable::logs;
 use rustix::fs::Timespec;
 use rustix::io::Errno;
 use rustix::thread::futex::{self, WaitFlags, WaitvFlags};
@@ -72,7 +73,7 @@ pub(super) fn run(table: &Arc<Table>, process_cell: &OnceLock<Weak<Process>>, in
                 Ok(()) => continue,
                 // A sandbox can refuse the call with any error.
                 Err(errno) => {
-                    tracing::debug!(%errno, "futex_waitv is not available; polling for dead holders");
+                    logs::debug!(%errno, "futex_waitv is not available; polling for dead holders");
                     has_waitv = false;
                 }
             }
@@ -128,7 +129,7 @@ fn leave(table: &Table, member: &Member) {
     if has_entries {
         member.word.store(DIED, Ordering::SeqCst);
         if let Err(errno) = futex::wake(&member.word, futex::Flags::empty(), i32::MAX as u32) {
-            tracing::debug!(%errno, "can't wake the processes that wait for this one");
+            logs::debug!(%errno, "can't wake the processes that wait for this one");
         }
     } else {
         // Retry, because another process may set the `WAITERS` bit at any moment.
@@ -175,6 +176,7 @@ impl Process {
             }
             held && !replaced
         });
+        let _held_back = logs::hold_back();
         for (id, events, reason) in lost {
             runs_without_panic(|| events.lost(id, reason));
         }
@@ -212,7 +214,7 @@ impl Process {
     /// Removes the entries of dead processes. Returns whether nothing is left to remove.
     fn sweep_logging_errors(&self) -> bool {
         self.sweep(RETRY_TIMEOUT).unwrap_or_else(|error| {
-            tracing::debug!(%error, "can't remove the entries of dead processes yet");
+            logs::debug!(%error, "can't remove the entries of dead processes yet");
             false
         })
     }

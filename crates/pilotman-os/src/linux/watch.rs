@@ -8,6 +8,7 @@ use std::time::Duration;
 use pilotman_core::Result;
 use pilotman_core::backend::{AttemptId, BoxFuture, Watch};
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 
 use super::latch::RETRY_TIMEOUT;
 use super::lock_id::LockId;
@@ -71,7 +72,7 @@ impl OsWatch {
         }
         lock(&process.waits).remove(&self.id);
         if let Err(error) = process.release(&self.lock_id, self.id, false, RETRY_TIMEOUT) {
-            tracing::debug!(%error, "can't remove a waiter from the lock table yet");
+            logs::debug!(%error, "can't remove a waiter from the lock table yet");
         }
     }
 
@@ -82,7 +83,7 @@ impl OsWatch {
             Ok(false) => false,
             // The next attempt will fail in the same way, and report the error.
             Err(error) => {
-                tracing::debug!(%error, "can't watch the lock table at the moment");
+                logs::debug!(%error, "can't watch the lock table at the moment");
                 stalled_thread(&error).is_some()
             }
         };

@@ -4,6 +4,7 @@ use std::ffi::c_void;
 use std::ptr;
 
 use pilotman_core::Result;
+use pilotman_core::unstable::logs;
 use windows_sys::Wdk::Foundation::OBJECT_ATTRIBUTES;
 use windows_sys::Wdk::Storage::FileSystem::{NtOpenDirectoryObject, NtQueryDirectoryObject};
 use windows_sys::Win32::Foundation::{CloseHandle, HANDLE, NTSTATUS, STATUS_NO_MORE_ENTRIES, UNICODE_STRING};
@@ -35,7 +36,7 @@ impl Drop for Directory {
         // SAFETY: this owns the handle, and nothing uses it afterwards.
         #[allow(unsafe_code)]
         if unsafe { CloseHandle(self.0) } == 0 {
-            tracing::debug!(code = last_error(), "can't close a handle");
+            logs::debug!(code = last_error(), "can't close a handle");
         }
     }
 }

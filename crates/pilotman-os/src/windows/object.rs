@@ -4,6 +4,7 @@ use std::ffi::c_void;
 use std::ptr;
 use std::time::Duration;
 
+use pilotman_core::unstable::logs;
 use windows_sys::Win32::Foundation::{
     CloseHandle, ERROR_ACCESS_DENIED, ERROR_FILE_NOT_FOUND, GetLastError, HANDLE, NTSTATUS, RtlNtStatusToDosError,
     WAIT_ABANDONED_0, WAIT_FAILED, WAIT_OBJECT_0, WAIT_TIMEOUT,
@@ -172,7 +173,7 @@ impl Drop for Object {
         // SAFETY: `self` owns the handle, and nothing uses the handle afterwards.
         #[allow(unsafe_code)]
         if unsafe { CloseHandle(self.handle) } == 0 {
-            tracing::debug!(code = last_error(), "can't close a handle");
+            logs::debug!(code = last_error(), "can't close a handle");
         }
     }
 }

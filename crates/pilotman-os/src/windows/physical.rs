@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, NameRule, Primitive, Result, Target};
 use sha2::{Digest, Sha512};
 use windows_sys::Win32::System::RemoteDesktop::ProcessIdToSessionId;
@@ -158,7 +159,7 @@ pub(crate) fn session() -> u32 {
         #[allow(unsafe_code)]
         let known = unsafe { ProcessIdToSessionId(std::process::id(), &raw mut session) };
         if known == 0 {
-            tracing::debug!(code = last_error(), "the session of this process is unknown; assuming an interactive one");
+            logs::debug!(code = last_error(), "the session of this process is unknown; assuming an interactive one");
             session = u32::MAX;
         }
         session

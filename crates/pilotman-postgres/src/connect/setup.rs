@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::{join3, try_join};
 use pilotman_core::backend::within;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::Host;
 use pilotman_session::sql::SERVER_KIND;
@@ -130,7 +131,7 @@ impl Connector {
             if version >= VERSION_14
                 && let Err(error) = client.batch_execute(&sql).await
             {
-                tracing::debug!(%error, "the server doesn't support a setting");
+                logs::debug!(%error, "the server doesn't support a setting");
             }
         };
         let sequence = async {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use pilotman_core::Result;
 use pilotman_core::backend::Finding;
+use pilotman_core::unstable::logs;
 
 use super::count;
 use super::server_info::{ServerInfo, lines, text, unless_refused};
@@ -35,7 +36,7 @@ pub(super) async fn check(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Findin
             }
             // The next primary may answer.
             Err(error) => {
-                tracing::debug!(%error, server = primary.connection.server, "can't query the cluster's state")
+                logs::debug!(%error, server = primary.connection.server, "can't query the cluster's state")
             }
         }
     }

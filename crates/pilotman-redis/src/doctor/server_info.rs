@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use futures_util::future::join_all;
 use pilotman_core::Result;
 use pilotman_core::backend::Finding;
+use pilotman_core::unstable::logs;
 use redis::{RedisResult, Value};
 
 use super::Role;
@@ -39,7 +40,7 @@ pub(super) fn unless_refused(reply: RedisResult<Value>) -> Result<Option<Value>>
     match reply {
         Ok(value) => Ok(Some(value)),
         Err(error) if code(&error).is_some() => {
-            tracing::debug!(%error, "the server refused a diagnostic command");
+            logs::debug!(%error, "the server refused a diagnostic command");
             Ok(None)
         }
         Err(error) => Err(failed(error)),

@@ -13,6 +13,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::FutureExt;
 use futures_util::task::AtomicWaker;
+use pilotman_core::unstable::logs;
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, ErrorKind, RedisError, RedisResult, Value};
 use tokio::sync::oneshot;
@@ -221,7 +222,7 @@ impl SendTask {
             Some("NOSCRIPT") => lock(&self.loaded).clear(),
             // The script didn't run. Send the requests separately, so that one forbidden key doesn't fail them all.
             Some("NOPERM" | "CROSSSLOT" | "NOCOMMAND") => {
-                tracing::debug!(%error, "the server refused a batch; sending requests separately");
+                logs::debug!(%error, "the server refused a batch; sending requests separately");
                 self.shared.is_disabled.store(true, Ordering::Relaxed);
             }
             _ => return error,

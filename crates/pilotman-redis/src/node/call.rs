@@ -6,6 +6,7 @@ use std::time::Duration;
 use pilotman_core::Result;
 use pilotman_core::backend::{Attempt, Budget, before_timeout};
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 use redis::{Cmd, RedisResult, Value};
 
 use super::unanswered::AcquireGuard;
@@ -87,7 +88,7 @@ impl Node {
             if let Err(error) = &result
                 && failure::code(error) == Some("NOSCRIPT")
             {
-                tracing::debug!(script = script.name, server = live.server, "loading a script");
+                logs::debug!(script = script.name, server = live.server, "loading a script");
                 result = Box::pin(self.send_alone(&live, "EVAL", &script.body, call)).await;
             }
             guard.end(&result);

@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::Result;
+use pilotman_core::unstable::logs;
 use redis::cluster_routing::{MultipleNodeRoutingInfo, Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr};
 use redis::{Arg, Cmd, ConnectionAddr, PushInfo, PushKind, RedisError, RedisResult, Value};
 use tokio::sync::{Semaphore, watch};
@@ -161,7 +162,7 @@ impl Cluster {
             Ok(Ok(Value::Map(clients))) => {
                 *lock(&self.clients) = clients.into_iter().map(|(node, info)| (text(node), text(info))).collect();
             }
-            answer => tracing::debug!(?answer, "can't identify the connections to the cluster"),
+            answer => logs::debug!(?answer, "can't identify the connections to the cluster"),
         }
     }
 
@@ -176,7 +177,7 @@ impl Cluster {
         kill.arg("KILL").arg("ID").arg(id).arg("ADDR").arg(peer);
         let routing = RoutingInfo::SingleNode(SingleNodeRoutingInfo::ByAddress { host, port });
         let answer = timeout(CHECK_INTERVAL, self.commands.route(&kill, routing)).await;
-        tracing::debug!(node, ?answer, "asked a node to close the previous connection");
+        logs::debug!(node, ?answer, "asked a node to close the previous connection");
         matches!(answer, Ok(Err(error)) if error.code().is_some())
     }
 }
@@ -224,13 +225,13 @@ impl Node {
                 old_generation: live.generation,
                 old_clients: lock(&old.clients).clone(),
             });
-            tracing::info!(slot, "replacing the connections to the cluster, because one no longer works");
+            logs::info!(slot, "replacing the connections to the cluster, because one no longer works");
             self.invalidate(live.generation);
             old.is_replaced.send_replace(true);
             self.live().await
         };
         if let Err(error) = replace.await {
-            tracing::debug!(%error, slot, "new connections don't reach the slot either");
+            logs::debug!(%error, slot, "new connections don't reach the slot either");
             sleep(CHECK_INTERVAL).await;
         }
     }

@@ -9,6 +9,7 @@ use futures_util::StreamExt;
 use futures_util::future::{join_all, select_ok};
 use futures_util::stream::FuturesUnordered;
 use pilotman_connect::Resolver;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{ConnectionAddr, PushInfo, PushKind, RedisResult, Value};
@@ -182,7 +183,7 @@ impl Node {
         let log_in = || Box::pin(self.log_in_once(&connector, &target));
         let log_in_after = |delay| async move {
             tokio::time::sleep(delay).await;
-            log_in().await.inspect_err(|error| tracing::debug!(%error, "a further login failed"))
+            log_in().await.inspect_err(|error| logs::debug!(%error, "a further login failed"))
         };
         let further = select_ok(FURTHER_LOGINS_AFTER.map(|delay| Box::pin(log_in_after(delay))));
         let (connection, generation) = tokio::select! {
@@ -249,7 +250,7 @@ impl Node {
         };
         self.compare_identity(&server, identity.as_ref());
         self.remember_flush_marker(marker);
-        tracing::debug!(server, "connected");
+        logs::debug!(server, "connected");
         Ok(Arc::new(Live {
             conn: Conn::SingleServer(Dispatcher::new(connection)),
             server,
@@ -272,7 +273,7 @@ impl Node {
         let found = match exchange(connection, &exists).await {
             Ok(Value::Array(found)) => found,
             reply => {
-                tracing::debug!(?reply, "can't find out which scripts the server has");
+                logs::debug!(?reply, "can't find out which scripts the server has");
                 Vec::new()
             }
         };
@@ -302,7 +303,7 @@ impl Node {
         let mut kill = redis::cmd("CLIENT");
         kill.arg("KILL").arg("ID").arg(previous.id).arg(previous.address.map(|address| ("ADDR", address)));
         if let Err(error) = exchange(connection, &kill).await {
-            tracing::debug!(%error, "can't close the previous connection");
+            logs::debug!(%error, "can't close the previous connection");
         }
     }
 }
@@ -315,7 +316,7 @@ fn part_of_cluster(server: &str) -> Error {
 pub(super) async fn load_scripts(connection: &impl Exchange, scripts: &[&'static Script]) -> bool {
     let loads = join_all(scripts.iter().map(|script| async move {
         let loaded = exchange(connection, redis::cmd("SCRIPT").arg("LOAD").arg(&script.body)).await;
-        loaded.inspect_err(|error| tracing::debug!(%error, script = script.name, "can't preload a script"))
+        loaded.inspect_err(|error| logs::debug!(%error, script = script.name, "can't preload a script"))
     }));
     loads.await.iter().all(Result::is_ok)
 }
@@ -355,7 +356,7 @@ fn deliver(node: &Weak<Node>, server: &str, generation: u64, push: &PushInfo) ->
 pub(super) async fn set_name(connection: &MultiplexedConnection, spec: &RedisNode) {
     let name = spec.client_name.as_deref().unwrap_or("pilotman");
     if let Err(error) = exchange(connection, redis::cmd("CLIENT").arg("SETNAME").arg(name)).await {
-        tracing::debug!(%error, "can't name the connection");
+        logs::debug!(%error, "can't name the connection");
     }
 }
 

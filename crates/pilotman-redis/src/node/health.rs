@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 use redis::{RedisResult, Value};
 
 use super::{CHECK_INTERVAL, Conn, Exchange, Live, Node, Notice, exchange};
@@ -68,7 +69,7 @@ pub(super) async fn identify<C: Exchange>(connection: &C) -> RedisResult<Option<
     let (server, replication) = tokio::join!(section("server"), section("replication"));
     let (server, replication) = match (server, replication) {
         (Err(error), _) | (_, Err(error)) if matches!(failure::code(&error), Some("NOPERM" | "NOCOMMAND")) => {
-            tracing::debug!(%error, "can't ask this server about restarts and promotions");
+            logs::debug!(%error, "can't ask this server about restarts and promotions");
             if !C::IS_OURS {
                 return Ok(None);
             }
@@ -120,10 +121,12 @@ pub(super) fn text(value: Value) -> String {
 
 impl Node {
     pub(super) fn report(&self, server: &str, kind: IncidentKind) {
+        // The incident may have cost locks, and their holders don't know yet.
+        let _held_back = logs::hold_back();
         let incident = Incident { server: server.to_owned(), kind };
         match incident.kind {
-            IncidentKind::Disconnected => tracing::info!(lock.backend = "redis", server, "{incident}"),
-            _ => tracing::warn!(
+            IncidentKind::Disconnected => logs::info!(lock.backend = "redis", server, "{incident}"),
+            _ => logs::warn!(
                 lock.backend = "redis",
                 server,
                 incident = incident.kind.as_str(),
@@ -131,7 +134,7 @@ impl Node {
             ),
         }
         if let Some(observer) = &self.spec.observer {
-            (observer.0)(&incident);
+            logs::shield(|| (observer.0)(&incident));
         }
         self.notice(Notice::Incident(incident.kind));
     }
@@ -182,7 +185,7 @@ impl Node {
         if let Err(error) = set {
             // This happens if the server is out of memory, for example. A flush before the next check then goes
             // unnoticed.
-            tracing::debug!(%error, "can't write the flush marker");
+            logs::debug!(%error, "can't write the flush marker");
         }
         if let Ok(Value::BulkString(marker)) = get { Some(marker) } else { None }
     }
@@ -220,7 +223,7 @@ impl Node {
                 }
             };
             if tokio::time::timeout(CHECK_INTERVAL, check).await.is_err() {
-                tracing::debug!(server = live.server, "a health check timed out");
+                logs::debug!(server = live.server, "a health check timed out");
             }
         });
     }
@@ -246,7 +249,7 @@ impl Node {
             }
             Ok(None) => {}
             Err(error) => {
-                tracing::debug!(%error, server = live.server, "a health check failed");
+                logs::debug!(%error, server = live.server, "a health check failed");
                 return;
             }
         }

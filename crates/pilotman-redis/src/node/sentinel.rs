@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{ConnectionAddr, PushInfo, PushKind, Value};
@@ -115,7 +116,7 @@ fn watch(node: &Arc<Node>, sentinels: Vec<ConnectionAddr>) {
         for sentinel in sentinels.into_iter().cycle() {
             match watch_one(&node, sentinel).await {
                 Ok(()) => pause = FIRST_PAUSE,
-                Err(error) => tracing::debug!(%error, "can't watch a Sentinel"),
+                Err(error) => logs::debug!(%error, "can't watch a Sentinel"),
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
@@ -136,7 +137,7 @@ async fn watch_one(weak: &Weak<Node>, sentinel: ConnectionAddr) -> Result<()> {
     let subscribe = async {
         let (mut connection, pushes) = connect(&node, sentinel).await?;
         if let Err(error) = connection.subscribe("+switch-master").await {
-            tracing::debug!(%error, "can't subscribe to a Sentinel");
+            logs::debug!(%error, "can't subscribe to a Sentinel");
         }
         node.disconnect_unless_connected_to(&query_primary(&node, &connection).await?.to_string());
         Ok((connection, pushes))
@@ -185,7 +186,7 @@ impl Node {
     /// Drops the connection unless it goes to `primary`. Returns whether it was dropped.
     fn disconnect_unless_connected_to(&self, primary: &str) -> bool {
         let Some(live) = self.current().filter(|live| live.server != primary) else { return false };
-        tracing::info!(old = live.server, new = primary, "the primary has changed");
+        logs::info!(old = live.server, new = primary, "the primary has changed");
         self.invalidate(live.generation)
     }
 }

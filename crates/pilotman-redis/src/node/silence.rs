@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 use redis::RedisResult;
 use tokio::sync::watch;
 
@@ -128,10 +129,10 @@ impl Node {
                 Err(_) if live.silence.since.load(Ordering::Relaxed) != silent_since => {}
                 Ok(Ok(_)) => live.silence.record_reply(),
                 Ok(Err(error)) if !error.is_timeout() => {
-                    tracing::debug!(%error, server = live.server, "a silent connection has ended")
+                    logs::debug!(%error, server = live.server, "a silent connection has ended")
                 }
                 _ => {
-                    tracing::info!(server = live.server, "replacing a silent connection");
+                    logs::info!(server = live.server, "replacing a silent connection");
                     node.unanswered.record_left_open(live.generation);
                     if node.invalidate(live.generation) {
                         node.report(&live.server, IncidentKind::Disconnected);

@@ -9,6 +9,7 @@ use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, DirectBackend, Environment, Finding, FreeTurns, Grant, Holder, Holding, Inspection,
     Leftover, Outcome, Prepared, RecordStore, Released, Renewal, Spec,
 };
+use pilotman_core::unstable::logs;
 use pilotman_core::{
     Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Primitive, Result, Target, Votes, Waiting,
 };
@@ -59,13 +60,9 @@ impl RedlockBackend {
         redlock.check().map_err(|error| error.with_backend("redlock"))?;
         let count = redlock.nodes.len();
         if count == 1 {
-            tracing::warn!(lock.backend = "redlock", "a quorum of one node tolerates no failure");
+            logs::warn!(lock.backend = "redlock", "a quorum of one node tolerates no failure");
         } else if count.is_multiple_of(2) {
-            tracing::info!(
-                lock.backend = "redlock",
-                "{count} nodes tolerate no more failures than {} would",
-                count - 1
-            );
+            logs::info!(lock.backend = "redlock", "{count} nodes tolerate no more failures than {} would", count - 1);
         }
         Ok(Self { quorum: Quorum::new(redlock) })
     }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use pilotman_core::backend::BoxFuture;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::runtime::{EnterGuard, Handle};
 use tokio::sync::{Notify, oneshot};
@@ -104,7 +105,7 @@ impl Background {
                 let due = std::mem::take(&mut *sync::lock(&state.deferred));
                 // Dropping the work any earlier would cancel its unsent requests, even those to healthy nodes.
                 if state.count.load(Ordering::Acquire) >= MAX_TASKS {
-                    tracing::debug!(lock.backend = "redlock", "too many background jobs; releases are not retried");
+                    logs::debug!(lock.backend = "redlock", "too many background jobs; releases are not retried");
                     return;
                 }
                 for mut work in due {

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use pilotman_core::Result;
+use pilotman_core::unstable::logs;
 use redis::Value;
 
 use super::hold::{QuorumHold, Round};
@@ -28,7 +29,7 @@ pub(super) fn start_on_missing_nodes(quorum: &Arc<Quorum>, hold: &Arc<QuorumHold
         let hold = hold.clone();
         quorum.background.run(async move {
             if let Err(error) = fill(&task_quorum, &hold, index, request_number).await {
-                tracing::debug!(%error, server = task_quorum.members[index].label, "can't fill a node");
+                logs::debug!(%error, server = task_quorum.members[index].label, "can't fill a node");
             }
             hold.end_fill(index);
             // The fill may have arrived after the release.

@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use pilotman_core::backend::Environment;
 use pilotman_core::clock::{Clock, Sleep, Time};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result, Vote, Votes};
 
 use super::background::Background;
@@ -159,9 +160,9 @@ impl Quorum {
 
     fn report_status(&self) {
         let status = self.status();
-        tracing::debug!(lock.backend = "redlock", %status, "the nodes have changed");
+        logs::debug!(lock.backend = "redlock", %status, "the nodes have changed");
         if let Some(observer) = &self.options.observer {
-            (observer.0)(&status);
+            logs::shield(|| (observer.0)(&status));
         }
     }
 
@@ -191,7 +192,7 @@ impl Quorum {
                 let end = since.after(self.options.longest_lease);
                 if self.options.quarantine && end > now {
                     member.quarantine_until(end);
-                    tracing::warn!(
+                    logs::warn!(
                         lock.backend = "redlock",
                         server = member.label,
                         incident = incident.as_str(),
@@ -204,7 +205,7 @@ impl Quorum {
                         let quorum = self.clone();
                         self.background.run(async move {
                             if let Err(error) = quorum.update_record(index, Action::Reset).await {
-                                tracing::debug!(%error, "can't record a quarantine on its node");
+                                logs::debug!(%error, "can't record a quarantine on its node");
                             }
                         });
                     }
@@ -269,7 +270,7 @@ impl Quorum {
             }
         })?;
         if live.run_id.is_empty() && !member.node.spec.is_clustered() && self.options.quarantine {
-            tracing::warn!(
+            logs::warn!(
                 lock.backend = "redlock",
                 server = member.label,
                 "can't detect a restart that loses locks: allow this user +info"
@@ -287,7 +288,7 @@ impl Quorum {
         let quorum = self.clone();
         self.background.run(async move {
             if let Err(error) = quorum.update_record(index, Action::Check).await {
-                tracing::debug!(%error, "can't record the use of the set on a node");
+                logs::debug!(%error, "can't record the use of the set on a node");
             }
         });
     }
@@ -389,7 +390,7 @@ impl Quorum {
             Ok(())
         };
         if within(&self.members[0].node, timeout, idle).await.is_err() {
-            tracing::debug!("closed with unfinished requests");
+            logs::debug!("closed with unfinished requests");
         }
         for member in &self.members {
             member.node.close();

@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
 use pilotman_core::backend::{Attempt, Released};
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 use pilotman_core::{LossReason, Result, Vote};
 use redis::Value;
 
@@ -100,7 +101,7 @@ impl QuorumRelease {
         let mut pause = FIRST_RETRY_PAUSE;
         while member.was_ever_admitted() && self.quorum.now() < until {
             match within(&member.node, self.attempt.spec.operation_timeout(), self.send(index)).await {
-                Err(error) if error.is_retryable() => tracing::debug!(%error, "a release failed on a node; retrying"),
+                Err(error) if error.is_retryable() => logs::debug!(%error, "a release failed on a node; retrying"),
                 _ => return,
             }
             self.quorum.pause(pause).await;

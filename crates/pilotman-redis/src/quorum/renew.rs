@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::Renewal;
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, LossReason, Result};
 use redis::Value;
 use tokio::sync::Notify;
@@ -134,7 +135,7 @@ async fn renew_on_node(quorum: &Arc<Quorum>, index: usize, renewals: &Arc<Renewa
                 for nth in batch {
                     renewals.holds[*nth].set_error(index, &error);
                 }
-                tracing::debug!(%error, server = quorum.members[index].label, "a node did not renew");
+                logs::debug!(%error, server = quorum.members[index].label, "a node did not renew");
             }
         }
     });

@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use pilotman_core::backend::Attempt;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, LossReason, Result, Vote};
 use redis::Value;
 
@@ -46,7 +47,7 @@ pub(super) async fn agree(
         match result {
             Ok(true) => raised += 1,
             Ok(false) => {}
-            Err(error) => tracing::debug!(%error, "can't raise a node's token counter"),
+            Err(error) => logs::debug!(%error, "can't raise a node's token counter"),
         }
         if raised >= lock.needed {
             return Some(token);
@@ -94,7 +95,7 @@ pub(super) fn correct(quorum: &Arc<Quorum>, hold: &QuorumHold, index: usize, fou
 
         let work = member.node.run(&lock.scripts().correct_token, lock.keys[index].slot, &keys, &arguments);
         if let Err(error) = within(&member.node, request_limit(&attempt), work).await {
-            tracing::debug!(%error, server = member.label, "can't correct a node's token until the next renewal");
+            logs::debug!(%error, server = member.label, "can't correct a node's token until the next renewal");
         }
     });
 }

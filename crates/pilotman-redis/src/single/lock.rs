@@ -7,6 +7,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, AttemptId};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result, Target};
 use redis::{Cmd, Value};
 
@@ -161,7 +162,7 @@ impl RedisLock {
         match Box::pin(node.pipeline(&live, &commands, attempt)).await.as_deref() {
             Ok([Value::Okay, Value::Int(0)]) => return Ok(Some(live)),
             Ok([Value::Nil | Value::ServerError(_), _]) => return Ok(None),
-            replies => tracing::debug!(?replies, "undoing an acquire that may have overtaken a waiter"),
+            replies => logs::debug!(?replies, "undoing an acquire that may have overtaken a waiter"),
         }
         Box::pin(self.undo(node, attempt.id)).await.map_err(|error| error.may_have_taken_effect())?;
         Ok(None)

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, Budget, Grant, next_pause};
 use pilotman_core::clock::{Sleep, Time};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 
 use super::lock::{AcquireMode, QueueEntry, RedisLock, Reply};
@@ -95,7 +96,7 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
                 if error.has_no_effect() {
                     node.environment()?.events.request_failed(attempt.id);
                 }
-                tracing::debug!(%error, lock.name = attempt.spec.target.name.as_str(), "asking again");
+                logs::debug!(%error, lock.name = attempt.spec.target.name.as_str(), "asking again");
                 outage = Some((since, (pause * 2).min(RETRY_LONGEST)));
                 Sleep::new(clock.clone(), pause).await;
             }

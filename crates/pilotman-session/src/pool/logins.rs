@@ -10,6 +10,7 @@ use std::time::Duration;
 use pilotman_connect::catch_connect_panic;
 use pilotman_core::backend::Budget;
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::sync::{mpsc, oneshot};
 
@@ -145,7 +146,7 @@ impl<D: Driver> Pool<D> {
         }
         let now = self.environment.now();
         if !self.registry.shortage.lasts_at(now) {
-            tracing::warn!(%error, "the server is full; going on with the sessions that are open");
+            logs::warn!(%error, "the server is full; going on with the sessions that are open");
         }
         self.registry.shortage.begin(now, open_sessions, error.clone());
         let handles = self.registry.handles().clone();
@@ -159,10 +160,10 @@ impl<D: Driver> Pool<D> {
 
     /// Makes the waiters poll for a while, instead of logging in for their turns.
     pub(crate) fn pause_turn_logins(self: &Arc<Self>, error: &Error) {
-        tracing::debug!(%error, "can't open a session for a waiter's turn");
+        logs::debug!(%error, "can't open a session for a waiter's turn");
         let Some(pause) = self.turn_logins().note_failure(error, self.environment.now()) else { return };
         if pause.is_first {
-            tracing::warn!(%error, "can't log in for a waiter's turn; waiters poll, and may not get a busy lock");
+            logs::warn!(%error, "can't log in for a waiter's turn; waiters poll, and may not get a busy lock");
         }
         drop(self.spawn(Self::watch_password(Arc::downgrade(self), pause)));
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{AttemptId, Environment};
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 use pilotman_core::{LossReason, Name, Primitive};
 use tokio::sync::Notify;
 
@@ -141,12 +142,13 @@ impl<S: Session> SessionDropGuard<S> {
     }
 
     pub(crate) fn report_losses(&self) {
+        let _held_back = logs::hold_back();
         let lost = self.handle.state().end();
         if let Some(registry) = self.registry.upgrade() {
             registry.forget(&self.handle);
         }
         if !lost.is_empty() {
-            tracing::debug!(lock.count = lost.len(), "a session with holds has ended");
+            logs::debug!(lock.count = lost.len(), "a session with holds has ended");
         }
         for id in lost {
             self.environment.events.lost(id, LossReason::SessionEnded);

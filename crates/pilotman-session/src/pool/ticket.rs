@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use pilotman_core::Result;
 use pilotman_core::clock::{Clock, Sleep, Time};
+use pilotman_core::unstable::logs;
 use tokio::sync::{MutexGuard, watch};
 
 use crate::driver::Driver;
@@ -113,7 +114,7 @@ impl<'a, D: Driver> Ticket<'a, D> {
         // The waiter goes on polling meanwhile.
         drop(self.pool.spawn(async move {
             if let Err(error) = pool.open(|_| None::<()>).await {
-                tracing::debug!(%error, "can't open another session for the waiters");
+                logs::debug!(%error, "can't open another session for the waiters");
             }
         }));
     }

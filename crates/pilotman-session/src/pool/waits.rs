@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, Grant, Outcome, next_pause};
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 use pilotman_core::{ErrorKind, Result};
 use tokio::sync::oneshot;
 
@@ -203,7 +204,7 @@ impl<D: Driver> Sessions<D> {
             (Ok(Waited::Stopped), None) => Err(session_ended_error()),
             // A driver that can't cancel a wait, as on a full server, ends its session. Replacing that takes a login.
             (Err(error), Some(mut next_displacement)) if handle.is_over() => {
-                tracing::debug!(%error, "a displaced wait has ended its session");
+                logs::debug!(%error, "a displaced wait has ended its session");
                 *next_displacement = environment.clock.now().after(DISPLACEMENT_PAUSE);
                 Ok(Waited::Stopped)
             }

@@ -6,6 +6,7 @@
 use std::sync::OnceLock;
 
 use pilotman_core::backend::{Finding, printable};
+use pilotman_core::unstable::logs;
 
 use super::dialect::{MYSQL, database_of};
 use crate::client::Rows;
@@ -41,7 +42,7 @@ impl CurrentDatabase {
                 let what = format!(
                     "a connection keeps its locks in {found}.{table}, so they don't exclude those in {expected}.{table}"
                 );
-                tracing::warn!(lock.backend = MYSQL.kind, "{what}; {ADVICE}");
+                logs::warn!(lock.backend = MYSQL.kind, "{what}; {ADVICE}");
                 Finding::warning("schema", what).advice(ADVICE)
             });
         }

@@ -3,6 +3,7 @@
 
 use pilotman_core::Result;
 use pilotman_core::backend::{Finding, printable};
+use pilotman_core::unstable::logs;
 
 use super::dialect::{LOCKED, LOCKED_ADVICE, Refusal, refusal_error};
 use super::requests::{Connections, Table};
@@ -35,7 +36,7 @@ impl<C: Connections> Table<C> {
             "the schema {} has another table {table}, whose locks don't exclude these",
             printable(&schema, 100)
         );
-        tracing::warn!(lock.backend = C::DIALECT.kind, "{what}; {SCHEMA_ADVICE}");
+        logs::warn!(lock.backend = C::DIALECT.kind, "{what}; {SCHEMA_ADVICE}");
         Ok(Some(Finding::warning("schema", what).advice(SCHEMA_ADVICE)))
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Budget, Environment, Finding};
 use pilotman_core::clock::{Sleep, Time};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
@@ -182,7 +183,7 @@ impl<C: Connections> Table<C> {
         for _ in 0..max_shared {
             match self.run_once(request.clone()).await {
                 Err((Some(Refusal::InTransaction), _)) => {
-                    tracing::warn!("the pool returned a connection inside a transaction; closing it rolls that back");
+                    logs::warn!("the pool returned a connection inside a transaction; closing it rolls that back");
                 }
                 answer => return answer,
             }

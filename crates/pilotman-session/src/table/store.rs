@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Page, within};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Name, Result};
 use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
 
@@ -182,7 +183,7 @@ impl<C: Connections> Store for Table<C> {
             // The locks work without the catalog, so a failure costs only the warning.
             let find = || async {
                 let found = environment.within(environment.operation_timeout(), self.find_namesake()).await;
-                found.inspect_err(|error| tracing::warn!(%error, "can't look for other tables of this name")).ok()?
+                found.inspect_err(|error| logs::warn!(%error, "can't look for other tables of this name")).ok()?
             };
             self.namesake.get_or_init(find).await;
             Ok(())

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::future::join;
 use pilotman_core::backend::{Attempt, Grant, Outcome};
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 use pilotman_core::{LossReason, Result};
 use zookeeper_client::Error as DriverError;
 
@@ -93,7 +94,7 @@ pub(crate) async fn wait(sessions: &Arc<SessionManager>, attempt: &Attempt) -> R
             Err(error) if failure::is_retry_in_new_session(&error) => {
                 sessions.forget(&node.session);
                 node.session.end();
-                tracing::debug!("a wait continues in a new session");
+                logs::debug!("a wait continues in a new session");
             }
             Err(error) => {
                 sessions.schedule_parent_cleanup(lock);
@@ -144,7 +145,7 @@ async fn wait_in_queue(node: &Arc<AttemptNode>) -> Result<Option<GrantSource>> {
 fn none_if_deleted<T>(node: &AttemptNode, result: Result<T>) -> Result<Option<T>> {
     if result.is_err() && node.loss() == Some(LossReason::Gone) {
         node.session.unregister(&node.state);
-        tracing::warn!(path = %node.state.lock.path, "another client deleted the node of a waiter, which queues again");
+        logs::warn!(path = %node.state.lock.path, "another client deleted the node of a waiter, which queues again");
         return Ok(None);
     }
     result.map(Some)

@@ -11,6 +11,7 @@ use pilotman_connect::{CertificateCheck, crypto_provider, install_crypto_provide
 use pilotman_core::address::normalize_pem;
 use pilotman_core::backend::{OPERATION_LIMIT, within};
 use pilotman_core::clock::Clock;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use rustls::client::WebPkiServerVerifier;
 use rustls::crypto::CryptoProvider;
@@ -74,7 +75,7 @@ pub(crate) fn refresh(tls: &Tls) {
     let Some(driver_certificates) = tls.driver_certificates.get() else { return };
     match certificates(tls) {
         Ok(certificates) => driver_certificates.update(certificates),
-        Err(error) => tracing::warn!(%error, "can't reload the certificates; keeping the old ones"),
+        Err(error) => logs::warn!(%error, "can't reload the certificates; keeping the old ones"),
     }
 }
 

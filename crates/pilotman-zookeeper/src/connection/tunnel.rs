@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::within;
 use pilotman_core::clock::{Clock, Sleep};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::server::WebPkiClientVerifier;
@@ -107,12 +108,12 @@ impl Route {
                     let route = self.clone();
                     tokio::spawn(async move {
                         if let Err(error) = route.forward(stream).await {
-                            tracing::debug!(%error, member = %route.host, "a connection through the tunnel ended");
+                            logs::debug!(%error, member = %route.host, "a connection through the tunnel ended");
                         }
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "the TLS tunnel can't accept a connection");
+                    logs::warn!(%error, "the TLS tunnel can't accept a connection");
                     Sleep::new(self.clock.clone(), ACCEPT_PAUSE).await;
                 }
             }

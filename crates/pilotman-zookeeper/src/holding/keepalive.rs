@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 use zookeeper_client::SessionState;
 
 use crate::connection::tls;
@@ -29,7 +30,9 @@ pub(crate) async fn run(zookeeper: ZooKeeper, parents: Arc<ParentCleanup>, sessi
                 }
                 SessionState::Disconnected | SessionState::ConnectedReadOnly => session.set_at_risk(),
                 state => {
-                    tracing::debug!(?state, "the session has ended");
+                    // The session's holders don't know yet.
+                    let _held_back = logs::hold_back();
+                    logs::debug!(?state, "the session has ended");
                     break;
                 }
             },
@@ -77,7 +80,7 @@ fn do_periodic_work(zookeeper: &ZooKeeper, parents: &Arc<ParentCleanup>, session
     // This function first runs before any caller can use the new session. To keep that run from closing the session,
     // the idle timeout is at least one heartbeat interval.
     if session.retire_if_idle(zookeeper.idle_timeout.max(SessionDeadline::heartbeat_interval(session.timeout()))) {
-        tracing::debug!("closing the idle session");
+        logs::debug!("closing the idle session");
         return false;
     }
     true

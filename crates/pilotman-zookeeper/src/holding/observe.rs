@@ -1,5 +1,6 @@
 //! Watches the node of a hold, to report its deletion at once.
 
+use pilotman_core::unstable::logs;
 use tokio::sync::OwnedSemaphorePermit;
 use zookeeper_client::{Error as DriverError, EventType};
 
@@ -42,7 +43,7 @@ async fn watch(observed: HeldNode, path: String, _reservation: OwnedSemaphorePer
             Ok(_) | Err(DriverError::NoNode) => return node.session.report_gone(&node.state),
             Err(error) if failure::is_uncertain(&error) => node.session.pause().await,
             Err(error) => {
-                tracing::warn!(%error, "can't watch the node of a hold; renewals check it instead");
+                logs::warn!(%error, "can't watch the node of a hold; renewals check it instead");
                 return node.state.end_watch();
             }
         }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use pilotman_core::backend::{AttemptId, Budget, Environment, within};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 
 use crate::connection::tasks;
@@ -96,7 +97,7 @@ impl SessionManager {
             let task = tokio::spawn(async move {
                 let _opening = opening;
                 let opened = manager.within_connect_timeout(manager.open_session()).await;
-                opened.inspect_err(|error| tracing::debug!(%error, "can't open a session"))
+                opened.inspect_err(|error| logs::debug!(%error, "can't open a session"))
             });
             task.await.unwrap_or_else(|error| {
                 if error.is_panic() {
@@ -215,7 +216,7 @@ impl SessionManager {
         let mut states = session.client.state_watcher();
         let removal = self.parents.remove(&session.client, None).map(Ok);
         if Budget::current().request(removal).await.is_err() {
-            tracing::debug!("can't delete the empty nodes of locks: the servers don't answer");
+            logs::debug!("can't delete the empty nodes of locks: the servers don't answer");
         }
         self.forget(&session);
         session.closing.notify_one();

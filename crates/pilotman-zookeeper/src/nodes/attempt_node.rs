@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join, join3};
 use pilotman_core::backend::{AttemptId, Budget, Holding, printable};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, LossReason, Result};
 use zookeeper_client::{CreateMode, Error as DriverError, Stat};
 
@@ -90,7 +91,7 @@ impl AttemptNode {
     /// the next sweep tries again.
     pub(crate) async fn sweep(&self) {
         if let Err(error) = self.remove().await {
-            tracing::debug!(%error, "can't delete an abandoned node yet");
+            logs::debug!(%error, "can't delete an abandoned node yet");
         }
     }
 
@@ -221,7 +222,7 @@ impl AttemptNode {
                 }
                 // Retry after any other error, because giving up would leak the node.
                 Err(error) => {
-                    tracing::debug!(%error, "retrying the search for a node after a lost reply");
+                    logs::debug!(%error, "retrying the search for a node after a lost reply");
                     self.session.pause().await;
                 }
             }
@@ -339,7 +340,7 @@ impl AttemptNode {
     /// Deletes the node. Logs a warning if that fails.
     pub(crate) async fn remove_or_warn(&self) {
         if let Err(error) = self.remove().await {
-            tracing::warn!(%error, "can't delete a node; it ends with the session");
+            logs::warn!(%error, "can't delete a node; it ends with the session");
         }
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman_core::Result;
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 use zookeeper_client::{Client, CreateOptions, Error as DriverError};
 
 use crate::failure;
@@ -60,7 +61,7 @@ pub(crate) fn missing_parent(node_path: &str) -> Result<&str> {
 pub(crate) async fn undo(client: &Client, created: &[String]) {
     for path in created.iter().rev() {
         if let Err(error) = client.delete(path, Some(0)).await {
-            tracing::debug!(%error, "can't delete a node that a failed call created");
+            logs::debug!(%error, "can't delete a node that a failed call created");
         }
     }
 }
@@ -113,7 +114,7 @@ impl ParentCleanup {
             {
                 match deleted {
                     Ok(()) | Err(DriverError::NotEmpty | DriverError::BadVersion | DriverError::NoNode) => {}
-                    Err(error) => tracing::debug!(%error, path, "can't delete the empty node of a lock"),
+                    Err(error) => logs::debug!(%error, path, "can't delete the empty node of a lock"),
                 }
             }
         }

@@ -10,6 +10,7 @@ use futures_util::future::{join_all, select_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use pilotman_core::backend::Environment;
 use pilotman_core::clock::{Clock, Sleep, Time};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use zookeeper_client::{Client, Connector, Error as DriverError};
 
@@ -107,7 +108,7 @@ pub(crate) async fn open_session(zookeeper: &ZooKeeper, environment: &Environmen
                 return Err(Error::misconfigured(format!("the connection options are invalid: {why}")));
             }
             Err(error) => {
-                tracing::debug!(%error, "no member of the ensemble opened a session");
+                logs::debug!(%error, "no member of the ensemble opened a session");
                 match probe(zookeeper, rules, clock).await {
                     // Retry through the tunnel, which may accept a certificate that the driver rejects.
                     Err(error)

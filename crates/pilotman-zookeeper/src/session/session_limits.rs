@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::clock::Clock;
+use pilotman_core::unstable::logs;
 
 use crate::connection::four_letter;
 use crate::options::ZooKeeper;
@@ -49,7 +50,7 @@ pub(crate) async fn apply(zookeeper: &ZooKeeper, session: &Weak<Session>, clock:
     if let Some((host, SessionLimits { max, tick, .. })) = limits.min_by_key(|(_, member)| member.max)
         && session.shorten(host, max, tick)
     {
-        tracing::warn!(
+        logs::warn!(
             member = %host,
             "a member limits sessions to {max:?} instead of {:?}, which shortens all leases",
             session.requested_timeout()

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{AttemptId, Environment, within};
 use pilotman_core::clock::{Clock, Sleep, Time};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, LossReason, Result};
 use tokio::sync::{Notify, OnceCell};
 use zookeeper_client::{Client, Error as DriverError, MultiWriteError};
@@ -138,6 +139,7 @@ impl Session {
             deadline.timeout() < self.requested_timeout && self.now() >= deadline.earliest_expiry()
         };
         if may_have_ended {
+            let _held_back = logs::hold_back();
             let nodes: Vec<_> = lock(&self.nodes).by_id.values().filter(|node| node.is_held()).cloned().collect();
             for node in nodes {
                 self.environment.events.lost(node.id, LossReason::Expired);
@@ -300,6 +302,7 @@ impl Session {
 
     /// Ends the session, and reports its holds as lost. Waits continue in a new session.
     pub(crate) fn end(&self) {
+        let _held_back = logs::hold_back();
         self.has_ended.store(true, Ordering::Release);
         self.deadline_changed.notify_waiters();
         let nodes = std::mem::take(&mut lock(&self.nodes).by_id);
@@ -347,7 +350,7 @@ impl Session {
             match answer {
                 Ok(()) => session.record_reply(sent),
                 Err(error) => {
-                    tracing::debug!(%error, "a heartbeat was not answered");
+                    logs::debug!(%error, "a heartbeat was not answered");
                     session.set_at_risk();
                 }
             }

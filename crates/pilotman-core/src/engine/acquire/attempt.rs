@@ -14,7 +14,7 @@ use crate::engine::queue::Queue;
 use crate::engine::release::wait_group::Pending;
 use crate::engine::{LockQueue, Wait};
 use crate::select::{Either, either};
-use crate::{Error, Result};
+use crate::{Error, Result, logs};
 
 /// An attempt whose outcome is not known yet. Dropping this value abandons the attempt in the background.
 pub(crate) struct AttemptGuard {
@@ -199,7 +199,7 @@ impl AttemptGuard {
             Ok(())
         });
         if let Err(error) = abandoned.await {
-            tracing::debug!(%error, "can't abandon the attempt now; retrying in the background");
+            logs::debug!(%error, "can't abandon the attempt now; retrying in the background");
         }
     }
 

@@ -10,7 +10,7 @@ use crate::engine::queue::{Queue, ReleaseStep, Ticketed};
 use crate::engine::release::ReleaseProgress;
 use crate::engine::{Hold, LockQueue};
 use crate::metrics::Stopwatch;
-use crate::{Error, ErrorKind, LossReason, Release, Result};
+use crate::{Error, ErrorKind, LossReason, Release, Result, logs};
 
 /// The right to a hold. Dropping it hands off or releases the hold.
 pub(crate) struct Ownership {
@@ -75,7 +75,7 @@ impl Ownership {
             hold.lock_queue().metrics.handed_off(self.since, &*hold.lock_queue().engine.clock);
         }
         let spec = &hold.lock_queue().spec;
-        tracing::debug!(
+        logs::debug!(
             lock.name = spec.target.name.as_str(),
             lock.backend = hold.lock_queue().engine.kind,
             lock.primitive = spec.target.primitive.as_str(),
@@ -146,7 +146,7 @@ impl Ownership {
                     engine.clock.disarm(alarm);
                 }
                 if self.is_received {
-                    tracing::debug!(
+                    logs::debug!(
                         lock.name = lock_queue.spec.target.name.as_str(),
                         lock.backend = engine.kind,
                         "released after its loss"
@@ -204,7 +204,7 @@ impl Ownership {
             engine.clock.disarm(alarm);
         }
         if self.is_received {
-            tracing::debug!(
+            logs::debug!(
                 lock.name = lock_queue.spec.target.name.as_str(),
                 lock.backend = engine.kind,
                 lock.local_hand_off = matches!(step, ReleaseStep::Next(_)),
@@ -265,7 +265,7 @@ fn hand_off(ownership: Ownership, next: Ticketed<Waiter>) {
         drop(pending);
     };
     if let Err(error) = hold.engine().next_token(hold.holding(), finish) {
-        tracing::warn!(%error, "a hand-off failed");
+        logs::warn!(%error, "a hand-off failed");
     }
 }
 
@@ -306,7 +306,7 @@ fn finish_hand_off(mut ownership: Ownership, next: Ticketed<Waiter>, token: Resu
     };
     let hold = ownership.hold().clone();
     let lock_queue = hold.lock_queue();
-    tracing::debug!(error = %lock_queue.add_context(error.clone()), "a hand-off failed to get a fencing token");
+    logs::debug!(error = %lock_queue.add_context(error.clone()), "a hand-off failed to get a fencing token");
     match error.loss() {
         Some(reason) => hold.lose(reason.clone(), None),
         None => hold.disable_hand_off(),

@@ -7,9 +7,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tracing::Instrument;
 
-use crate::Result;
 use crate::backend::Renewal;
 use crate::calls::budget::CallKind;
 use crate::calls::timetable::Timetable;
@@ -18,6 +16,7 @@ use crate::engine::route::batches::Batches;
 use crate::engine::{Engine, Hold};
 use crate::select::{either, within};
 use crate::sync::lock;
+use crate::{Result, logs};
 
 /// The most holds to renew per [`BATCH_INTERVAL`], to avoid flooding a server that has just restarted.
 const MAX_BATCH_SIZE: usize = crate::capabilities::DEFAULT_BATCH_SIZE;
@@ -73,7 +72,7 @@ impl Renewer {
                 }
             });
             if let Err(error) = spawned {
-                tracing::error!(%error, "leases can't be renewed");
+                logs::error!(%error, "leases can't be renewed");
             }
         }
     }
@@ -101,9 +100,9 @@ impl Renewer {
         if let Some(engine) = self.engine.upgrade() {
             for (lease, batch) in batches {
                 // One task per batch, so that a hung renewal can't delay the others.
-                let span = tracing::debug_span!("renew", lock.backend = engine.kind, lock.count = batch.len(), lock.lease = ?lease);
-                if let Err(error) = engine.spawn(renew(engine.clone(), lease, batch).instrument(span)) {
-                    tracing::error!(%error, "leases can't be renewed");
+                let span = logs::debug_span!("renew", lock.backend = engine.kind, lock.count = batch.len(), lock.lease = ?lease);
+                if let Err(error) = engine.spawn(span.around(renew(engine.clone(), lease, batch))) {
+                    logs::error!(%error, "leases can't be renewed");
                 }
             }
         }
@@ -187,6 +186,8 @@ async fn renew(engine: Arc<Engine>, lease: Duration, holds: Vec<Arc<Hold>>) {
             }
         };
 
+        // Any of the answers may be a loss.
+        let _held_back = logs::hold_back();
         for (hold, answer) in batch.iter().zip(answers) {
             apply_renewal(&engine, lease, hold, sent, answer);
         }
@@ -215,9 +216,9 @@ fn apply_renewal(engine: &Arc<Engine>, lease: Duration, hold: &Arc<Hold>, sent: 
             let error = hold.lock_queue().add_context(error);
             // One warning for each outage is enough. Its end is logged too.
             if hold.lease.is_at_risk() {
-                tracing::debug!(%error, "a renewal failed again");
+                logs::debug!(%error, "a renewal failed again");
             } else {
-                tracing::warn!(%error, "a renewal failed and will be retried");
+                logs::warn!(%error, "a renewal failed and will be retried");
             }
             hold.set_at_risk(true);
 

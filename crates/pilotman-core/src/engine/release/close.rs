@@ -6,11 +6,16 @@ use std::time::Duration;
 
 use crate::calls::budget::{Call, CallKind};
 use crate::engine::{Engine, closed_during_wait};
+use crate::logs;
 
 impl Engine {
     /// Implements [`Locks::close`](crate::Locks::close).
     pub(crate) async fn close(self: &Arc<Self>) {
+        if self.is_forked() {
+            return;
+        }
         self.close_with(self.operation_timeout()).await;
+        self.losses_logged().await;
     }
 
     /// Implements [`Locks::close_and_report`](crate::Locks::close_and_report).
@@ -22,6 +27,7 @@ impl Engine {
         if self.pace.while_cleaning_up(patience, closed).await.is_none() {
             self.give_up();
         }
+        self.losses_logged().await;
         self.registry.unconfirmed()
     }
 
@@ -36,10 +42,6 @@ impl Engine {
     }
 
     async fn close_with(self: &Arc<Self>, patience: Duration) {
-        if self.is_forked() {
-            return;
-        }
-
         // The first call ends all waits.
         if !self.closed.swap(true, Ordering::AcqRel) {
             for lock_queue in self.registry.in_use_sorted() {
@@ -56,13 +58,13 @@ impl Engine {
         let engine = self.clone();
         match self.call_backend(async move { Ok(engine.drain(patience).await) }).await {
             Ok(0) => {}
-            Ok(pending) => tracing::warn!(
+            Ok(pending) => logs::warn!(
                 lock.backend = self.kind,
                 pending,
                 "closed before all locks were released; the rest will end with their leases or sessions"
             ),
             Err(error) => {
-                tracing::warn!(%error, lock.backend = self.kind, "closed without waiting for pending releases");
+                logs::warn!(%error, lock.backend = self.kind, "closed without waiting for pending releases");
             }
         }
     }

@@ -15,7 +15,9 @@ use tokio::time::{Instant, timeout};
 use crate::backend::OPERATION_LIMIT;
 use crate::calls::deadlines::Timed;
 use crate::engine::Engine;
+use crate::engine::hold::unlogged;
 use crate::engine::route::io::{self, IoThread};
+use crate::logs;
 use crate::sync::lock;
 
 /// How long the exit waits for the oldest release of all engines.
@@ -136,13 +138,19 @@ pub(crate) fn install_handler() {
     }
     static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
     if !IS_INSTALLED.swap(true, Ordering::Relaxed) && atexit(wait_at_exit) != 0 {
-        tracing::warn!("can't install the exit handler; call close before the program ends");
+        logs::warn!("can't install the exit handler; call close before the program ends");
     }
 }
 
 /// The exiting thread's thread-local values are already destroyed, and a panic would abort the process. So this
-/// function only blocks, and leaves everything that could log or call a backend to the I/O thread.
+/// function only blocks, and leaves everything that could log or call a backend to other threads.
 extern "C" fn wait_at_exit() {
+    wait_for_releases();
+    // A release can find a loss.
+    unlogged::wait_at_exit();
+}
+
+fn wait_for_releases() {
     let Some(thread) = io::other_live_thread() else { return };
     // Whether the wait is over, and whether it has made progress.
     let done = Arc::new((Mutex::new((false, false)), Condvar::new()));
@@ -153,7 +161,7 @@ extern "C" fn wait_at_exit() {
         let delays = &task_thread.exit_delays;
         if !delays.wait(|| lock(&task_done.0).1 = true).await {
             let pending = lock(&delays.state).engines.len();
-            tracing::warn!(
+            logs::warn!(
                 pending,
                 "exiting before all locks were released; the rest will end with their leases or sessions"
             );

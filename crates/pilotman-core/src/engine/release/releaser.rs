@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tracing::Instrument;
 
 use super::wait_group::{Pending, WaitGroup};
 use crate::backend::{Attempt, Holding, Released};
@@ -20,7 +19,7 @@ use crate::engine::release::runtime_ended;
 use crate::engine::route::batches::Batches;
 use crate::engine::{Engine, ExitDelay, Hold, LockQueue};
 use crate::sync::lock;
-use crate::{Error, Release, Result};
+use crate::{Error, Release, Result, logs};
 
 /// How long to retry the release of a hold that has no lease.
 const DEFAULT_RETRY_PERIOD: Duration = Duration::from_secs(10);
@@ -121,12 +120,12 @@ impl Cleanup {
                 }
             }
             (Work::RemoveLost(holding), Ok(_)) => name_state.record(|state| state.settled(holding.attempt.id)),
-            (Work::RemoveLost(_), Err(error)) => tracing::debug!(%error, "a lost hold could not be cleaned up"),
+            (Work::RemoveLost(_), Err(error)) => logs::debug!(%error, "a lost hold could not be cleaned up"),
             (Work::Abandon(attempt), Ok(_)) => name_state.record(|state| state.settled(attempt.id)),
             (Work::Abandon(attempt), Err(error)) => {
                 name_state.lock().undo_failed(attempt.id, engine.lapse(attempt));
                 metrics.background_error("abandon");
-                tracing::warn!(
+                logs::warn!(
                     %error,
                     lock.name = attempt.spec.target.name.as_str(),
                     lock.backend = engine.kind,
@@ -223,7 +222,7 @@ impl Engine {
 
     fn spawn_or_warn(&self, task: impl Future<Output = ()> + Send + 'static) {
         if let Err(error) = self.spawn(task) {
-            tracing::warn!(%error, lock.backend = self.kind, "can't release locks in the background");
+            logs::warn!(%error, lock.backend = self.kind, "can't release locks in the background");
         }
     }
 }
@@ -304,9 +303,8 @@ impl Group {
 
     fn send(self, engine: Arc<Engine>, cleanups: Vec<Cleanup>) -> impl Future<Output = ()> + Send {
         let operation = ["release", "clean_up", "abandon"][self.operation as usize];
-        let span =
-            tracing::debug_span!("give_back", lock.backend = engine.kind, lock.count = cleanups.len(), operation);
-        self.send_with_retries(engine, cleanups).instrument(span)
+        let span = logs::debug_span!("give_back", lock.backend = engine.kind, lock.count = cleanups.len(), operation);
+        span.around(self.send_with_retries(engine, cleanups))
     }
 
     async fn send_with_retries(self, engine: Arc<Engine>, mut cleanups: Vec<Cleanup>) {

@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use crate::engine::release::exit::{self, ExitDelays};
 use crate::fork::PerProcess;
 use crate::sync::lock;
-use crate::{Error, Result};
+use crate::{Error, Result, logs};
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
@@ -51,6 +51,7 @@ impl IoThread {
 
     async fn run(&self) {
         IS_IO_THREAD.set(true);
+        logs::set_thread_kind(logs::ThreadKind::Io);
         loop {
             self.arrived.notified().await;
             for task in std::mem::take(&mut *lock(&self.queued)) {

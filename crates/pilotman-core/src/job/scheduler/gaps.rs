@@ -10,12 +10,12 @@ use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 use super::{NoRun, Scheduler, SchedulerStep};
-use crate::Schedule;
 use crate::clock::Sleep;
 use crate::error::with_causes;
 use crate::job::history::History;
 use crate::job::{JobNotice, MissCause, Ticks};
 use crate::select::{Either, either};
+use crate::{Schedule, logs};
 
 /// A step of the clock can skip millions of due times. Beyond this many, their number is extrapolated.
 const MOST_COUNTED: usize = 2000;
@@ -154,7 +154,7 @@ impl Scheduler {
         match either(pin!(read), pin!(shutdown)).await {
             Either::First(Ok(record)) => Some(History::of(record.as_ref())),
             Either::First(Err(error)) | Either::Second(error) => {
-                tracing::debug!(%error, "a scheduler can't compare its gaps with the record");
+                logs::debug!(%error, "a scheduler can't compare its gaps with the record");
                 None
             }
         }
@@ -173,7 +173,7 @@ impl Scheduler {
         let Some((first, ticks)) = ticks_in(schedule, times) else { return };
         let error = self.job.missed(&ticks, cause);
         self.job.metrics().count_many("missed", ticks.count);
-        tracing::warn!(
+        logs::warn!(
             lock.name = self.job.mutex.name(),
             error = %with_causes(&error),
             "the run of {} has not succeeded",

@@ -10,7 +10,7 @@ use crate::job::history::History;
 use crate::job::status::read_history;
 use crate::records::Records;
 use crate::schedule::MAX_LEAD;
-use crate::{Job, JobState, Result, Schedule};
+use crate::{Job, JobState, Result, Schedule, logs};
 
 /// How far back the catch-up goes. It counts in ages, because a step of the clock would falsify a date.
 #[derive(Debug, Clone, Copy)]
@@ -100,7 +100,7 @@ impl Job {
         match records.write(unchanged).await {
             Ok(_) => {}
             Err(error) if error.is_outage() => {
-                tracing::debug!(lock.name = name, %error, "can't check whether the job may write its record");
+                logs::debug!(lock.name = name, %error, "can't check whether the job may write its record");
             }
             Err(error) => self.notify(JobNotice::NotWritable(error)),
         }

@@ -4,6 +4,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
+use pilotman_core::unstable::logs;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use rustix::io::Errno;
@@ -76,7 +77,7 @@ impl Source {
                 Err(Errno::INTR) => {}
                 Err(Errno::AGAIN) => return,
                 Err(errno) => {
-                    tracing::debug!(%errno, "can't read file events; relying on timers");
+                    logs::debug!(%errno, "can't read file events; relying on timers");
                     // Avoid a busy loop.
                     return std::thread::sleep(limit);
                 }

@@ -4,6 +4,7 @@ use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
+use pilotman_core::unstable::logs;
 use rustix::fs::{FallocateFlags, Stat};
 use rustix::io::Errno;
 use rustix::mm::{MapFlags, ProtFlags};
@@ -98,7 +99,7 @@ impl Drop for MappedTable {
         // SAFETY: the mapping was made by `new` and nothing borrowed from it outlives `self`.
         #[allow(unsafe_code)]
         if let Err(errno) = unsafe { rustix::mm::munmap(self.0.as_ptr().cast(), TABLE_BYTES) } {
-            tracing::debug!(%errno, "can't unmap the table of waiters");
+            logs::debug!(%errno, "can't unmap the table of waiters");
         }
     }
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use pilotman_core::clock::Time;
 use pilotman_core::random::{Random, SystemRandom};
+use pilotman_core::unstable::logs;
 
 use crate::disk::directory::Trust;
 use crate::disk::lock_path::LockPath;
@@ -52,7 +53,7 @@ impl Waiters {
     /// Asks the holder to pause after its release.
     pub(crate) fn mark(&self, key: u64) {
         if self.write(key, [key.to_le_bytes(), self.id]).is_none() {
-            tracing::debug!("can't write {FILE_NAME}; a busy holder may keep this waiter out");
+            logs::debug!("can't write {FILE_NAME}; a busy holder may keep this waiter out");
         }
     }
 

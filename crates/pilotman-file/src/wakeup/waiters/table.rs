@@ -13,6 +13,7 @@ use std::path::Path;
 use std::sync::atomic::AtomicU64;
 
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -68,7 +69,7 @@ impl Waiters {
         Self(match Table::open(directory, trust, method) {
             Ok(table) => table,
             Err(errno) => {
-                tracing::debug!(path = %directory.display(), %errno, "can't open the table of waiters; every release causes a file event");
+                logs::debug!(path = %directory.display(), %errno, "can't open the table of waiters; every release causes a file event");
                 None
             }
         })

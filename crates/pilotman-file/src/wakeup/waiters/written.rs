@@ -5,6 +5,8 @@
 
 use std::os::fd::OwnedFd;
 
+use pilotman_core::unstable::logs;
+
 use super::{BUCKET_ENTRIES, BUCKETS};
 use crate::disk::sys::write_at;
 
@@ -24,7 +26,7 @@ impl FileTable {
         let start = ((key >> 32) as usize % BUCKETS * BUCKET_ENTRIES * ENTRY_BYTES) as u64;
         let mut bytes = [0; BUCKET_ENTRIES * ENTRY_BYTES];
         if let Err(errno) = rustix::io::pread(&self.0, &mut bytes, start) {
-            tracing::debug!(%errno, "can't read the table of waiters; they rely on their timers");
+            logs::debug!(%errno, "can't read the table of waiters; they rely on their timers");
         }
         let (entries, _) = bytes.as_chunks::<ENTRY_BYTES>();
         let mut bucket = [0; BUCKET_ENTRIES];
@@ -36,7 +38,7 @@ impl FileTable {
 
     fn write(&self, start: u64, index: usize, value: u64) {
         if let Err(errno) = write_at(&self.0, &value.to_ne_bytes(), start + (index * ENTRY_BYTES) as u64) {
-            tracing::debug!(%errno, "can't write the table of waiters; they rely on their timers");
+            logs::debug!(%errno, "can't write the table of waiters; they rely on their timers");
         }
     }
 

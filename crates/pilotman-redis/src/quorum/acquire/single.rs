@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
 use pilotman_core::backend::{AttemptId, Outcome, next_pause};
 use pilotman_core::clock::{Sleep, Time};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 
 use super::QuorumAcquire;
@@ -151,7 +152,7 @@ impl QuorumAcquire<'_> {
             let answer = within(node, end.since(quorum.now()), work).await;
             // The first copy of a repeated request might still be on its way.
             answer
-                .inspect_err(|error| tracing::debug!(%error, "can't release a grant after a split vote"))
+                .inspect_err(|error| logs::debug!(%error, "can't release a grant after a split vote"))
                 .is_ok_and(|answer| !answer.repeated)
         };
         join_all(granted.into_iter().map(release)).await.into_iter().all(|is_released| is_released)

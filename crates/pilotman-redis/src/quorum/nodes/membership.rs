@@ -13,6 +13,7 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use redis::Value;
 
@@ -91,7 +92,7 @@ impl Quorum {
             // The client with the smallest nonce lifts the quarantine. After a quarter of the timeout, the other
             // clients stop waiting for it and try too.
             if self.lift_all(&nonce, self.now().since(started) < LIFT_TIMEOUT / 4).await {
-                tracing::info!(
+                logs::info!(
                     lock.backend = "redlock",
                     "no node has a record of earlier use, so the quorum counts as new"
                 );
@@ -114,7 +115,7 @@ impl Quorum {
     }
 
     fn report_quarantine(&self, index: usize) {
-        tracing::warn!(
+        logs::warn!(
             lock.backend = "redlock",
             server = self.members[index].label,
             "the node may have lost locks, and is quarantined for {:?}",
@@ -134,7 +135,7 @@ impl Quorum {
                 Ok(record) if record.nonce.is_none() => return false,
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::debug!(%error, "can't determine whether the nodes are unused");
+                    logs::debug!(%error, "can't determine whether the nodes are unused");
                     all_answered = false;
                 }
             }
@@ -166,9 +167,9 @@ impl Quorum {
                 Ok(record) if record.membership == Membership::Member => {}
                 // No quarantine was lifted yet.
                 _ if index == 0 => return false,
-                Ok(_) => tracing::debug!(server = self.members[index].label, "another client changed a node's record"),
+                Ok(_) => logs::debug!(server = self.members[index].label, "another client changed a node's record"),
                 Err(error) => {
-                    tracing::debug!(%error, server = self.members[index].label, "a node stays quarantined");
+                    logs::debug!(%error, server = self.members[index].label, "a node stays quarantined");
                 }
             }
         }

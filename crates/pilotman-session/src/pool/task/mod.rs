@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{AttemptId, Released, within};
 use pilotman_core::clock::Sleep;
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, LossReason, Result};
 use tokio::sync::{mpsc, oneshot};
 
@@ -31,6 +32,8 @@ pub(crate) struct Task<S: Session> {
     idle: Duration,
     /// Held back until the session counts as idle. Otherwise the next visit would open another one.
     visit_reply: Option<VisitReply>,
+    /// What has failed and ends the session. It is logged only after the holders have been told.
+    failure: Option<(&'static str, Error)>,
 }
 
 type QueuedAttempt<S> =
@@ -48,7 +51,7 @@ impl<S: Session> Task<S> {
     ) -> Self {
         let handle = drop_guard.handle.clone();
         let watchdog = Watchdog::new(drop_guard, session.closed());
-        Self { session, commands, backlog: VecDeque::new(), handle, watchdog, idle, visit_reply: None }
+        Self { session, commands, backlog: VecDeque::new(), handle, watchdog, idle, visit_reply: None, failure: None }
     }
 
     pub(crate) async fn run(mut self) {
@@ -147,7 +150,7 @@ impl<S: Session> Task<S> {
         };
         self.fill_backlog(next);
         answer?.map_err(|error| {
-            tracing::debug!(%error, "a session failed its heartbeat");
+            self.failure = Some(("a session failed its heartbeat", error));
             EndReason::Unknown
         })
     }
@@ -310,7 +313,7 @@ impl<S: Session> Task<S> {
         // Each chunk has its own time limit, so that many releases don't end a session on a slow network.
         for part in holds.chunks(self.session.releases_at_once().max(1)) {
             server_answers.extend(self.watchdog.run(self.session.unlock(part)).await?.map_err(|error| {
-                tracing::debug!(%error, "a release failed; closing the session");
+                self.failure = Some(("a release failed; closing the session", error));
                 self.watchdog.broken(EndReason::Unknown)
             })?);
         }
@@ -334,7 +337,13 @@ impl<S: Session> Task<S> {
             EndReason::Requested => &[],
             EndReason::Closed | EndReason::Unknown => guard.mark_broken(),
         };
-        guard.report_losses();
+        {
+            let _held_back = logs::hold_back();
+            if let Some((what, error)) = &self.failure {
+                logs::debug!(%error, "{what}");
+            }
+            guard.report_losses();
+        }
 
         self.commands.close();
         while let Some(command) = self.commands.recv().await {
