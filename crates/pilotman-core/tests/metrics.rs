@@ -121,6 +121,50 @@ impl Recorder for Sums {
     }
 }
 
+/// A recorder that panics whenever it is called.
+struct Panicking;
+
+impl Recorder for Panicking {
+    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {
+        panic!("on purpose");
+    }
+
+    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {
+        panic!("on purpose");
+    }
+
+    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {
+        panic!("on purpose");
+    }
+
+    fn register_counter(&self, _: &Key, _: &Metadata<'_>) -> Counter {
+        panic!("on purpose");
+    }
+
+    fn register_gauge(&self, _: &Key, _: &Metadata<'_>) -> Gauge {
+        panic!("on purpose");
+    }
+
+    fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
+        panic!("on purpose");
+    }
+}
+
+#[test]
+fn panic_of_the_recorder_stops_no_release_and_hides_no_loss() {
+    metrics::with_local_recorder(&Panicking, || {
+        let locks = pilotman_core::blocking::Locks::memory();
+        let mutex = locks.mutex("a");
+        mutex.acquire().unwrap().finish().unwrap();
+        let cancelled = mutex.job().run(|_, cancel| {
+            locks.force_release("a", Primitive::Mutex).unwrap();
+            assert!(cancel.is_cancelled());
+        });
+        assert_eq!(cancelled.unwrap_err().kind(), pilotman_core::ErrorKind::Lost);
+        assert!(mutex.try_acquire().unwrap().is_some());
+    });
+}
+
 #[tokio::test]
 async fn every_metric_is_recorded_and_described() {
     let (sums, test) = (Sums::get(), TestLocks::new());

@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::common::{Scripted, TIMEOUT};
+use crate::trace::Events;
 use pilotman_core::{ErrorKind, Locks, blocking};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -113,4 +114,27 @@ fn blocking_job_with_a_time_limit_is_refused_without_a_timer_thread() {
     let job = blocking::Locks::memory().mutex("job").job();
     assert!(job.run(|_, _| ()).is_ok());
     assert_eq!(job.at_most(TIMEOUT).run(|_, _| ()).unwrap_err().kind(), ErrorKind::Unavailable);
+}
+
+#[test]
+fn loss_is_logged_even_if_no_thread_can_start() {
+    if std::env::var(SCARCE_RESOURCE_VAR).is_err() {
+        return rerun_in_child("refusal::loss_is_logged_even_if_no_thread_can_start", "threads");
+    }
+    let events = Events::new();
+    tracing::subscriber::set_global_default(events.clone()).unwrap();
+    let mutex = |name| Locks::memory().mutex(name);
+    let leased = mutex("a").lease(TIMEOUT);
+    let _guard = pollster::block_on(leased.acquire()).unwrap();
+    // After this wait, the library's permanent threads are running, and have their heaps.
+    assert!(pollster::block_on(leased.try_acquire_for(Duration::from_millis(20))).unwrap().is_none());
+    set_soft_limit(Resource::As, address_space() + (1 << 20));
+    assert!(std::thread::Builder::new().spawn(|| ()).is_err());
+
+    let guard = pollster::block_on(mutex("b").hold_at_most(Duration::from_millis(20)).acquire()).unwrap();
+    pollster::block_on(guard.lost());
+    // The parent ends a child that takes too long.
+    while !events.messages().iter().any(|message| message == "lost") {
+        std::thread::sleep(Duration::from_millis(1));
+    }
 }

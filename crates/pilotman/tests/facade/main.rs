@@ -3,6 +3,15 @@
 
 mod addresses;
 mod aliases;
+#[cfg(all(
+    target_os = "linux",
+    feature = "file",
+    feature = "memory",
+    feature = "postgres",
+    feature = "redis",
+    feature = "schedule"
+))]
+mod broken_log;
 #[cfg(all(target_os = "linux", feature = "redis", feature = "zookeeper"))]
 mod corrected_clock;
 #[cfg(all(target_os = "linux", feature = "zookeeper"))]

@@ -1,7 +1,7 @@
 //! The lines that the library's threads have left for later. One thread at a time writes them, and ends with the last.
 //!
-//! That thread is no task of the I/O runtime. An async task would block the I/O thread, and a blocking one would start
-//! that thread for good in a program that has only local locks.
+//! That thread is no task of the I/O runtime. An async task would block the I/O thread. A blocking one would start that
+//! thread for good in a program that has given us its own runtime, and Tokio can't tell us that it has no thread for it.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
