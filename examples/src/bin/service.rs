@@ -45,7 +45,11 @@ struct Service {
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    tracing_subscriber::fmt().with_env_filter("warn").init(); // shows lost locks and failed campaigns
+    // The log shows lost locks and failed campaigns. A writer that blocks on a full pipe would hold up the renewals.
+    // The guard writes the last lines when `main` returns, which is after `close`.
+    let (writer, _log_guard) = tracing_appender::non_blocking(std::io::stdout());
+    tracing_subscriber::fmt().with_env_filter("warn").with_writer(writer).init();
+
     let (database_url, locks_url) = examples::service_urls()?;
     // Otherwise the open transaction of a copy that has frozen or vanished would block its successor.
     let options = database_url.parse::<PgConnectOptions>()?.options([("idle_in_transaction_session_timeout", "10s")]);
