@@ -11,4 +11,5 @@ pub mod v0_1_2;
 pub mod v0_1_3;
 pub mod v0_1_4;
 pub mod v0_1_5;
+pub mod v0_1_9;
 pub mod values;
