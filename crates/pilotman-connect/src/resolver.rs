@@ -14,6 +14,7 @@ use pilotman_core::clock::{Clock, Time};
 use pilotman_core::{Error, Result};
 
 use crate::Host;
+use crate::panics::catch_connect_panic;
 use crate::pool_lookups::PoolLookup;
 
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -101,14 +102,15 @@ impl Resolver {
     ///
     /// # Errors
     ///
-    /// `Unavailable` if the lookup fails or takes too long.
+    /// `Unavailable` if the lookup fails, takes too long or gets no thread.
     pub async fn resolve(&self, name: &str, port: u16) -> Result<Vec<SocketAddr>> {
         if let Ok(address) = name.parse::<IpAddr>() {
             return Ok(vec![SocketAddr::new(address, port)]);
         }
         let host = Host::Tcp(name.to_owned(), port);
-        let addresses = Box::pin(self.time_lookup(&host, tokio::net::lookup_host((name, port)))).await?;
-        Ok(addresses.collect())
+        let lookup = Box::pin(self.time_lookup(&host, tokio::net::lookup_host((name, port))));
+        // Tokio's panic would end the calling task for good, such as the one that follows Redis's Sentinels.
+        Ok(catch_connect_panic(lookup).await?.collect())
     }
 
     async fn time_lookup<T>(&self, host: &Host, lookup: impl Future<Output = io::Result<T>>) -> Result<T> {

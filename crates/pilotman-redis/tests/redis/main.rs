@@ -33,6 +33,7 @@ mod runtimes;
 mod setup;
 mod shared;
 mod slow_logins;
+mod threads;
 mod tls;
 mod tokens;
 mod unanswered;
