@@ -16,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio_util::compat::{Compat, TokioAsyncWriteCompatExt};
 use tracing::Dispatch;
 use tracing::instrument::WithSubscriber;
+use tracing::subscriber::NoSubscriber;
 
 use crate::driver::{Arguments, Client, Row, Value};
 use crate::failure::{Failure, catch_panic};
@@ -44,9 +45,21 @@ pub(crate) async fn log_in(
 ) -> Result<Tiberius, Failure> {
     let traffic = socket.traffic();
     let stream = socket.stream();
-    // The transport does TLS, so the driver would wrongly warn that the connection is not encrypted. Mute the driver.
-    let login = Inner::connect(config, transport.compat_write()).with_subscriber(Dispatch::none());
+    let login = muted(Box::pin(Inner::connect(config, transport.compat_write())));
     Ok(Tiberius { inner: catch_panic(login).await?, traffic, stream, clock, reply_timeout })
+}
+
+/// Hides a login's events from the program's subscriber. The transport does TLS, so the driver wrongly warns that the
+/// connection is not encrypted.
+///
+/// A `log` logger still gets that warning. `tracing` passes events to `log` only until any dispatcher is set, even for
+/// one poll, so muting the driver would silence the whole program for good.
+async fn muted<F: Future>(login: F) -> F::Output {
+    if tracing::dispatcher::get_default(Dispatch::is::<NoSubscriber>) {
+        login.await
+    } else {
+        login.with_subscriber(Dispatch::none()).await
+    }
 }
 
 /// Calls a procedure, and returns its status. A missing status is an error, not 0.

@@ -5,6 +5,7 @@ mod cancel;
 mod common;
 mod doctor;
 mod fence;
+mod logs;
 mod permits;
 mod physical;
 mod races;
