@@ -25,12 +25,14 @@ unsafe impl Sync for MappedTable {}
 
 impl MappedTable {
     pub(super) fn new(fd: &OwnedFd, stat: &Stat) -> Result<Self, Errno> {
-        let is_large_enough = |bytes| u64::try_from(bytes).unwrap_or(0) >= TABLE_BYTES as u64;
-        if !is_large_enough(stat.st_size) {
+        // The types of these fields depend on the architecture.
+        let is_too_short = i128::from(stat.st_size) < TABLE_BYTES as i128;
+        let lacks_blocks = i128::from(stat.st_blocks) * 512 < TABLE_BYTES as i128;
+        if is_too_short {
             check_file_size_limit(TABLE_BYTES as u64)?;
         }
         // Allocate only if necessary: `fallocate` might wait for the file system's journal.
-        if !is_large_enough(stat.st_size) || !is_large_enough(stat.st_blocks.saturating_mul(512)) {
+        if is_too_short || lacks_blocks {
             // `fallocate` never shrinks the file, so concurrent calls from several processes are safe.
             rustix::fs::fallocate(fd, FallocateFlags::empty(), 0, TABLE_BYTES as u64)?;
         }
