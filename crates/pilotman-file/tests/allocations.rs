@@ -16,8 +16,8 @@ use pilotman_core::{Capabilities, LockOptions, Locks, Result, Target};
 use pilotman_file::{FileBackend, FileOptions};
 use pollster::block_on;
 
-/// The allocations and bytes that labels add to a pair: with `metrics`, with `metrics-0-25`, and with both.
-const METRICS: [(usize, usize); 3] = [(4, 432), (5, 432), (9, 864)];
+/// The allocations and bytes that labels add to a pair: with one version of `metrics`, and with both.
+const METRICS: [(usize, usize); 2] = [(4, 432), (8, 864)];
 
 #[test]
 fn memory_backend_allocates_little() {
@@ -40,12 +40,13 @@ fn direct_backend_allocates_little() {
 /// The limits on bytes leave some room, because the sizes of futures depend on the compiler and on features.
 #[track_caller]
 fn assert_pair_allocates_at_most(locks: &Locks, max_count: usize, max_bytes: usize) {
-    let pair = |_| {
+    // Count inside `block_on`, which allocates too.
+    let pair = async || {
         ALLOCATED.set((0, 0));
-        block_on(async { locks.mutex("invoice:42").acquire().await?.release().await }).unwrap();
+        locks.mutex("invoice:42").acquire().await.unwrap().release().await.unwrap();
         ALLOCATED.get()
     };
-    let mut pairs: Vec<_> = (0..101).map(pair).collect();
+    let mut pairs: Vec<_> = (0..101).map(|_| block_on(pair())).collect();
     // The median leaves out what happens only now and then, such as preparing the lock or growing a table.
     pairs.sort_unstable();
     let (count, bytes) = pairs[pairs.len() / 2];
