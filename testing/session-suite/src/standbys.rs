@@ -6,8 +6,6 @@ use futures_util::future::join_all;
 use pilotman_core::{LockOptions, Locks};
 use tempfile::NamedTempFile;
 use tokio::runtime::{Builder, Handle};
-use tracing_subscriber::filter::LevelFilter;
-use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::Fixture;
 use crate::helpers::{SECOND, TIMEOUT, acquire, client, granted, ms, release, spawn_acquire, spread};
@@ -55,9 +53,9 @@ pub async fn standbys_cause_no_warning(server: &impl Fixture) {
     let held = client(server).locks().acquire_all(&names).await.unwrap();
     let backend = client(server).backend();
     let log = NamedTempFile::new().unwrap();
-    let subscriber = tracing_subscriber::fmt().with_max_level(LevelFilter::WARN).with_writer(log.reopen().unwrap());
+    let file = log.reopen().unwrap();
     let stand_by = async move {
-        let subscription = subscriber.finish().set_default();
+        let subscription = pilotman_testkit::log_this_thread!(WARN, file);
         let replica = Locks::builder(backend).options(LockOptions::default().operation_timeout(TIMEOUT));
         let replica = replica.runtime(Handle::current()).build();
         let waits: Vec<_> = names.iter().map(|name| spawn_acquire(&replica.mutex(name))).collect();

@@ -8,6 +8,7 @@
 //! - [`certificates`]: a certificate authority for tests.
 //! - [`client`]: the settings of the `Locks` under test.
 //! - [`harness`]: skipping a test, and running one in a child process.
+//! - [`log_this_thread`]: the log of one test.
 //! - [`wait`]: waiting for conditions.
 //! - [`findings`]: checks that tests cover every `doctor` finding.
 //! - [`net`]: loopback ports that no other test gets.
@@ -22,6 +23,7 @@ pub mod certificates;
 pub mod client;
 pub mod findings;
 pub mod harness;
+mod log;
 pub mod needs;
 pub mod net;
 #[cfg(unix)]

@@ -9,8 +9,6 @@ use pilotman_postgres::PostgresBackend;
 use pilotman_testkit::proxy::{Proxy, Traffic, unframed};
 use pilotman_testkit::servers::postgres::Postgres;
 use pilotman_testkit::wait::{until, until_async, with_timeout};
-use tracing_subscriber::filter::LevelFilter;
-use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::common::{
     Server, TIMEOUT, client, count_locks, count_sessions, locks, ms, options_for_port, session_options, unique, value,
@@ -173,8 +171,7 @@ async fn lost_cancel_requests_cause_one_warning() {
     });
     let proxy = proxy.unwrap();
     let log = tempfile::NamedTempFile::new().unwrap();
-    let subscriber = tracing_subscriber::fmt().with_max_level(LevelFilter::WARN).with_writer(log.reopen().unwrap());
-    let _subscription = subscriber.finish().set_default();
+    let _logging = pilotman_testkit::log_this_thread!(WARN, log.reopen().unwrap());
 
     let application = unique("lost");
     let sessions = session_options(|options| options.heartbeat = TIMEOUT);

@@ -85,8 +85,7 @@ async fn keep_busy(mutex: Mutex) {
 async fn correct_password_late(server: &Server) {
     let directory = tempfile::tempdir().unwrap();
     let [file, log] = ["password", "log"].map(|name| directory.path().join(name));
-    let subscriber = tracing_subscriber::fmt().with_writer(File::create(&log).unwrap());
-    let _logging = tracing_subscriber::util::SubscriberInitExt::set_default(subscriber);
+    let _logging = pilotman_testkit::log_this_thread!(INFO, File::create(&log).unwrap());
 
     let busy = unique();
     let rivals = [(); 2].map(|()| server.open(&server.ports, ""));

@@ -10,8 +10,6 @@ use pilotman_testkit::servers::postgres::Postgres;
 use pilotman_testkit::wait::{until, with_timeout};
 use tempfile::NamedTempFile;
 use tokio_util::sync::CancellationToken;
-use tracing_subscriber::filter::LevelFilter;
-use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::job_outages::daily_at;
 
@@ -62,8 +60,7 @@ async fn check_warning(scope: &str) {
         return;
     }
     let log = NamedTempFile::new().unwrap();
-    let subscriber = tracing_subscriber::fmt().with_max_level(LevelFilter::WARN).with_writer(log.reopen().unwrap());
-    let _subscription = subscriber.finish().set_default();
+    let _logging = pilotman_testkit::log_this_thread!(WARN, log.reopen().unwrap());
     let has_warned = |name: &str| {
         fs::read_to_string(log.path()).unwrap().lines().any(|line| line.contains(WARNING) && line.contains(name))
     };
