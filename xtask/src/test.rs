@@ -17,6 +17,7 @@ mod skips;
 
 use std::sync::mpsc;
 use std::thread;
+use std::time::Instant;
 
 use anyhow::{Result, bail};
 use clap::Args;
@@ -40,7 +41,8 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) require_servers: bool,
     /// Run the tests before a merge: all but the long tests of the default backends, the simulator, and on Linux the
-    /// conformance suite, the library, the command and the mutants' tests on the other backends.
+    /// conformance suite, the library, the command and the mutants' tests on the other backends. Their crowds are left
+    /// out.
     #[arg(long, visible_alias = "rest", conflicts_with_all = ["backend", "full"])]
     pub(crate) all_backends: bool,
     /// Run the tests before a release: every program with its long tests, on every version of the servers.
@@ -76,16 +78,24 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     raise_file_limit()?;
     let (sender, built_programs) = mpsc::channel();
     // Run each test binary as soon as it is linked. The build continues while servers are installed and tests run.
+    let start = Instant::now();
     let (build, tests) = thread::scope(|scope| {
-        let build = scope.spawn(|| build::build(&builds, sender, &interrupt));
+        let build = scope.spawn(|| build::build(&builds, sender, &interrupt).map(|()| start.elapsed()));
         let tests = run_tests(options, built_programs, &interrupt);
         (build.join().expect("the build thread panicked"), tests)
     });
-    build?;
+    let build_time = build?;
     let (mut summary, missing) = tests?;
     if options.full {
+        let start = Instant::now();
         summary.add(run_doctests(&selection::whole_packages(options)?));
+        summary.end_phase("doctests", start);
     }
+    println!();
+    for &(phase, time) in &summary.times {
+        println!("{}", run::time_line(phase, time));
+    }
+    println!("{}, of which the build ran for {} s", run::time_line("in all", start.elapsed()), build_time.as_secs());
     println!("\n{} passed, {} failed, {} skipped", summary.passed, summary.failed, summary.ignored);
     print_omissions(options, &summary, &missing);
     if !summary.failed_programs.is_empty() {
@@ -100,6 +110,8 @@ fn run_tests(
     built_programs: mpsc::Receiver<build::Program>,
     interrupt: &Interrupt,
 ) -> Result<(Summary, Missing)> {
+    let mut summary = Summary::default();
+    let start = Instant::now();
     let backends = selection::backends(options)?;
     let missing = prepare(&backends, options)?;
     interrupt.check()?;
@@ -110,6 +122,7 @@ fn run_tests(
     environment.push((SKIP_VARIABLE.to_owned(), Vec::from_iter(skipped).join(",").into()));
     #[cfg(unix)]
     environment.push(servers::templates_variable()?);
+    summary.end_phase("setup of the servers", start);
 
     let settings = Settings {
         // With more, two processors are so busy that leases run out.
@@ -120,14 +133,17 @@ fn run_tests(
         runs_marked_tests: !options.is_default(),
         runs_each_case_once: options.backend.is_empty(),
         partial_programs: &selection::partial_programs(options)?,
+        is_left_out: &|program, test| selection::is_left_out(options, program, test),
         may_lack: &|name| options.may_lack(&backends, name),
         environment: &environment,
         shared_servers: &servers.variables(),
         interrupt,
     };
-    let mut summary = run::run(built_programs, &settings)?;
+    summary.add(run::run(built_programs, &settings)?);
     if options.full && options.backend.is_empty() {
+        let start = Instant::now();
         let forgotten = inventory::forgotten_tests(&summary.started, &settings)?;
+        summary.end_phase("inventory", start);
         if !forgotten.is_empty() {
             println!("\nNo command or step runs these tests:\n  {}", forgotten.join("\n  "));
             summary.add(Summary::failure_of("the inventory"));
@@ -171,7 +187,7 @@ fn print_omissions(options: &Options, summary: &Summary, missing: &Missing) {
         println!("Left out: unit tests, the backends' own suites, other backends, the simulator, real time and load.");
         println!("  Before a merge, run `cargo xtask test --all-backends --install`.");
     } else if options.all_backends {
-        println!("Left out: long tests, other server versions, and most of the other backends' own suites.");
+        println!("Left out: long tests, other server versions, the other backends' crowds and most of their suites.");
         println!("  If you have changed a backend, run `cargo xtask test --backend NAME --install`.");
     } else if !options.full {
         println!("Left out: long tests and other server versions. On Linux, add `--full`.");

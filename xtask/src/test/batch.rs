@@ -25,6 +25,17 @@ pub(super) enum Phase {
     Alone,
 }
 
+impl Phase {
+    /// Returns what the table of times calls this phase.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Main => "tests beside the build",
+            Self::RealTime => "tests in real time",
+            Self::Alone => "tests that run alone",
+        }
+    }
+}
+
 /// The tests of one call of a program.
 pub(super) struct Batch {
     pub(super) program: Program,
@@ -41,8 +52,9 @@ pub(super) struct Batch {
 
 /// Returns the calls that run each of these tests once. A test is *marked* if it needs real time or makes load.
 pub(super) fn divide(program: &Program, all: &BTreeSet<String>, settings: &Settings<'_>) -> Vec<Batch> {
-    let (marked, ordinary): (Vec<_>, Vec<_>) =
+    let (mut marked, ordinary): (Vec<_>, Vec<_>) =
         all.iter().cloned().partition(|test| test.contains(REAL_TIME_SUFFIX) || test.contains(LOAD_MARK));
+    marked.retain(|test| !(settings.is_left_out)(&program.name, test));
     let (login_bursts, ordinary): (Vec<_>, Vec<_>) =
         ordinary.into_iter().partition(|test| settings.runs_marked_tests && LOGIN_BURSTS.contains(&test.as_str()));
 

@@ -36,6 +36,8 @@ pub(crate) struct Summary {
     pub(super) started: BTreeSet<String>,
     /// The programs that failed.
     pub(super) failed_programs: Vec<String>,
+    /// How long each phase took, in their order.
+    pub(super) times: Vec<(&'static str, Duration)>,
 }
 
 /// The prefix of a test harness's summary line.
@@ -56,6 +58,8 @@ pub(super) struct Settings<'a> {
     pub(super) runs_each_case_once: bool,
     /// The programs that run only some of their tests.
     pub(super) partial_programs: &'a TestsByProgram,
+    /// Returns whether the run leaves out a marked test, by the names of the program and the test.
+    pub(super) is_left_out: &'a (dyn Fn(&str, &str) -> bool + Sync),
     /// Returns whether a test that fails for lack of this server or program counts as skipped.
     pub(super) may_lack: &'a (dyn Fn(&str) -> bool + Sync),
     pub(super) environment: &'a [(String, OsString)],
@@ -76,6 +80,7 @@ impl Settings<'_> {
 ///
 /// Fails if a program can't be started, or a signal arrives.
 pub(super) fn run(programs: Receiver<Program>, settings: &Settings<'_>) -> Result<Summary> {
+    let start = Instant::now();
     let postponed = Mutex::new(Vec::new());
     let mut summary = in_parallel(programs.into_iter(), settings.concurrency, |program| {
         settings.interrupt.check()?;
@@ -90,14 +95,24 @@ pub(super) fn run(programs: Receiver<Program>, settings: &Settings<'_>) -> Resul
         postponed.lock().expect("a worker thread panicked").extend(later);
         in_parallel(now.iter(), 1, |batch| run_batch(batch, settings))
     })?;
+    summary.end_phase(Phase::Main.name(), start);
 
     let mut postponed = postponed.into_inner().expect("a worker thread panicked");
     postponed.sort_by_key(|batch| std::cmp::Reverse(batch.tests.len()));
     for (phase, concurrency) in [(Phase::RealTime, settings.real_time_concurrency), (Phase::Alone, 1)] {
-        let batches = postponed.iter().filter(|batch| batch.phase == phase);
-        summary.add(in_parallel(batches, concurrency, |batch| run_batch(batch, settings))?);
+        let batches = Vec::from_iter(postponed.iter().filter(|batch| batch.phase == phase));
+        if !batches.is_empty() {
+            let start = Instant::now();
+            summary.add(in_parallel(batches.into_iter(), concurrency, |batch| run_batch(batch, settings))?);
+            summary.end_phase(phase.name(), start);
+        }
     }
     Ok(summary)
+}
+
+/// Formats the time of a phase as `.ci/run` does that of a step.
+pub(super) fn time_line(name: &str, time: Duration) -> String {
+    format!("{name:<24} {:3} min {:02} s", time.as_secs() / 60, time.as_secs() % 60)
 }
 
 fn in_parallel<T>(
@@ -240,6 +255,14 @@ impl Summary {
         }
         self.started.extend(other.started);
         self.failed_programs.extend(other.failed_programs);
+        self.times.extend(other.times);
+    }
+
+    /// Records the time of a phase that began at `start`. Also prints it, for a run that is stopped before its end.
+    pub(super) fn end_phase(&mut self, name: &'static str, start: Instant) {
+        let time = start.elapsed();
+        println!("{}", time_line(name, time));
+        self.times.push((name, time));
     }
 }
 
@@ -285,6 +308,7 @@ mod tests {
             runs_each_case_once: true,
             partial_programs: &[("db::db".to_owned(), ["b", "c_in_real_time"].map(str::to_owned).into())].into(),
             shared_servers: &[("SERVER".to_owned(), "shared".into())],
+            is_left_out: &|program, test| program == "busy" && test.starts_with("crowd"),
             may_lack: &|name| name == "optional",
             environment: &[],
             interrupt: &interrupt,
@@ -337,6 +361,25 @@ mod tests {
         };
         assert_eq!(run("a b c_in_real_time d_under_load").1, "--exact b\n--exact c_in_real_time\n");
         assert_eq!(run("a renamed c_in_real_time").0.failed_programs, ["db::db"]);
+    }
+
+    #[test]
+    fn test_that_is_left_out_neither_runs_nor_counts_as_started() {
+        let script = "[ $1 = --list ] && printf '%s_under_load_in_real_time: test\\n' a crowd && exit\n\
+                      echo \"$*\" >> calls";
+        let (summary, calls) = run_scripts(&[("busy", script)], &[]);
+        assert_eq!(calls, "--skip _in_real_time --skip _under_load\n--exact a_under_load_in_real_time\n");
+        assert_eq!(Vec::from_iter(summary.started), ["busy a_under_load_in_real_time"]);
+    }
+
+    #[test]
+    fn each_phase_that_has_tests_is_timed() {
+        let script = "[ $1 = --list ] && echo a_under_load_in_real_time: test && exit\n[ $1 = --skip ] || sleep 0.2";
+        let (summary, _) = run_scripts(&[("timed", script)], &[]);
+        let [(first, _), (last, time)] = summary.times[..] else { panic!("{:?}", summary.times) };
+        assert_eq!([first, last], [Phase::Main, Phase::Alone].map(Phase::name));
+        assert!(time >= Duration::from_millis(200), "{time:?}");
+        assert_eq!(time_line("build", Duration::from_secs(725)), "build                     12 min 05 s");
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Decides what each command builds: its backends, its features and its test programs.
 //!
 //! Nothing here names a single test. Within a program, a test's own marks decide: `#[ignore = "long: …"]`, and the
-//! [end of its name](super::batch). In the [`partial_programs`], the list of mutants decides too.
+//! [end of its name](super::batch). In the [`partial_programs`], the list of mutants decides too. The only
+//! exception are [the crowds](is_left_out).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
@@ -21,6 +22,9 @@ const DEFAULT_FEATURES: [&str; 5] = ["file", "memory", "os", "postgres", "redis"
 
 /// The test programs of the default run, in whichever of its packages has one.
 const DEFAULT_PROGRAMS: [&str; 8] = ["cli", "conformance", "core", "engine", "facade", "fencing", "memory", "metrics"];
+
+/// The modules of the program `pilotman::busy` that test the [`DEFAULT_BACKENDS`].
+const DEFAULT_CROWDS: [&str; 4] = ["postgres", "postgres_table", "quorum", "redis"];
 
 /// The library and the command.
 const FRONT_PACKAGES: [&str; 2] = ["pilotman", "pilotman-cli"];
@@ -113,6 +117,14 @@ fn builds_before_a_merge(has_all_backends: bool) -> Result<Vec<Arguments>> {
 /// Returns the programs of which the run takes only some tests.
 pub(super) fn partial_programs(options: &Options) -> Result<TestsByProgram> {
     if options.all_backends { safety_tests_in_own_suites() } else { Ok(TestsByProgram::new()) }
+}
+
+/// Returns whether the run leaves out this test, which must be one that runs in a process of its own.
+///
+/// A crowd has the machine to itself for several timeouts, so only those of the default backends run before a merge.
+pub(super) fn is_left_out(options: &Options, program: &str, test: &str) -> bool {
+    let is_other_crowd = test.split_once("::crowd_").is_some_and(|(module, _)| !DEFAULT_CROWDS.contains(&module));
+    options.all_backends && program == "pilotman::busy" && is_other_crowd
 }
 
 /// The own suites of the other backends take too long for a merge, but a test that catches a mutant must run then.
@@ -280,8 +292,25 @@ mod tests {
         for mutant in mutants::list::read().unwrap() {
             assert!(merge.contains(&mutant.program), "{}", mutant.name);
             assert!(partial.get(&mutant.program).is_none_or(|tests| tests.contains(&mutant.test)), "{}", mutant.name);
+            assert!(!is_left_out(&all_backends(), &mutant.program, &mutant.test), "{}", mutant.name);
         }
         assert!(partial_programs(&only(&other_backends())).unwrap().is_empty());
+    }
+
+    #[test]
+    fn only_a_merge_leaves_out_crowds_and_only_those_of_the_other_backends() {
+        let source = std::fs::read_to_string(workspace::root().join("crates/pilotman/tests/busy/main.rs")).unwrap();
+        let (_, table) = source.split_once("\nbackends! {\n").unwrap();
+        assert!(source.contains("fn crowd_is_served"));
+        for row in table.lines().take_while(|row| *row != "}") {
+            let (feature, module) = row.split_once(':').unwrap().0.trim().split_once(' ').unwrap();
+            let is_default = DEFAULT_FEATURES.contains(&feature.trim_matches('"'));
+            let leaves_out = |options, test| is_left_out(&options, "pilotman::busy", &format!("{module}::{test}"));
+            assert_eq!(leaves_out(all_backends(), "crowd_is_served"), !is_default, "{row}");
+            assert!(!leaves_out(all_backends(), "contended_names"), "{row}");
+            assert!(!leaves_out(only(&other_backends()), "crowd_is_served"), "{row}");
+            assert!(!leaves_out(Options { full: true, ..Options::default() }, "crowd_is_served"), "{row}");
+        }
     }
 
     #[test]
