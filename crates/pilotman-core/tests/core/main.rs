@@ -18,6 +18,7 @@ mod outage;
 mod refusal;
 mod release_first;
 mod rivals;
+mod secrets;
 mod send;
 mod shutdown;
 mod test_locks;

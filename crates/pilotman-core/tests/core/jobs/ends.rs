@@ -44,6 +44,15 @@ async fn lease_fails_a_run_only_if_it_ends_before_the_work() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn overrun_is_recorded_as_a_failure_and_can_be_retried() {
+    let [locks, _] = machines(|_, _| None);
+    let outcome = job(&locks).at_most(SECOND).run(async |_| sleep(2 * SECOND).await).await;
+    assert!(matches!(outcome, Ok(JobOutcome::Overran(None))), "{outcome:?}");
+    assert_eq!(state(&locks).await, JobState::Failed);
+    assert_eq!(loss_of(job(&locks).retry_failed(), SECOND).await, None);
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_a_broken_session_at_the_release_leaves_a_recorded_success() {
     for (reason, recorded) in [
         (&LossReason::SessionEnded, JobState::Succeeded),
