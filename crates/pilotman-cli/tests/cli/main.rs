@@ -115,6 +115,8 @@ mod table;
 mod terminal;
 #[cfg(unix)]
 mod ticks;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
+mod tls;
 #[cfg(all(
     target_os = "linux",
     not(pilotman_portable),
