@@ -13,8 +13,11 @@ use crate::common::*;
 mod check;
 mod due_times;
 mod file;
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
+mod holds;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod machines;
+mod options;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod outages;
 mod own_check;
@@ -27,6 +30,7 @@ mod scripts;
 mod warnings;
 
 const EVERY_SECOND: &str = "* * * * * * *";
+const LEAP_DAY: &str = "0 0 29 2 *";
 /// A command that lasts until the file `end` exists.
 const UNTIL_END: &str = "echo $$ >>pid; until [ -e end ]; do sleep 0.1; done";
 
@@ -104,4 +108,13 @@ fn written_pid(scratch: &Scratch) -> String {
 fn is_running(pid: &str) -> bool {
     let state = out(&Command::new("ps").args(["-o", "stat=", "-p", pid]).output().unwrap());
     !state.trim().is_empty() && !state.trim().starts_with('Z')
+}
+
+fn last_run(scratch: &Scratch) -> Value {
+    serde_json::from_slice::<Value>(&scratch.run(&["jobs", "--json"]).stdout).unwrap()[0]["last_run"].take()
+}
+
+fn parent_of(pid: i32) -> i32 {
+    let found = Command::new("ps").args(["-o", "ppid=", "-p", &pid.to_string()]).output().unwrap();
+    out(&found).trim().parse().unwrap()
 }

@@ -59,6 +59,22 @@ fn file_that_cannot_run_here_is_refused() {
 }
 
 #[test]
+fn shell_of_the_file_runs_the_jobs_below_it() {
+    let scratch = with_crontab("CRON_TZ=UTC\nSHELL=/bin/echo\n# pilotman: job\n@daily true\n");
+    let output = cron(&scratch, &["--now", "job"]).output().unwrap();
+    assert_eq!((code(&output), out(&output).as_str()), (0, "-c true\n"), "{output:?}");
+}
+
+#[test]
+fn process_that_now_leaves_behind_keeps_no_lock() {
+    let scratch = with_crontab("CRON_TZ=UTC\n# pilotman: job\n@daily sleep 100 >/dev/null 2>&1 & echo $!\n");
+    let leftover = out(&cron(&scratch, &["--now", "job"]).output().unwrap());
+    let next = scratch.run(&["run", "-n", "job", "true"]);
+    signal(leftover.trim().parse().unwrap(), nix::sys::signal::Signal::SIGKILL);
+    assert_eq!(code(&next), 0, "{next:?}");
+}
+
+#[test]
 fn now_repeats_the_latest_due_time_with_the_variables_and_the_backend_of_the_file() {
     let other = Scratch::new();
     let scratch = with_crontab(&format!(

@@ -154,7 +154,7 @@ fn end_work(scratch: &Scratch) {
     scratch.write("end", "");
 }
 
-fn recorded_state(scratch: &Scratch, url: &str) -> Value {
+pub(super) fn recorded_state(scratch: &Scratch, url: &str) -> Value {
     let output = scratch.pilotman(&["status", "--json", "job"]).env("PILOTMAN_BACKEND", url).output().unwrap();
     let mut status: Value = serde_json::from_slice(&output.stdout).unwrap();
     status["last_run"]["state"].take()

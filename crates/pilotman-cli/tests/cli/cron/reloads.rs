@@ -10,13 +10,11 @@ use pilotman_testkit::{Process, unique};
 use serde_json::{Value, json};
 
 use super::due_times::{NOTE_TICK, expect_exact_gaps, says};
-use super::{EVERY_SECOND, Instance, UNTIL_END, cron, is_running, written_pid};
+use super::{EVERY_SECOND, Instance, LEAP_DAY, UNTIL_END, cron, is_running, parent_of, written_pid};
 use crate::common::*;
 
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
 mod fleet;
-
-const LEAP_DAY: &str = "0 0 29 2 *";
 
 /// Writes a crontab with these headings, schedules and commands.
 fn write_jobs(scratch: &Scratch, jobs: &[(&str, &str, &str)]) {
@@ -171,11 +169,6 @@ fn hangup_is_neither_a_first_nor_a_second_signal() {
     scratch.write("end", "");
     instance.expect_exit(0);
     assert_eq!(instance.wait_for("ended")["code"], 0);
-}
-
-fn parent_of(pid: i32) -> i32 {
-    let found = Command::new("ps").args(["-o", "ppid=", "-p", &pid.to_string()]).output().unwrap();
-    out(&found).trim().parse().unwrap()
 }
 
 #[test]

@@ -6,12 +6,8 @@ use nix::sys::signal::Signal;
 use pilotman_testkit::wait::eventually;
 use serde_json::{Value, json};
 
-use super::{Instance, cron, is_running, with_job, written_pid};
+use super::{Instance, cron, is_running, last_run, with_job, written_pid};
 use crate::common::*;
-
-fn last_run(scratch: &Scratch) -> Value {
-    serde_json::from_slice::<Value>(&scratch.run(&["jobs", "--json"]).stdout).unwrap()[0]["last_run"].take()
-}
 
 #[test]
 fn job_keeps_the_outputs_and_its_failure_is_logged_and_recorded() {
