@@ -58,6 +58,17 @@ fn leader_campaigns_again_until_a_signal() {
     assert_eq!(code(&scratch.run(&["run", "-n", "x", "--", "true"])), 0);
 }
 
+#[test]
+fn killed_leader_does_not_campaign_again() {
+    let scratch = Scratch::new();
+    // A second term kills its guardian, which nothing else would end.
+    let script = "echo leads; [ -e led ] && kill -KILL $PPID $$; touch led; echo ready; exec sleep 100";
+    let mut leader = Running::start(scratch.pilotman(&["elect", "--restart", "x", "--", "sh", "-c", script]), "ready");
+    leader.wrapper.kill().unwrap();
+    // The output ends when the guardian exits.
+    assert_eq!(leader.next_line(), None);
+}
+
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn candidate_that_is_suspended_between_terms_does_not_campaign() {

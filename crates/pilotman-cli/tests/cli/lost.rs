@@ -34,11 +34,22 @@ fn job_that_ignores_sigterm_is_killed_in_time() {
 #[test]
 fn hold_limit_in_url_starts_when_first_lock_is_granted() {
     let scratch = Scratch::new();
-    let holder_of_b = scratch.hold("b", &[]);
+    check_hold_limit_of_first_lock(&scratch, &scratch.url());
+}
+
+#[test]
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
+fn hold_limit_in_url_starts_when_first_lease_is_granted() {
+    let server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
+    check_hold_limit_of_first_lock(&Scratch::new(), &server.url());
+}
+
+fn check_hold_limit_of_first_lock(scratch: &Scratch, url: &str) {
+    let holder_of_b = scratch.hold("b", &["--backend", url]);
     let mut command = scratch.pilotman(&["run", "--grace", "3s", "--all", "a,b", "--", "sh", "-c", SURVIVES_TERM]);
-    command.env("PILOTMAN_BACKEND", with_option(&scratch.url(), "hold-at-most=10s"));
+    command.env("PILOTMAN_BACKEND", with_option(url, "hold-at-most=10s"));
     let job = std::thread::spawn(move || Running::start(command, "held "));
-    let is_first_held = || code(&scratch.run(&["wait", "-n", "a"])) == 75;
+    let is_first_held = || code(&scratch.run(&["--backend", url, "wait", "-n", "a"])) == 75;
     until("the first grant", is_first_held);
     // The wait for the second lock must be longer than the grace period.
     std::thread::sleep(Duration::from_millis(3_300));
@@ -151,6 +162,36 @@ fn loss_just_before_job_ends_exits_with_76() {
     let file = out(&scratch.run(&["name", "x"]));
     let script = format!("rm {}", file.trim());
     assert_eq!(code(&scratch.run(&["run", "x", "--", "sh", "-c", &script])), 76);
+}
+
+#[test]
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
+fn loss_just_before_job_ends_kills_its_leftovers() {
+    let scratch = Scratch::new();
+    let file = out(&scratch.run(&["name", "x"]));
+    // The guardian is suspended, so that it learns of the end before the loss.
+    let script = format!("sleep 100 >/dev/null & kill -STOP $PPID; rm {}; echo held $$ $PPID $!", file.trim());
+    let run = Running::start(scratch.pilotman(&["run", "x", "--", "sh", "-c", &script]), "held ");
+    let pids: Vec<i32> = run.ready_text.split(' ').map(|pid| pid.parse().unwrap()).collect();
+    let [job, guardian, leftover] = pids[..] else { panic!("{pids:?}") };
+    let is_running =
+        |pid| std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "));
+    until("the end of the job", || !is_running(job));
+    signal(guardian, nix::sys::signal::Signal::SIGCONT);
+
+    assert_eq!(run.finish().0.code(), Some(76));
+    assert!(!is_running(leftover), "a process of the job goes on without the lock");
+}
+
+#[test]
+fn loss_of_any_of_several_locks_ends_the_job() {
+    for name in ["a", "b"] {
+        let scratch = Scratch::new();
+        let mut job = scratch.hold_all("a,b");
+        std::fs::remove_file(out(&scratch.run(&["name", name])).trim()).unwrap();
+        until("the end of the job", || job.wrapper.try_wait().unwrap().is_some());
+        assert_eq!(job.finish().0.code(), Some(76), "{name}");
+    }
 }
 
 #[test]

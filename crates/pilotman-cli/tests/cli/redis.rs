@@ -427,8 +427,8 @@ fn job_is_retried_after_loss_noticed_at_release() {
     }
 }
 
-/// Runs a job that exits with 3 and leaves a daemon. Deletes the lock's key during or after the job. The next renewal
-/// is far off, so no renewal can reveal the loss.
+/// Runs a job that exits with 3 and leaves a daemon. Deletes the lock's key during or after the job. Unless
+/// `options` shorten the lease, no renewal can reveal the loss.
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
 fn assert_late_loss(url_options: &str, options: &[&str], deletes_during_job: bool) {
     if pilotman_testkit::servers::is_skipped("redis") {
@@ -458,10 +458,16 @@ fn assert_late_loss(url_options: &str, options: &[&str], deletes_during_job: boo
 
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
-#[ignore = "long: starts servers"]
 fn loss_noticed_at_release_is_reported_and_kills_leftovers() {
     assert_late_loss("", &[], true);
     assert_late_loss("", &["--hold-at-least", "2s"], true);
+}
+
+/// The server has only a moment to say that the lock was gone when the job ended.
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
+#[test]
+fn loss_during_the_job_fails_it_even_if_only_a_later_renewal_notices_in_real_time() {
+    assert_late_loss("", &["--lease", "6s", "--hold-at-least", "4s"], true);
 }
 
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]

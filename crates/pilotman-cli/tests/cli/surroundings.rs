@@ -33,10 +33,11 @@ fn in_nested_calls_the_inner_values_win() {
     let scratch = Scratch::new();
     let binary = env!("CARGO_BIN_EXE_pilotman");
     let inner = format!("{binary} run inner -- sh -c '{PRINT_ENV}'");
-    let output = scratch.run(&["run", "--token", "outer", "--", "sh", "-c", &inner]);
+    let output = scratch.run(&["run", "--token", "--tick", "today", "outer", "--", "sh", "-c", &inner]);
     let text = out(&output);
     assert!(text.contains("PILOTMAN_NAME=inner\n"), "{text}");
     assert!(!text.contains("PILOTMAN_TOKEN"), "the inner job inherited the outer lock's token: {text}");
+    assert!(!text.contains("PILOTMAN_TICK"), "the inner job inherited the outer job's tick: {text}");
     assert_eq!(text.matches("PILOTMAN_NAME").count(), 1);
 }
 
@@ -105,6 +106,19 @@ fn background_process_keeps_inherited_lock() {
     std::fs::write(&fifo, "").unwrap();
     assert_eq!(try_status, 75, "the background process must keep the lock, as with flock(1)");
     assert_eq!(code(&scratch.run(&["run", "-w", "20s", "x", "--", "true"])), 0, "free once the process exits");
+}
+
+#[test]
+fn background_process_keeps_a_lock_that_its_job_has_waited_for() {
+    let scratch = Scratch::new();
+    let holder = scratch.hold("x", &[]);
+    let arguments = ["run", "--status-fd=1", "x", "--", "sh", "-c", "sleep 100 >/dev/null 2>&1 & echo $! >pid"];
+    let mut waiter = Running::start(scratch.pilotman(&arguments), r#"{"event":"waiting""#);
+    drop(holder);
+    assert!(waiter.wrapper.wait().unwrap().success());
+    let next = scratch.run(&["run", "-n", "x", "--", "true"]);
+    signal(scratch.read("pid").trim().parse().unwrap(), nix::sys::signal::Signal::SIGKILL);
+    assert_eq!(code(&next), 75, "{next:?}");
 }
 
 #[test]

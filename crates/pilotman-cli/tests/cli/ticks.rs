@@ -77,7 +77,7 @@ fn running_tick_is_awaited_or_skipped() {
 
 #[test]
 fn failed_or_crashed_tick_runs_again_only_on_request() {
-    for (script, word) in [("exit 3", "a has failed"), (CRASH, "a has crashed")] {
+    for (script, word) in [("exit 3", "a has failed"), ("kill -TERM $$", "a has failed"), (CRASH, "a has crashed")] {
         for (mode, status) in MODES.into_iter().zip([75, 0]) {
             let scratch = Scratch::new();
             assert!(!job(&scratch, "--tick a", script).output().unwrap().status.success());

@@ -246,6 +246,14 @@ fn untrusted_escape_sequences_never_reach_terminal() {
 }
 
 #[test]
+fn view_names_its_server_without_the_password() {
+    let server = Node::start(&["--user", "app", "on", ">hunter2", "~*", "&*", "+@all"]).unwrap();
+    let address = format!("127.0.0.1:{}", server.port());
+    let text = Screen::start(&format!("redis://app:hunter2@{address}"), &[]).expect_text(&address);
+    assert!(!text.contains("hunter2"), "{text}");
+}
+
+#[test]
 fn colours_are_left_out_on_request() {
     let server = shared("redis").unwrap();
     let name = format!("cli-{}-colours", std::process::id());
