@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use pilotman::redis::{RedisNode, Redlock};
+use pilotman::redis::{IncidentKind, RedisNode, Redlock};
 use pilotman::{Guard, Locks, blocking};
 use pilotman_testkit::proxy::Cut;
 use pilotman_testkit::servers::redis::Node;
@@ -100,20 +100,21 @@ fn stall_at_the_overrun_of_a_blocking_job_stops_no_timeout() {
 }
 
 #[test]
-fn panic_in_on_incident_costs_no_lock_in_real_time() {
+fn panic_in_on_incident_ends_no_reconnect() {
     in_own_process(&["redis"], || {
-        let server = shared("redis").unwrap();
-        let (proxy, url) = behind_proxy(&server);
+        let mut server = Node::start(&[]).unwrap();
         let (sender, incidents) = mpsc::channel();
-        let node = RedisNode::from_url(&url).unwrap().on_incident(move |_| {
-            sender.send(()).unwrap();
+        let node = RedisNode::from_url(&server.url()).unwrap().on_incident(move |incident| {
+            sender.send(incident.kind.clone()).unwrap();
             panic!("on purpose");
         });
-        let locks = Locks::builder().use_redis(node).lease(LEASE).operation_timeout(LEASE / 3).build().unwrap();
-        let holders = Holders::start(&locks);
-        proxy.cut(Cut::Reset);
-        incidents.recv_timeout(TIMEOUT).unwrap();
-        holders.assert_none_stops();
+        let locks = Locks::builder().use_redis(node).operation_timeout(TIMEOUT).build().unwrap();
+        block_on(locks.check()).unwrap();
+        server.kill().unwrap();
+        assert_eq!(incidents.recv_timeout(TIMEOUT), Ok(IncidentKind::Disconnected));
+        server.restart().unwrap();
+        block_on(locks.check()).unwrap();
+        assert_eq!(incidents.recv_timeout(TIMEOUT), Ok(IncidentKind::Restarted));
     });
 }
 
