@@ -22,6 +22,8 @@ use crate::sync::lock;
 /// A waiting writer records each attempt in the gate's file. After this time without an attempt, the writer counts as
 /// stopped, and readers may pass until it resumes.
 const WRITER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a writer records an attempt on a file server, where each one costs a flush.
+const REMOTE_RECORD_INTERVAL: Duration = Duration::from_millis(500);
 /// The length of the writer's timestamp: twenty digits and a newline.
 const RECORD_LENGTH: usize = 21;
 /// How many times a writer tries to close the gate. Each passing reader locks the gate briefly, so one try may fail.
@@ -148,6 +150,9 @@ pub(crate) fn is_closed(gate: &LockPath, shared: &Shared) -> bool {
 }
 
 fn record_attempt(gate: &LockFile) {
+    if gate.is_remote && GateRecord::of(gate) != GateRecord::Empty && !is_idle_for(gate, REMOTE_RECORD_INTERVAL) {
+        return;
+    }
     // A full disk has no block for the timestamp. Changing the file's size needs none, and sets its modification time.
     let record_without_space = |_| {
         sys::check_file_size_limit(RECORD_LENGTH as u64)?;
@@ -155,12 +160,18 @@ fn record_attempt(gate: &LockFile) {
         sys::set_len(gate.fd(), RECORD_LENGTH as u64)
     };
     let timestamp = format!("{:020}\n", unix_millis());
-    if let Err(errno) = sys::write_at(gate.fd(), timestamp.as_bytes(), 0).or_else(record_without_space) {
+    let written = sys::write_at(gate.fd(), timestamp.as_bytes(), 0).or_else(record_without_space);
+    // Other machines see the timestamp only once it has left this one's cache.
+    let published = written.and_then(|()| if gate.is_remote { sys::flush(gate.fd()) } else { Ok(()) });
+    if let Err(errno) = published {
         logs::debug!(%errno, "can't record the attempt of a waiting writer; readers wait as long as it does");
     }
 }
 
 fn is_writer_stopped(gate: &LockFile) -> bool {
+    if gate.is_remote {
+        sys::refresh(gate.fd());
+    }
     is_idle_for(gate, WRITER_TIMEOUT)
 }
 

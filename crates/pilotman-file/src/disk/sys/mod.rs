@@ -14,7 +14,8 @@ pub(crate) use system::directory::{file_type, mode};
 pub(crate) use system::failure::{Errno, classify};
 pub(crate) use system::file::{
     Fd, Handle, borrow, check_file_size_limit, flush, id_at, id_of_directory, info, is_at, is_dropped_by_server,
-    is_linked, outlast_brief_opens, read_at, remove, remove_locked, set_len, touch, try_lock, unlock, write_at,
+    is_linked, outlast_brief_opens, read_at, refresh, remove, remove_locked, set_len, touch, try_lock, unlock,
+    write_at,
 };
 pub(crate) use system::open::{create, open_in, protect_from_cleaners};
 pub(crate) use system::replace::{create_like, flush_name, lock_fence, replace};

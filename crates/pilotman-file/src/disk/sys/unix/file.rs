@@ -127,6 +127,22 @@ pub(crate) fn id_of_directory(path: &Path) -> Result<FileId> {
     rustix::fs::stat(path).map(|stat| FileId::of(&stat))
 }
 
+/// Forgets what this client has cached of a file or a directory on a file server, so that the next read or lookup sees
+/// what other machines have done. Only Linux can do that.
+pub(crate) fn refresh(_file: Fd<'_>) {
+    #[cfg(all(target_os = "linux", not(pilotman_portable)))]
+    {
+        use rustix::fs::{Advice, StatxFlags};
+
+        let from_server = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+        if let Err(errno) = rustix::fs::statx(_file, "", from_server, StatxFlags::BASIC_STATS) {
+            pilotman_core::unstable::logs::debug!(%errno, "can't ask the file server; relying on the cache");
+        }
+        // New attributes don't drop the pages of a file that is open for writing. A directory refuses this call.
+        let _ = rustix::fs::fadvise(_file, 0, None, Advice::DontNeed);
+    }
+}
+
 /// Returns whether the file server has dropped the lock. Linux then refuses to read the file.
 pub(crate) fn is_dropped_by_server(file: Fd<'_>) -> bool {
     // Drop the cached page, or the read wouldn't reach the server.

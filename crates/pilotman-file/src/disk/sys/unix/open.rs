@@ -9,6 +9,7 @@ use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat};
 use rustix::io::Errno;
 
 use super::directory::{file_type, mode};
+use super::file::refresh;
 use crate::disk::directory::Trust;
 use crate::disk::failure::{failed, unusable};
 use crate::disk::file::{FileId, LockFile};
@@ -35,8 +36,17 @@ pub(crate) fn open_in(
     may_set_sticky_bit: bool,
 ) -> Result<Option<LockFile>> {
     // Don't use CREATE: Linux refuses it for files of other users in a sticky directory.
-    let open = |mode: OFlags| rustix::fs::openat(directory, &lock_path.name, flags() | mode, Mode::empty());
+    let open_once = |mode: OFlags| rustix::fs::openat(directory, &lock_path.name, flags() | mode, Mode::empty());
     let remote = is_remote(directory);
+    let open = |mode| match open_once(mode) {
+        // The client of a file server remembers that a name was missing, until it sees that the directory has changed.
+        // A job that missed its record would run twice.
+        Err(Errno::NOENT) if remote => {
+            refresh(directory.as_fd());
+            open_once(mode)
+        }
+        opened => opened,
+    };
     let opened = match access {
         Access::Write => open(OFlags::RDWR),
         // Open a user-chosen file read-only: it might be a program, which can't be executed while it is open for

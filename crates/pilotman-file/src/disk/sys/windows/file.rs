@@ -196,6 +196,9 @@ pub(crate) fn id_of_directory(path: &Path) -> Result<FileId> {
     info_at(path).map(|info| info.id)
 }
 
+/// Does nothing: file servers are not detected.
+pub(crate) fn refresh(_: Fd<'_>) {}
+
 /// Returns `false`: file servers are not detected.
 pub(crate) fn is_dropped_by_server(_: Fd<'_>) -> bool {
     false
