@@ -16,6 +16,7 @@ pub(crate) mod connection;
 pub(crate) mod credentials;
 mod default;
 pub(crate) mod queries;
+mod reach;
 mod secret;
 mod slips;
 
@@ -147,12 +148,13 @@ impl Backend {
         all.map(|slip| format!("{}; {}", slip.what, slip.advice)).chain(in_host_list).collect()
     }
 
-    /// Returns the slips in the URL, for `doctor`.
+    /// Returns what `doctor` should say about the choice of this backend.
     pub(crate) fn findings(&self) -> Vec<Finding> {
         slips::in_url(&self.url)
             .into_iter()
             .map(|slip| Finding::warning("url", slip.what).advice(slip.advice))
             .chain(pilotman::unstable::hosts_in_path(&self.url))
+            .chain(self.container_note())
             .collect()
     }
 
@@ -179,31 +181,6 @@ impl Backend {
             )),
             _ => None,
         }
-    }
-
-    /// Returns a warning for a scheduled job whose records would be private to its container, and vanish with it.
-    pub(crate) fn container_warning(&self) -> Option<String> {
-        (self.origin == Origin::Default && default::is_in_container()).then(|| {
-            format!(
-                "the default backend keeps its files inside this container, so each container runs the job for itself; \
-                 set {VARIABLE} to a server or a shared directory"
-            )
-        })
-    }
-
-    /// Returns a warning for a scheduler on the default backend, which no other machine shares.
-    #[cfg(unix)]
-    pub(crate) fn default_warning(&self) -> Option<String> {
-        if self.origin != Origin::Default {
-            return None;
-        }
-        let warning = self.container_warning().unwrap_or_else(|| {
-            format!(
-                "the default backend keeps its files on this machine, so each machine runs every job for itself; \
-                 set {VARIABLE} to a server or a shared directory"
-            )
-        });
-        Some(format!("{warning}, or to {} to keep the default", self.url))
     }
 
     /// Decides whether the job inherits [`VARIABLE`]. The variable must name this backend and contain no secret.

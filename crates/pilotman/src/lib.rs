@@ -194,7 +194,7 @@ pub use registry::{BackendInfo, backends, plain_url};
 pub mod unstable {
     pub use pilotman_core::unstable::*;
 
-    pub use crate::registry::{find as url_format, hosts_in_path, is_local_url, missing_feature};
+    pub use crate::registry::{find as url_format, hosts_in_path, is_local_url, missing_feature, mount_warning};
 }
 
 // Aliases. `no_inline` keeps rustdoc from giving each a page of its own.

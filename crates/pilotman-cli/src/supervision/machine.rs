@@ -130,6 +130,9 @@ impl<'a> Setup<'a> {
         if args.schedule.is_some() || args.once_per.is_some() {
             slips.extend(backend.container_warning());
         }
+        if plan.leader_value.is_some() {
+            slips.extend(backend.election_warning());
+        }
         for warning in backend.warning().iter().chain(&slips) {
             reporter.warn(warning);
         }

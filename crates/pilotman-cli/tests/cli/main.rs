@@ -70,6 +70,8 @@ mod load;
 mod lost;
 #[cfg(unix)]
 mod mistakes;
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
+mod mounts;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "mysql"))]
 mod mysql;
 #[cfg(unix)]

@@ -5,6 +5,7 @@ use std::path::Path;
 use pilotman_core::Result;
 use pilotman_core::backend::Finding;
 
+use crate::disk::mounts::Danger;
 use crate::disk::{directory, sys};
 use crate::shared::Shared;
 use crate::wakeup::events;
@@ -68,40 +69,5 @@ pub(crate) fn diagnose_location(path: &Path) -> Option<Finding> {
         return is_long
             .then(|| Finding::note("location", message).advice("to share locks with .NET, use a shorter path"));
     }
-    let real_path = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok())?;
-    let mounts = std::fs::read("/proc/self/mounts").ok()?;
-    is_shared_folder(&real_path, &String::from_utf8_lossy(&mounts)).then(|| {
-        let message = "is in a shared folder of Docker Desktop, where two processes can hold one lock";
-        Finding::warning("location", format!("{} {message}", path.display())).advice("use a named volume")
-    })
-}
-
-/// Returns whether Docker Desktop shares `path` with its host. Each line has a source, a mount point and a type.
-fn is_shared_folder(path: &Path, mounts: &str) -> bool {
-    let mounts_above = mounts.lines().filter_map(|line| {
-        let mut fields = line.split(' ').skip(1);
-        let point = fields.next()?.replace(r"\040", " ");
-        let kind = fields.next()?;
-        path.starts_with(&point).then_some((point.len(), kind))
-    });
-    // Of two mounts on one point, this returns the later one, which hides the other.
-    let innermost = mounts_above.max_by_key(|(length, _)| *length);
-    matches!(innermost, Some((_, "fakeowner" | "fuse.grpcfuse")))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn shared_folder_of_docker_desktop_is_told_from_a_volume() {
-        let mounts = "overlay / overlay rw 0 0\n\
-                      /run/host_mark/Users /my\\040app fakeowner rw,fakeowner 0 0\n\
-                      /dev/vda1 /my\\040app/volume ext4 rw 0 0\n";
-        let is_shared = |path| is_shared_folder(Path::new(path), mounts);
-        assert_eq!(
-            ["/my app/locks", "/my app/volume/locks", "/my apps", "/"].map(is_shared),
-            [true, false, false, false]
-        );
-    }
+    Danger::at(path).map(|danger| danger.warning(path))
 }

@@ -1,17 +1,30 @@
 //! Turns failed system calls into errors with advice.
 
+use std::io::ErrorKind::PermissionDenied;
 use std::path::Path;
 
 use pilotman_core::Error;
 use pilotman_core::unstable::logs;
 
+use crate::disk::mounts::{self, Danger};
 use crate::disk::sys::{self, Errno};
 
 /// Returns the error of a call that changed nothing. `what` begins the message, such as "can't open the lock file".
 pub(crate) fn failed(what: &str, path: &Path, errno: Errno) -> Error {
     let message = format!("{what} {}", path.display());
     let (error, advice) = sys::classify(errno, message);
-    error.with_source(std::io::Error::from(errno)).with_advice(advice).no_effect(true)
+    let cause = std::io::Error::from(errno);
+    // SMB reports a held lock in that way. It doesn't count as contention, because waiting there would be unsafe.
+    let error = if cause.kind() == PermissionDenied && Danger::at(path) == Some(Danger::Smb) {
+        error.with_advice(format!(
+            "on SMB, either another process holds the lock, or this user lacks permission; locks on SMB are unsafe, \
+             so {}",
+            mounts::ADVICE
+        ))
+    } else {
+        error.with_advice(advice)
+    };
+    error.with_source(cause).no_effect(true)
 }
 
 /// Treats a damaged or inaccessible file as absent. Other errors, such as running out of file descriptors, say nothing

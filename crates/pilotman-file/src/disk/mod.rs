@@ -7,5 +7,6 @@ pub(crate) mod directory;
 pub(crate) mod failure;
 pub(crate) mod file;
 pub(crate) mod lock_path;
+pub(crate) mod mounts;
 pub(crate) mod open;
 pub(crate) mod sys;
