@@ -20,6 +20,7 @@ use rustls::{ClientConfig, RootCertStore};
 use crate::S3;
 use crate::failure::CREDENTIALS_ADVICE;
 use crate::options::Place;
+use crate::versioning::VersionedCeph;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an unused connection stays open. This spans the renewals of the default lease.
@@ -121,7 +122,7 @@ pub(crate) fn ignored_profile(options: &S3) -> Option<Finding> {
 }
 
 /// Builds the client. `has_key` says whether the options contain an access key.
-pub(crate) fn build(settings: &AmazonS3Builder, has_key: bool) -> Result<AmazonS3> {
+pub(crate) fn build(settings: &AmazonS3Builder, has_key: bool, versioned_ceph: VersionedCeph) -> Result<AmazonS3> {
     let has = |key| settings.get_config_value(&key).is_some();
     let has_key = has_key || has(Key::AccessKeyId);
     let has_role = has(Key::WebIdentityTokenFile) && has(Key::RoleArn)
@@ -164,8 +165,8 @@ pub(crate) fn build(settings: &AmazonS3Builder, has_key: bool) -> Result<AmazonS
         settings = settings.with_config(Key::ContainerAuthorizationTokenFile, EMPTY_FILE);
         container_token = read_container_token()?;
     }
-    let store =
-        settings.with_http_connector(Transport { http: http.build().map_err(failed)?, container_token }).build();
+    let transport = Transport { http: http.build().map_err(failed)?, container_token, versioned_ceph };
+    let store = settings.with_http_connector(transport).build();
     store.map_err(|error| Error::misconfigured("the AWS variables are invalid").with_source(error))
 }
 
@@ -183,6 +184,7 @@ fn read_container_token() -> Result<Option<HeaderValue>> {
 struct Transport {
     http: reqwest::Client,
     container_token: Option<HeaderValue>,
+    versioned_ceph: VersionedCeph,
 }
 
 impl HttpConnector for Transport {
@@ -202,6 +204,7 @@ impl HttpService for Transport {
         }
         let reply = request.extensions().get::<Reply>().cloned();
         let response = self.http.call(request).await?;
+        self.versioned_ceph.check(response.headers());
         if let Some(reply) = reply {
             let header = |name: &'static str| response.headers().get(name)?.to_str().ok();
             let parse_date = |text: &str| httpdate::parse_http_date(text).ok();

@@ -19,6 +19,10 @@ const MAX_MESSAGE_CHARS: usize = 500;
 /// After a race, several connections in the pool can be closing at once.
 const MAX_RESENDS: usize = 8;
 
+/// The errors that pass although their status is 400. The last three come from the token service, and AWS's own clients
+/// retry them too.
+const TRANSIENT_CODES: [&str; 4] = ["RequestTimeout", "Throttling", "IDPCommunicationError", "InvalidIdentityToken"];
+
 /// Whether a read failed because the object doesn't exist.
 pub(crate) fn is_absent(cause: &Cause, reply: &Reply) -> bool {
     matches!(cause, Cause::NotFound { .. }) && !is_other_404(cause, reply)
@@ -107,7 +111,7 @@ pub(crate) fn failure(cause: Cause, reply: &Reply) -> Error {
     let status = reply.status().or_else(|| text.split_once("status code: ")?.1.get(..3)?.parse().ok());
     match (&cause, reply.status()) {
         _ if code == "NoSuchBucket" => refused("create the bucket"),
-        _ if code == "RequestTimeout" || status.is_some_and(retry::is_transient) => Error::unavailable(message)
+        _ if TRANSIENT_CODES.contains(&code) || status.is_some_and(retry::is_transient) => Error::unavailable(message)
             .no_effect(reply.status() == Some(429))
             .with_retry_after(Some(reply.requested_pause())),
         (Cause::PermissionDenied { .. } | Cause::Unauthenticated { .. }, _) => {

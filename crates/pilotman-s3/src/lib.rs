@@ -59,6 +59,7 @@ mod options;
 mod probe;
 mod store;
 mod url;
+mod versioning;
 
 pub use object_store;
 pub use options::S3;

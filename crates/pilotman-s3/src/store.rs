@@ -28,6 +28,7 @@ use crate::failure::{failure, is_absent, is_conflict, on_live_connection, single
 use crate::names::{self, Root};
 use crate::options::Place;
 use crate::probe::{self, Probe, Reading};
+use crate::versioning::VersionedCeph;
 
 /// The time limit for getting credentials and connecting, and that for probing.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,6 +48,7 @@ pub(crate) struct Objects {
     /// Set once the store has passed the probe.
     probed: OnceCell<()>,
     store_clock: StoreClock,
+    versioned_ceph: VersionedCeph,
 }
 
 impl Objects {
@@ -67,6 +69,7 @@ impl Objects {
             first_reading: OnceLock::new(),
             probed: OnceCell::new(),
             store_clock: StoreClock::default(),
+            versioned_ceph: VersionedCeph::default(),
         })
     }
 
@@ -74,7 +77,8 @@ impl Objects {
         if let Place::Own(store) = &self.options.place {
             return Ok(&**store);
         }
-        let build = || async { client::build(&self.settings, self.options.access_key.is_some()) };
+        let has_key = self.options.access_key.is_some();
+        let build = || async { client::build(&self.settings, has_key, self.versioned_ceph.clone()) };
         let bucket = self.bucket.get_or_try_init(build).await?;
         Ok(bucket)
     }
@@ -182,7 +186,7 @@ impl Store for Objects {
     }
 
     fn warnings(&self) -> Vec<Finding> {
-        Vec::from_iter(client::ignored_profile(&self.options))
+        client::ignored_profile(&self.options).into_iter().chain(self.versioned_ceph.warning()).collect()
     }
 
     /// Gets the credentials and a connection, which can take longer than a request may.
@@ -238,7 +242,15 @@ impl Store for Objects {
     async fn diagnose(&self) -> Result<Vec<Finding>> {
         let store = self.store().await?;
         let path = self.root.file("missing");
-        Ok(probe::check_missing_object(store, &path).await?.into_iter().chain(self.warnings()).collect())
+        let missing_object = probe::check_missing_object(store, &path).await?;
+        // Only the read of an object shows versioning, and a new bucket has none until the probe writes one. The
+        // protocol's checks report a probe that fails.
+        if let Some(probe) = self.ready_to_write()
+            && let Err(error) = probe.await
+        {
+            logs::debug!(%error, "can't tell whether the bucket has versioning");
+        }
+        Ok(missing_object.into_iter().chain(self.warnings()).collect())
     }
 }
 

@@ -17,6 +17,8 @@ pub(super) enum Fault {
     Refuse(u16, u64),
     /// Replaces the server's answer with this status.
     Replace(u16),
+    /// Adds these lines to the head of a successful answer.
+    AddHeaders(&'static str),
     /// Closes the connection instead of the server's answer.
     Close,
 }
@@ -99,6 +101,7 @@ impl Server {
             }
             Some(Fault::Refuse(status, seconds)) => response(status, &format!("retry-after: {seconds}\r\n"), ""),
             Some(Fault::Replace(status)) => forward().map(|_| response(status, "", ""))?,
+            Some(Fault::AddHeaders(lines)) => forward()?.replacen(" 200 OK\r\n", &format!(" 200 OK\r\n{lines}"), 1),
             Some(Fault::Close) => return forward().map(drop),
         };
         client.write_all(answer.as_bytes())

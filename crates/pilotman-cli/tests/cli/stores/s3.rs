@@ -83,6 +83,67 @@ fn ignored_profile_gets_one_warning() {
     }
 }
 
+#[test]
+fn versioned_bucket_on_ceph_gets_one_warning() {
+    const CEPH: &str = "x-rgw-object-type: Normal\r\n";
+    const VERSIONED: &str = "x-amz-version-id: 3HL4kqtJlcpXroDT\r\n";
+    const VERSIONED_CEPH: &str = "x-rgw-object-type: Normal\r\nx-amz-version-id: 3HL4kqtJlcpXroDT\r\n";
+    for (headers, warnings) in [(VERSIONED_CEPH, 1), (CEPH, 0), (VERSIONED, 0), ("", 0)] {
+        for (arguments, warnings) in [("run job true", warnings), ("doctor", warnings), ("run -q job true", 0)] {
+            // Each command is the first to use its prefix.
+            let Some(server) = Server::minio() else { return };
+            let gateway = server.gateway(move |_, head| head.starts_with("GET").then_some(Fault::AddHeaders(headers)));
+            let output = pilotman(&gateway.url, arguments).output().unwrap();
+            let text = out(&output) + &err(&output);
+            assert_eq!((code(&output), text.matches("is on Ceph").count()), (0, warnings), "{arguments}: {text}");
+        }
+    }
+}
+
+/// Runs a job with a role from a token service whose first answer is this error.
+fn run_after_refusal_of_the_token_service(server: &Server, error_code: &'static str) -> std::process::Output {
+    let listener = TcpListener::bind(pilotman_testkit::net::free_address()).unwrap();
+    let mock = format!("http://{}", listener.local_addr().unwrap());
+    let refusal =
+        format!("<ErrorResponse><Error><Code>{error_code}</Code><Message>No.</Message></Error></ErrorResponse>");
+    let role = format!(
+        "<AssumeRoleWithWebIdentityResponse><AssumeRoleWithWebIdentityResult><Credentials>\
+         <AccessKeyId>{}</AccessKeyId><SecretAccessKey>{}</SecretAccessKey><SessionToken></SessionToken>\
+         <Expiration>2999-01-01T00:00:00Z</Expiration>\
+         </Credentials></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>",
+        minio::KEY_ID,
+        minio::SECRET
+    );
+    std::thread::spawn(move || {
+        for (index, mut stream) in listener.incoming().flatten().enumerate() {
+            BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            let (status, body) = if index == 0 { (400, &refusal) } else { (200, &role) };
+            write!(stream, "HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len())
+                .unwrap();
+        }
+    });
+    let scratch = Scratch::new();
+    let url = with_option(server.url().split_once("&access-key-id").unwrap().0, "operation-timeout=30s");
+    let mut command = pilotman_command(&["--backend", &url, "run", "job", "/bin/true"]);
+    // No inherited variable may name a real service or a proxy.
+    command.env_clear().env("AWS_METADATA_ENDPOINT", &mock).env("AWS_ENDPOINT_URL_STS", &mock);
+    command
+        .env("AWS_ROLE_ARN", "arn:aws:iam::1:role/job")
+        .env("AWS_WEB_IDENTITY_TOKEN_FILE", scratch.write("token", "t"));
+    command.output().unwrap()
+}
+
+#[test]
+fn passing_errors_of_the_token_service_are_retried() {
+    let Some(server) = Server::minio() else { return };
+    for (error_code, status) in
+        [("Throttling", 0), ("IDPCommunicationError", 0), ("InvalidIdentityToken", 0), ("ExpiredTokenException", 69)]
+    {
+        let output = run_after_refusal_of_the_token_service(&server, error_code);
+        assert_eq!(code(&output), status, "{error_code}: {output:?}");
+    }
+}
+
 /// Runs `status` with these variables, in which `MOCK` stands for a server on loopback. That server is also the bucket
 /// and the machine's metadata service. Returns the errors, and the heads of the requests in lower case.
 fn status_on_mock(variables: &[(&str, &str)]) -> (String, Vec<String>) {
