@@ -34,6 +34,12 @@ pub(crate) async fn diagnose(session: &mut MySqlSession, max_sessions: usize) ->
     let number = |index: usize| number(row, index).unwrap_or(0);
     let version = text(row, 3).unwrap_or_default();
     findings.push(match session.rows(TEST_LOCK).await.map_err(failure::statement_error) {
+        // TiDB holds a lock in a transaction of its own: https://github.com/pingcap/tidb/issues/58625
+        Ok(_) if version.contains("-TiDB-") => Finding::warning(
+            "version",
+            format!("{version}: TiDB frees a lock after an hour, although its holder's session goes on"),
+        )
+        .advice("keep each hold shorter than the server's max-txn-ttl, or use another backend"),
         Ok(_) => Finding::fine("version", format!("{version}: a session can hold several locks")),
         Err(error) if error.kind() == ErrorKind::Misconfigured => {
             Finding::problem("version", format!("{version}: {error}"))

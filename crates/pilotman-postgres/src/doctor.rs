@@ -2,6 +2,7 @@
 
 use pilotman_core::backend::Finding;
 use pilotman_core::{ErrorKind, Result};
+use pilotman_session::table::{LACKS_STANDBY_QUERY, MISSING_STANDBY_ADVICE};
 use pilotman_session::{Attempted, Host, Session};
 use tokio_postgres::error::SqlState;
 
@@ -49,14 +50,6 @@ const MAY_TERMINATE_QUERY: &str = "select pg_catalog.has_function_privilege(coal
                                      and not (select rolsuper from pg_catalog.pg_roles where rolname=session_user))";
 
 const STANDBYS_QUERY: &str = "select count(*) from pg_catalog.pg_stat_replication";
-
-/// Queries whether fewer synchronous standbys are connected than a commit needs. A standby whose state this role can't
-/// see is assumed to be synchronous.
-const LACKS_STANDBY_QUERY: &str = "select wanted<>'' and \
-                               coalesce(substring(wanted from '^[A-Za-z ]*([0-9]+) *[(]')::int8,1)>\
-                               (select count(*) from pg_catalog.pg_stat_replication \
-                               where sync_state is null or sync_state in('sync','quorum')) \
-                             from pg_catalog.current_setting('synchronous_standby_names') wanted";
 
 /// Builds a query for the role's privileges on the token sequence. The query returns one of:
 ///
@@ -234,7 +227,7 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
     });
     let sequence = match lacks_standby.as_deref() {
         Some("t") => Finding::warning("tokens", "a synchronous standby is missing: fencing tokens will hang or fail")
-            .advice("start the standby, or change synchronous_standby_names at the server"),
+            .advice(MISSING_STANDBY_ADVICE),
         _ => sequence_finding(&postgres.quoted_sequence(), rights.as_deref().unwrap_or_default()),
     };
     findings.push(session.connector.sequence.tokens.finding(sequence));

@@ -14,6 +14,18 @@ const PROBE: &str = "pilotman-doctor";
 const RACES: usize = 5;
 const RACERS: usize = 4;
 
+/// The code of a store's finding that says why its writes get no answer.
+pub const BLOCKED_WRITES: &str = "commits";
+
+/// Replaces the error of a trial write with its cause, if the store has found one. The advice for a timeout would
+/// mislead then.
+fn explain(error: Error, findings: Vec<Finding>) -> Error {
+    match findings.into_iter().find(|finding| finding.about == BLOCKED_WRITES) {
+        Some(Finding { what, advice: Some(advice), .. }) => Error::unavailable(what).with_advice(advice),
+        _ => error,
+    }
+}
+
 impl<S: Store> StoreBackend<S> {
     pub(crate) async fn reach(&self) -> Result<()> {
         let lock = self.lock(&Name::new(PROBE)?, Family::Mutex)?;
@@ -38,7 +50,7 @@ impl<S: Store> StoreBackend<S> {
         let mut findings = repeat(self.requests.environment(), || self.requests.store.diagnose()).await?;
         match self.check_writes().await {
             Ok(more) => findings.extend(more),
-            Err(error) if error.is_retryable() => return Err(error),
+            Err(error) if error.is_retryable() => return Err(explain(error, findings)),
             Err(error) => findings.push(Finding::problem("use", format!("locks can't be taken: {error}"))),
         }
         Ok(findings)

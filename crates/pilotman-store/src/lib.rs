@@ -83,6 +83,8 @@ mod store;
 mod traffic;
 
 pub use backend::StoreBackend;
+#[doc(hidden)]
+pub use doctor::BLOCKED_WRITES;
 pub use store::{Family, ForeignHold, Object, Put, PutOutcome, ShownHold, Snapshot, Store};
 
 /// Locks a mutex. No critical section leaves its data inconsistent, so poisoning is ignored.

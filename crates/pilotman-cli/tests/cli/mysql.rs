@@ -228,3 +228,15 @@ fn galera_gets_one_warning_on_sessions_and_none_on_leases() {
         assert_eq!(call(0, "", "run x -- true").exits_with(0), "");
     });
 }
+
+#[test]
+fn doctor_warns_of_tidb() {
+    // pilotman knows TiDB only by its version, which MariaDB can imitate.
+    let tidb = MySql::start(Flavour::MariaDb, &["--version=10.11.0-MariaDB-TiDB-v8.5.0"]).unwrap();
+    let mariadb = shared("mariadb").unwrap();
+    for (port, warnings) in [(tidb.port(), 1), (mariadb.ports()[0], 0)] {
+        let url = with_option(&url_of(port), "operation-timeout=30s");
+        let output = pilotman_command(&["doctor", "--json"]).env("PILOTMAN_BACKEND", url).output().unwrap();
+        assert_eq!((code(&output), out(&output).matches("max-txn-ttl").count()), (0, warnings), "{output:?}");
+    }
+}

@@ -4,6 +4,7 @@
 use pilotman_core::Result;
 use pilotman_core::backend::{Finding, printable};
 use pilotman_core::unstable::logs;
+use pilotman_store::BLOCKED_WRITES;
 
 use super::dialect::{LOCKED, LOCKED_ADVICE, Refusal, refusal_error};
 use super::requests::{Connections, Table};
@@ -11,6 +12,17 @@ use super::statements::Statements;
 use crate::client::Request;
 
 const SCHEMA_ADVICE: &str = "name the same schema everywhere, as in lock-table=app.locks";
+
+/// Asks PostgreSQL whether fewer synchronous standbys are connected than a commit needs. A standby whose state this role
+/// can't see is assumed to be synchronous.
+#[doc(hidden)]
+pub const LACKS_STANDBY_QUERY: &str = "select wanted<>'' and \
+                               coalesce(substring(wanted from '^[A-Za-z ]*([0-9]+) *[(]')::int8,1)>\
+                               (select count(*) from pg_catalog.pg_stat_replication \
+                               where sync_state is null or sync_state in('sync','quorum')) \
+                             from pg_catalog.current_setting('synchronous_standby_names') wanted";
+#[doc(hidden)]
+pub const MISSING_STANDBY_ADVICE: &str = "start the standby, or change synchronous_standby_names at the server";
 
 impl<C: Connections> Table<C> {
     /// Returns the value of an SQL expression.
@@ -71,6 +83,23 @@ impl<C: Connections> Table<C> {
         Ok(true)
     }
 
+    /// Returns a warning if every commit waits for a standby that isn't there.
+    async fn find_missing_standby(&self) -> Result<Option<Finding>> {
+        if !C::DIALECT.is_postgres {
+            return Ok(None);
+        }
+        let is_missing = match self.value(LACKS_STANDBY_QUERY).await {
+            Ok(value) => value == "true",
+            Err(error) if error.is_retryable() => return Err(error),
+            Err(error) => {
+                logs::debug!(%error, "the role can't see the standbys");
+                false
+            }
+        };
+        let what = "a synchronous standby is missing, so no commit returns";
+        Ok(is_missing.then(|| Finding::warning(BLOCKED_WRITES, what).advice(MISSING_STANDBY_ADVICE)))
+    }
+
     pub(super) async fn findings(&self) -> Result<Vec<Finding>> {
         let Statements { dialect, table } = &self.statements;
         let durability = if self.value(&self.statements.is_durable()).await? == "1" {
@@ -80,6 +109,7 @@ impl<C: Connections> Table<C> {
         };
         let scope = format!("locks are rows of {table}; they don't exclude session locks of the same name");
         let mut findings = vec![durability, Finding::note("scope", scope)];
+        findings.extend(self.find_missing_standby().await?);
         if self.follows_search_path() {
             let what = format!("the search_path selects the table {table}, so two roles may not exclude each other");
             findings.push(Finding::warning("schema", what).advice(SCHEMA_ADVICE));

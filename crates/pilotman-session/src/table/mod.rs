@@ -21,5 +21,7 @@ pub(crate) mod user_pool;
 
 pub use dialect::{Dialect, MYSQL, POSTGRES};
 #[doc(hidden)]
+pub use doctor::{LACKS_STANDBY_QUERY, MISSING_STANDBY_ADVICE};
+#[doc(hidden)]
 pub use hosts::compare_hosts;
 pub use pool::{Connect, driver_backend};

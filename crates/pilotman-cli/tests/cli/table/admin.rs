@@ -45,6 +45,23 @@ fn doctor_creates_no_table_and_races_in_an_existing_one() {
 }
 
 #[test]
+fn doctor_names_a_missing_synchronous_standby_in_real_time() {
+    let server = Postgres::start(&[]).unwrap();
+    run(&server.url(), "run job true");
+    assert!(!out(&run(&server.url(), "doctor")).contains("standby"));
+
+    server.sql("ALTER SYSTEM SET synchronous_standby_names='missing'").unwrap();
+    server.sql("SELECT pg_reload_conf()").unwrap();
+    let url = with_option(&server.url(), "scope=lease&operation-timeout=1s");
+    let doctor = || pilotman_command(&["doctor"]).env("PILOTMAN_BACKEND", &url).output().unwrap();
+    // Commits begin to wait a moment after the reload.
+    let output = std::iter::repeat_with(doctor).take(20).find(|output| code(output) != 0).unwrap();
+    let message = err(&output);
+    assert_eq!(code(&output), 69, "{output:?}");
+    assert!(message.contains("synchronous standby is missing") && !message.contains("timeout"), "{message}");
+}
+
+#[test]
 fn doctor_reports_a_table_that_the_user_cannot_create() {
     let server = Postgres::start(&[]).unwrap();
     server.sql("REVOKE CREATE ON SCHEMA public FROM PUBLIC").unwrap();
