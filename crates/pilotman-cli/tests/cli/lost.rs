@@ -187,7 +187,10 @@ fn loss_just_before_job_ends_kills_its_leftovers() {
 fn loss_of_any_of_several_locks_ends_the_job() {
     for name in ["a", "b"] {
         let scratch = Scratch::new();
-        let mut job = scratch.hold_all("a,b");
+        let mut command = scratch.pilotman(&["run", "--all", "a,b", "--", "sh", "-c", "echo held; exec sleep 600"]);
+        // After a failure, a late message could land in the middle of the harness's summary.
+        command.stderr(std::process::Stdio::null());
+        let mut job = Running::start(command, "held");
         std::fs::remove_file(out(&scratch.run(&["name", name])).trim()).unwrap();
         until("the end of the job", || job.wrapper.try_wait().unwrap().is_some());
         assert_eq!(job.finish().0.code(), Some(76), "{name}");
