@@ -172,12 +172,15 @@ pub fn is_local_url(address: &str) -> bool {
 }
 
 /// Returns a warning if the address is a directory on a network mount whose locks are known to fail.
+#[cfg(feature = "file")]
 pub fn mount_warning(address: &str) -> Option<pilotman_core::backend::Finding> {
-    match find(address).ok()?.kind {
-        #[cfg(feature = "file")]
-        "file" => pilotman_file::mount_warning(address),
-        _ => None,
-    }
+    pilotman_file::mount_warning(address)
+}
+
+/// Returns `None`, because this build has no file backend.
+#[cfg(not(feature = "file"))]
+pub fn mount_warning(_: &str) -> Option<pilotman_core::backend::Finding> {
+    None
 }
 
 /// Returns the URL format of the backend that handles this address.
