@@ -28,8 +28,6 @@ const WORK_TIME: Duration = Duration::from_millis(100);
 /// The loops get a second for this many jobs, to send their first requests before the due time.
 const STARTS_PER_SECOND: usize = 400;
 const TIMEOUT: Duration = Duration::from_secs(180);
-/// The size that the page of `pilotman-sqlx` shows.
-const POOL_SIZE: u32 = 4;
 
 type Report = pilotman::Result<JobOutcome<()>>;
 
@@ -46,7 +44,7 @@ pub(crate) async fn on_sessions(options: Options) -> Result<Vec<Figure>> {
 pub(crate) async fn on_sqlx(options: Options) -> Result<Vec<Figure>> {
     let server = Postgres::start(&postgres::DEFAULTS)?;
     let connect = async || {
-        let pool = PgPoolOptions::new().max_connections(POOL_SIZE).connect(&server.url()).await?;
+        let pool = PgPoolOptions::new().max_connections(postgres::LOCK_POOL_SIZE).connect(&server.url()).await?;
         Ok(Locks::builder().use_backend(table_backend(pool)).build()?)
     };
     measure(options, connect).await

@@ -11,7 +11,7 @@ use crate::loads::{self, Load};
 use crate::network::FAR;
 use crate::replicas::{self, Leader};
 use crate::workload::Workload::{Contention, Pair, Tasks};
-use crate::{Options, Result, burst, counts, distance, jobs, scale, service, turns};
+use crate::{Options, Result, burst, counts, distance, jobs, postgres_loads, scale, service, turns};
 
 pub(crate) struct Row {
     pub(crate) name: &'static str,
@@ -67,6 +67,9 @@ const ROWS: &[Row] = &[
     row("tasks-quorum-tokens", REDIS, |o| Box::pin(redis::compare(o, Tasks(64), 3, ""))),
     row("tasks-quorum-no-tokens", REDIS, |o| Box::pin(redis::compare(o, Tasks(64), 3, NO_TOKENS))),
     row("tasks-postgres", POSTGRES, |o| Box::pin(postgres::advisory(o, Tasks(16)))),
+    row("fenced-tasks-on-postgres", POSTGRES, |o| Box::pin(postgres_loads::fenced_tasks(o))),
+    row("fenced-burst-on-postgres", POSTGRES, |o| Box::pin(postgres_loads::fenced_burst(o))),
+    row("table-tasks-on-postgres", POSTGRES, |o| Box::pin(postgres_loads::table_tasks(o))),
     row("load-taken-redis-near", REDIS, |o| Box::pin(loads::compare(o, Load::Taken, 1, None))),
     row("load-taken-redis-far", REDIS, |o| Box::pin(loads::compare(o, Load::Taken, 1, Some(FAR)))),
     row("load-taken-quorum-near", REDIS, |o| Box::pin(loads::compare(o, Load::Taken, 3, None))),

@@ -14,6 +14,9 @@ use crate::{Options, Result};
 pub(crate) const DEFAULTS: [&str; 4] =
     ["fsync=on", "full_page_writes=on", "max_connections=100", "shared_buffers=128MB"];
 
+/// The size of the pool for locks that the guides print.
+pub(crate) const LOCK_POOL_SIZE: u32 = 8;
+
 pub(crate) fn start() -> Result<Postgres> {
     Ok(Postgres::start(&["max_connections=200"])?)
 }
