@@ -33,9 +33,7 @@ pub(crate) async fn next(session: &mut MySqlSession, name: &str) -> Result<u64> 
             if !is_first {
                 check_for_lost_tokens(session).await?;
             }
-            // Several sessions might create the table at the same time.
-            let created = session.rows(&create_table_sql(&table)).await;
-            created.map_err(|error| failure::create_table_error(error, create_table_advice(&table)))?;
+            create_table(session).await?;
             write(session, &sql).await
         }
         // If the table has an `AUTO_INCREMENT` column, the server returns that column instead of the token of a new
@@ -64,7 +62,7 @@ pub(crate) async fn next(session: &mut MySqlSession, name: &str) -> Result<u64> 
 }
 
 /// Returns the statements that create a token for each of these locks that the session then holds. They make one
-/// durable write. [`read_batch`] reads their results.
+/// durable write. [`finish_batch`] takes their results.
 pub(crate) async fn batch_statements(session: &mut MySqlSession, requests: &[&MySqlRequest]) -> Result<Vec<String>> {
     if requests.is_empty() {
         return Ok(Vec::new());
@@ -99,8 +97,25 @@ pub(crate) async fn batch_statements(session: &mut MySqlSession, requests: &[&My
 }
 
 /// Returns the new tokens by name, from the results of [`batch_statements`]. The entry of a lock that the session
-/// doesn't hold means nothing. Fails only if the table is locked: after other errors, [`next`] may still succeed.
-pub(crate) fn read_batch(mut results: Vec<mysql_async::Result<Vec<Row>>>) -> Result<HashMap<String, u64>> {
+/// doesn't hold means nothing.
+///
+/// If the table is missing, creates it and repeats the write. A commit for each token could outlast the heartbeat.
+pub(crate) async fn finish_batch(
+    session: &mut MySqlSession,
+    requests: &[&MySqlRequest],
+    results: Vec<mysql_async::Result<Vec<Row>>>,
+) -> Result<HashMap<String, u64>> {
+    if !matches!(results.last(), Some(Err(error)) if failure::is_missing_table(error)) {
+        return read_batch(results);
+    }
+    check_for_lost_tokens(session).await?;
+    create_table(session).await?;
+    let statements = batch_statements(session, requests).await?;
+    read_batch(session.rows_of_each(&statements).await)
+}
+
+/// Fails only if the table is locked: after other errors, [`next`] may still succeed.
+fn read_batch(mut results: Vec<mysql_async::Result<Vec<Row>>>) -> Result<HashMap<String, u64>> {
     let rows = match results.pop() {
         Some(Ok(rows)) => rows,
         Some(Err(error)) if failure::is_lock_timeout(&error) => return Err(failure::statement_error(error)),
@@ -202,6 +217,13 @@ async fn check_for_lost_tokens(session: &mut MySqlSession) -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// Creates the table. Succeeds if another session has just created it.
+async fn create_table(session: &mut MySqlSession) -> Result<()> {
+    let table = session.mysql().quoted_token_table();
+    let created = session.rows(&create_table_sql(&table)).await;
+    created.map(drop).map_err(|error| failure::create_table_error(error, create_table_advice(&table)))
 }
 
 fn create_table_sql(table: &str) -> String {

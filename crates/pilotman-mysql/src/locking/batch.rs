@@ -36,7 +36,10 @@ impl MySqlSession {
         let with_tokens = tokens::batch_statements(self, &fenced).await.map(|more| sql.extend(more));
         let mut results = self.rows_of_each(&sql).await;
         let token_results = results.split_off(results.len().min(requests.len()));
-        let mut tokens = with_tokens.and_then(|()| tokens::read_batch(token_results));
+        let mut tokens = match with_tokens {
+            Ok(()) => tokens::finish_batch(self, &fenced, token_results).await,
+            Err(error) => Err(error),
+        };
         let mut answers = Vec::new();
         let mut without_token = Vec::new();
         for (request, rows) in requests.iter().zip(results) {
@@ -59,8 +62,8 @@ impl MySqlSession {
         answers
     }
 
-    /// Returns the token of a grant. If the batch has none for it, creates one the usual way, which also creates a
-    /// missing table and explains an unusable one.
+    /// Returns the token of a grant. If the batch has none for it, creates one the usual way, which also explains
+    /// an unusable table.
     async fn token_of(&mut self, request: &MySqlRequest, batch: &Result<HashMap<String, u64>>) -> Result<u64> {
         let name = request.name.as_str();
         match batch.as_ref().map_err(Error::clone)?.get(name) {

@@ -52,8 +52,9 @@ async fn attempts_share_a_request_and_only_grants_get_tokens() {
         for round in 0..3 {
             requests.store(0, Ordering::SeqCst);
             let results = try_each(&client, &names).await;
-            // The first round creates the table.
-            assert!(round == 0 || requests.load(Ordering::SeqCst) <= 3, "{requests:?} requests");
+            // The first round also creates the table, and repeats its write. Each write waits for a commit.
+            let most_requests = if round == 0 { 5 } else { 3 };
+            assert!(requests.load(Ordering::SeqCst) <= most_requests, "{requests:?} requests in round {round}");
             for (nth, guard) in results.into_iter().map(Result::unwrap).enumerate() {
                 let token = guard.as_ref().and_then(Guard::token);
                 let sql = format!("SELECT token FROM `{table}` WHERE name=_utf8mb4'{}'", names[nth]);
