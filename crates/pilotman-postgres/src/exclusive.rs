@@ -1,8 +1,9 @@
-//! The fast path for exclusive locks: one statement for a single lock or for a batch. Frequent statements are prepared.
+//! The fast path for exclusive locks: one statement for a single lock or for a batch, which can also draw the numbers
+//! for their fencing tokens. Frequent statements are prepared.
 
 use pilotman_session::CachedStatement;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{Client, Error, Statement};
+use tokio_postgres::{Client, Error, Row, SimpleQueryRow, Statement};
 
 use crate::key::PostgresKey;
 use crate::statements;
@@ -16,61 +17,99 @@ pub(crate) struct KeyFunction {
     for_big_key: CachedStatement<Statement>,
     for_key_pair: CachedStatement<Statement>,
     for_batch: CachedStatement<Statement>,
+    for_batch_with_draws: CachedStatement<Statement>,
+}
+
+/// Asks for a number after each successful call whose key wants one.
+pub(crate) struct Draws {
+    /// The expression that draws a number. It gets prepared, so it must be the same for every call on a session.
+    pub(crate) sql: String,
+    /// One entry for each key.
+    pub(crate) is_wanted: Vec<bool>,
+}
+
+/// The server's answer for one key.
+pub(crate) struct Answer {
+    /// What the function returned.
+    pub(crate) is_true: bool,
+    /// The value of [`Draws::sql`].
+    pub(crate) drawn: Option<String>,
 }
 
 impl KeyFunction {
     pub(crate) fn new(name: &'static str) -> Self {
-        let [for_big_key, for_key_pair, for_batch] = Default::default();
-        Self { name, for_big_key, for_key_pair, for_batch }
+        let [for_big_key, for_key_pair, for_batch, for_batch_with_draws] = Default::default();
+        Self { name, for_big_key, for_key_pair, for_batch, for_batch_with_draws }
     }
 
     /// Returns the statement that calls the function for each key. Its result has one row per key.
-    pub(crate) fn sql(&self, keys: &[PostgresKey]) -> String {
-        if let [key] = keys {
+    pub(crate) fn sql(&self, keys: &[PostgresKey], draws: Option<&Draws>) -> String {
+        if let ([key], None) = (keys, draws) {
             return format!("select {}({})", self.name, key.arguments());
         }
         let (firsts, seconds) = columns(keys);
-        let firsts: Vec<_> = firsts.iter().map(i64::to_string).collect();
-        let seconds: Vec<_> = seconds.iter().map(|second| second.map_or("null".into(), |n| n.to_string())).collect();
-        batch_sql(self.name, &format!("'{{{}}}'", firsts.join(",")), &format!("'{{{}}}'", seconds.join(",")))
+        let seconds = seconds.iter().map(|second| second.map_or("null".into(), |second| second.to_string()));
+        let is_wanted = draws.iter().flat_map(|draws| &draws.is_wanted);
+        batch_sql(self.name, draws, [&array(firsts), &array(seconds), &array(is_wanted)])
     }
 
     /// Calls the function for each key. Returns `None` unless the server answers with a boolean for each.
-    pub(crate) async fn call(&mut self, client: &Client, keys: &[PostgresKey]) -> Result<Option<Vec<bool>>, Error> {
-        let cached = match keys {
-            [PostgresKey::Big(_)] => &mut self.for_big_key,
-            [PostgresKey::Pair(..)] => &mut self.for_key_pair,
-            _ => &mut self.for_batch,
+    pub(crate) async fn call(
+        &mut self,
+        client: &Client,
+        keys: &[PostgresKey],
+        draws: Option<&Draws>,
+    ) -> Result<Option<Vec<Answer>>, Error> {
+        let cached = match (keys, draws) {
+            ([PostgresKey::Big(_)], None) => &mut self.for_big_key,
+            ([PostgresKey::Pair(..)], None) => &mut self.for_key_pair,
+            (_, None) => &mut self.for_batch,
+            (_, Some(_)) => &mut self.for_batch_with_draws,
         };
         if cached.is_due() {
-            let sql = match keys {
-                [PostgresKey::Big(_)] => format!("select {}($1::int8)", self.name),
-                [PostgresKey::Pair(..)] => format!("select {}($1::int4,$2::int4)", self.name),
-                _ => batch_sql(self.name, "$1", "$2"),
+            let sql = match (keys, draws) {
+                ([PostgresKey::Big(_)], None) => format!("select {}($1::int8)", self.name),
+                ([PostgresKey::Pair(..)], None) => format!("select {}($1::int4,$2::int4)", self.name),
+                _ => batch_sql(self.name, draws, ["$1", "$2", "$3"]),
             };
             cached.set(Box::pin(client.prepare(&statements::on_primary(&sql))).await);
         }
-        if let Some(statement) = cached.get() {
+        let answers: Option<Vec<_>> = if let Some(statement) = cached.get() {
             let (firsts, seconds);
-            let parameters: &[&(dyn ToSql + Sync)] = match keys {
-                [PostgresKey::Big(key)] => &[key],
-                [PostgresKey::Pair(first, second)] => &[first, second],
+            let parameters: &[&(dyn ToSql + Sync)] = match (keys, draws) {
+                ([PostgresKey::Big(key)], None) => &[key],
+                ([PostgresKey::Pair(first, second)], None) => &[first, second],
                 _ => {
                     (firsts, seconds) = columns(keys);
-                    &[&firsts, &seconds]
+                    match draws {
+                        Some(draws) => &[&firsts, &seconds, &draws.is_wanted],
+                        None => &[&firsts, &seconds],
+                    }
                 }
             };
-            let rows = client.query(statement, parameters).await?;
-            return Ok((0..keys.len()).map(|at| rows.get(at)?.try_get(0).ok()).collect());
-        }
-        let messages = client.simple_query(&statements::on_primary(&self.sql(keys))).await?;
-        let mut rows = statements::rows(&messages);
-        let result = |_: usize| match rows.next()?.try_get(0).ok()?? {
-            "t" => Some(true),
-            "f" => Some(false),
-            _ => None,
+            client.query(statement, parameters).await?.iter().map(Answer::from_row).collect()
+        } else {
+            let messages = client.simple_query(&statements::on_primary(&self.sql(keys, draws))).await?;
+            statements::rows(&messages).map(Answer::from_text_row).collect()
         };
-        Ok((0..keys.len()).map(result).collect())
+        Ok(answers.filter(|answers| answers.len() == keys.len()))
+    }
+}
+
+impl Answer {
+    fn from_row(row: &Row) -> Option<Self> {
+        let drawn = if row.len() > 1 { row.try_get(1).ok()? } else { None };
+        Some(Self { is_true: row.try_get(0).ok()?, drawn })
+    }
+
+    fn from_text_row(row: &SimpleQueryRow) -> Option<Self> {
+        let is_true = match row.try_get(0).ok()?? {
+            "t" => true,
+            "f" => false,
+            _ => return None,
+        };
+        let drawn = if row.len() > 1 { row.try_get(1).ok()? } else { None };
+        Some(Self { is_true, drawn: drawn.map(str::to_owned) })
     }
 }
 
@@ -83,11 +122,21 @@ fn columns(keys: &[PostgresKey]) -> (Vec<i64>, Vec<Option<i32>>) {
     keys.iter().map(numbers).unzip()
 }
 
-/// Returns the statement for a batch, given the two arrays of [`columns`] as literals or parameters. With arrays,
-/// batches of all sizes share one plan, and one entry in `pg_stat_statements`.
-fn batch_sql(function: &str, firsts: &str, seconds: &str) -> String {
+/// Returns the literal of an array, whose values must need no escaping.
+fn array(values: impl IntoIterator<Item: ToString>) -> String {
+    let values: Vec<_> = values.into_iter().map(|value| value.to_string()).collect();
+    format!("'{{{}}}'", values.join(","))
+}
+
+/// Returns the statement for a batch, given the arrays of [`columns`] and [`Draws::is_wanted`] as literals or
+/// parameters. With arrays, batches of all sizes share one plan, and one entry in `pg_stat_statements`.
+fn batch_sql(function: &str, draws: Option<&Draws>, [firsts, seconds, is_wanted]: [&str; 3]) -> String {
+    let call = format!("case when b is null then {function}(a) else {function}(a::int4,b) end");
+    let keys = format!("pg_catalog.unnest({firsts}::int8[]) a,pg_catalog.unnest({seconds}::int4[]) b");
+    let Some(Draws { sql: draw, .. }) = draws else { return format!("select {call} from (select {keys}) k") };
+    // `offset 0` keeps the planner from copying the call into both columns, which would take the lock twice.
     format!(
-        "select case when b is null then {function}(a) else {function}(a::int4,b) end from \
-         (select pg_catalog.unnest({firsts}::int8[]) a,pg_catalog.unnest({seconds}::int4[]) b) k"
+        "select ok,case when ok and wanted then {draw} end from (select {call} ok,wanted from \
+         (select {keys},pg_catalog.unnest({is_wanted}::bool[]) wanted) k offset 0) c"
     )
 }

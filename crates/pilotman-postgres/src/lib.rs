@@ -72,6 +72,7 @@
 // - `fence`: fenced writes
 // - `user_connection`: locking on caller-supplied connections and transactions
 mod backend;
+mod batch;
 mod connect;
 mod doctor;
 mod exclusive;
@@ -80,6 +81,7 @@ pub mod fence;
 mod hold_transaction;
 mod inspect;
 mod key;
+mod lock_timeout;
 mod locking;
 mod options;
 mod permits;

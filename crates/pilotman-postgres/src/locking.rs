@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all};
+use futures_util::future::join;
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::Sleep;
 use pilotman_core::unstable::logs;
@@ -21,7 +21,8 @@ use crate::options::Scope;
 use crate::permits::PermitOutcome;
 use crate::request::{Mode, PostgresRequest};
 use crate::session::{Cookie, PostgresSession};
-use crate::{permits, pooler, statements, waiting};
+use crate::tokens::Drawn;
+use crate::{batch, permits, pooler, statements, waiting};
 
 /// How many times to try to end a session over another connection.
 const TERMINATE_TRIES: u32 = 5;
@@ -62,7 +63,7 @@ impl Driver for PostgresDriver {
 impl PostgresSession {
     /// Tries to acquire a lock without waiting. `held` has a cookie for each hold that this session already has on the
     /// lock. A cookie is the index of a permit, or 0 for other locks.
-    async fn attempt(&self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
+    pub(crate) async fn attempt(&self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
         if request.wants_token {
             self.ensure_sequence().await?;
         }
@@ -94,10 +95,7 @@ impl PostgresSession {
         match self.query_value(&format!("{}{sql}", self.pooler_check(Some(&key.pg_locks_condition(1))))).await {
             Ok(None) => Ok(Attempted::Contended),
             Ok(Some(_)) if !wants_token => Ok(Attempted::Granted(Granted { cookie: 0, token: None })),
-            Ok(Some(drawn)) => match self.validate_token(Some(&drawn), floor).await {
-                Ok(token) => Ok(Attempted::Granted(Granted { cookie: 0, token: Some(token) })),
-                Err(error) => Err(self.undo(request, 0, error).await),
-            },
+            Ok(Some(drawn)) => self.grant_with_token(request, self.check_number(Some(&drawn), floor)).await,
             Err(error) => Err(self.undo_after_error(error, &format!("select {}", statements::unlock(key, mode))).await),
         }
     }
@@ -174,6 +172,18 @@ impl PostgresSession {
         }
     }
 
+    /// Builds the grant of a lock whose attempt has also drawn a number. Releases the hold if that gives no token.
+    pub(crate) async fn grant_with_token(
+        &self,
+        request: &PostgresRequest,
+        drawn: Result<Drawn>,
+    ) -> Result<Attempted<Cookie>> {
+        match async { self.token_from(drawn?).await }.await {
+            Ok(token) => Ok(Attempted::Granted(Granted { cookie: 0, token: Some(token) })),
+            Err(error) => Err(self.undo(request, 0, error).await),
+        }
+    }
+
     /// Releases a hold after its token request failed, and returns the error.
     async fn undo(&self, request: &PostgresRequest, cookie: Cookie, error: Error) -> Error {
         if self.release(&[(*request, cookie)]).await.is_err() {
@@ -212,40 +222,23 @@ impl PostgresSession {
     }
 }
 
-fn fast_path_result(is_granted: bool) -> Attempted<Cookie> {
-    if is_granted { Attempted::Granted(Granted { cookie: 0, token: None }) } else { Attempted::Contended }
-}
-
 impl Session for PostgresSession {
     type Request = PostgresRequest;
     type Cookie = Cookie;
 
     async fn try_lock(&mut self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
-        if self.can_use_fast_path(request) && !request.wants_token {
-            Ok(fast_path_result(self.try_lock_fast(&[request.key]).await? == [true]))
-        } else {
-            // Boxing the slow path keeps this future small for the fast path.
+        // Boxing the other paths keeps this future small for a lock without a token.
+        if !self.can_try_fast(request) {
             Box::pin(self.attempt(request, held)).await
+        } else if request.wants_token {
+            Box::pin(self.try_batch(&[(*request, Vec::new())])).await.remove(0)
+        } else {
+            Ok(batch::without_token(&self.try_lock_fast(&[request.key], None).await?[0]))
         }
     }
 
     async fn try_lock_each(&mut self, requests: &[(PostgresRequest, Vec<Cookie>)]) -> Vec<Result<Attempted<Cookie>>> {
-        if requests.iter().all(|(request, _)| self.can_use_fast_path(request) && !request.wants_token) {
-            let keys: Vec<_> = requests.iter().map(|(request, _)| request.key).collect();
-            // An error, such as a full lock table, may concern only some attempts, so retry each one separately.
-            match self.try_lock_fast(&keys).await {
-                Ok(granted) => return granted.into_iter().map(fast_path_result).map(Ok).collect(),
-                Err(error) if !self.is_usable() => return keys.iter().map(|_| Err(error.clone())).collect(),
-                Err(error) => logs::debug!(%error, "a statement with several attempts failed"),
-            }
-        }
-        self.shares_lock_timeout = requests.iter().filter(|(request, _)| request.wants_token).count() > 1;
-        let session = &*self;
-        // The driver pipelines these statements.
-        let attempts = join_all(requests.iter().map(|(request, held)| session.attempt(request, held)));
-        let ((), attempted) = join(session.start_batch(), attempts).await;
-        self.shares_lock_timeout = false;
-        attempted
+        self.try_batch(requests).await
     }
 
     fn attempts_at_once(&self) -> usize {

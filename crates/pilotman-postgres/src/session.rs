@@ -13,18 +13,14 @@ use tokio::sync::Notify;
 use tokio_postgres::SimpleQueryMessage;
 
 use crate::connect::{Connection, Connector, Identity, Purpose};
-use crate::exclusive::KeyFunction;
+use crate::exclusive::{Answer, Draws, KeyFunction};
 use crate::failure;
 use crate::hold_transaction::TransactionHold;
 use crate::key::PostgresKey;
 use crate::options::Scope;
 use crate::request::{Mode, PostgresRequest};
 use crate::statements;
-use crate::tokens::NOW_MICROS;
 use crate::wire;
-
-/// The session setting with the server's time at the start of the latest batch.
-const BATCH_START_SETTING: &str = "pilotman.batch";
 
 /// How long a cancelled statement gets to end before it is cancelled again. Meanwhile, no other wait of the pool can be
 /// displaced. The pause doubles, because each request costs the server a connection.
@@ -43,8 +39,8 @@ pub(crate) struct PostgresSession {
     pub(crate) is_lost: AtomicBool,
     /// The lock whose wait statements are currently stored in the session's settings.
     pub(crate) stored_wait: Option<(PostgresKey, Mode)>,
-    /// Whether the running statements are a batch with one common `lock_timeout`. The server runs them one by one, so
-    /// separate timeouts could add up to more than a heartbeat.
+    /// Whether the running requests are a batch with one common [limit for their waits](crate::lock_timeout). The
+    /// server runs them one by one, so separate limits could add up to more than a heartbeat.
     pub(crate) shares_lock_timeout: bool,
     /// With [`Scope::Transaction`], the session's only hold.
     transaction_hold: Mutex<Option<TransactionHold>>,
@@ -148,33 +144,6 @@ impl PostgresSession {
         match self.transaction_hold() {
             Some(hold) => self.write_in_hold(hold, &sql).await,
             None => self.query_with_check(&sql).await,
-        }
-    }
-
-    /// Returns the time limit for a statement that waits for a lock on a table or sequence. The limit is half a
-    /// heartbeat, so that a blocked statement fails before a missed heartbeat ends the session and its holds.
-    fn lock_timeout_millis(&self) -> u128 {
-        (self.connector.postgres.sessions.heartbeat / 2).as_millis().clamp(1, i32::MAX as u128)
-    }
-
-    /// Returns an expression that sets `lock_timeout` for the rest of the transaction.
-    pub(crate) fn lock_timeout_sql(&self) -> String {
-        let limit = self.lock_timeout_millis();
-        let millis = if self.shares_lock_timeout {
-            let start = format!("nullif(pg_catalog.current_setting('{BATCH_START_SETTING}',true),'')::int8");
-            format!("greatest(1,{limit}-greatest(0,{NOW_MICROS}-{start})/1000)::text")
-        } else {
-            format!("'{limit}'")
-        };
-        format!("pg_catalog.set_config('lock_timeout',{millis},true)")
-    }
-
-    /// Records the start of a batch on the server, for [`Self::shares_lock_timeout`].
-    pub(crate) async fn start_batch(&self) {
-        if self.shares_lock_timeout {
-            let sql = format!("select pg_catalog.set_config('{BATCH_START_SETTING}',{NOW_MICROS}::text,false)");
-            // If the session has failed, the batch's own statements report that.
-            let _ = self.query(&sql).await;
         }
     }
 
@@ -338,18 +307,24 @@ impl PostgresSession {
             && !self.identity.is_pooled()
     }
 
+    /// Returns whether an attempt can take the fast path. Only the slow path checks and creates the sequence.
+    pub(crate) fn can_try_fast(&self, request: &PostgresRequest) -> bool {
+        self.can_use_fast_path(request) && (!request.wants_token || self.has_validated_sequence())
+    }
+
     /// Tries to acquire exclusive locks that this session doesn't hold, in one statement.
-    pub(crate) async fn try_lock_fast(&mut self, keys: &[PostgresKey]) -> Result<Vec<bool>> {
-        match self.try_lock.call(&self.connection.client, keys).await {
-            Ok(granted) => granted.ok_or_else(|| self.unexpected_reply()),
-            Err(error) => Err(self.undo_after_error(error, &self.unlock.sql(keys)).await),
+    pub(crate) async fn try_lock_fast(&mut self, keys: &[PostgresKey], draws: Option<&Draws>) -> Result<Vec<Answer>> {
+        match self.try_lock.call(&self.connection.client, keys, draws).await {
+            Ok(answers) => answers.ok_or_else(|| self.unexpected_reply()),
+            Err(error) => Err(self.undo_after_error(error, &self.unlock.sql(keys, None)).await),
         }
     }
 
     /// Releases exclusive locks in one statement.
     pub(crate) async fn unlock_fast(&mut self, keys: &[PostgresKey]) -> Result<Vec<bool>> {
-        let released = self.unlock.call(&self.connection.client, keys).await.map_err(failure::statement_error)?;
-        released.ok_or_else(|| self.unexpected_reply())
+        let answers = self.unlock.call(&self.connection.client, keys, None).await.map_err(failure::statement_error)?;
+        let answers = answers.ok_or_else(|| self.unexpected_reply())?;
+        Ok(answers.iter().map(|answer| answer.is_true).collect())
     }
 
     fn unexpected_reply(&self) -> Error {

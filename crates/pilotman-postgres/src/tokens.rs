@@ -27,6 +27,28 @@ pub(crate) const FITS_CLOCK: &str = "seqmax>=9007199254740991";
 /// only a comparison with the clock reveals a restore.
 const MAX_LAG_MICROS: i64 = 1_000_000;
 
+/// What the sequence has returned for a hold.
+pub(crate) enum Drawn {
+    Token(u64),
+    /// The number may be a repeat, so the sequence must be raised.
+    TooLow(Raise),
+    /// The sequence was dropped, so it must be created and then raised.
+    NoSequence(Raise),
+}
+
+impl Drawn {
+    pub(crate) fn needs_raise(&self) -> bool {
+        !matches!(self, Self::Token(_))
+    }
+}
+
+/// The bounds for the token of a raise.
+pub(crate) struct Raise {
+    floor: TokenFloor,
+    /// The server's time at a moment when the lock was held. The tokens of all earlier holders are below it.
+    held_at: i64,
+}
+
 impl Connector {
     /// Returns the sequence's name, escaped for a string literal.
     fn sequence_name(&self) -> String {
@@ -60,6 +82,10 @@ impl PostgresSession {
         &self.connector.sequence
     }
 
+    pub(crate) fn has_validated_sequence(&self) -> bool {
+        self.sequence().is_validated.load(Ordering::Acquire)
+    }
+
     /// Returns the key of the lock that protects the sequence. Sessions share that lock while they draw a number, and
     /// [`Self::raise`] takes it exclusively.
     pub(crate) fn sequence_lock(&self) -> PostgresKey {
@@ -70,14 +96,17 @@ impl PostgresSession {
     /// expression holds [`Self::sequence_lock`] in shared mode until the transaction ends. A missing sequence gives the
     /// number -1, because an error would abort the transaction.
     pub(crate) fn next_number_sql(&self) -> String {
-        // `case` forces the calls to run in this order.
-        format!(
-            "case when {} is null then null when pg_catalog.pg_advisory_xact_lock_shared({}) is null then null \
-             else coalesce(pg_catalog.nextval(pg_catalog.to_regclass('{}')),-1)::text||' '||{NOW_MICROS}::text end",
-            self.lock_timeout_sql(),
+        let timeout = self.lock_timeout_sql();
+        // `case` forces the calls to run in this order. The subquery runs only once, however many numbers a statement
+        // draws. `nextval` can wait too, so it gets what the first wait has left of the limit.
+        let sequence = format!(
+            "(select case when {timeout} is null then null \
+             when pg_catalog.pg_advisory_xact_lock_shared({}) is null then null \
+             when {timeout} is null then null else pg_catalog.to_regclass('{}') end)",
             self.sequence_lock().arguments(),
             self.connector.sequence_name()
-        )
+        );
+        format!("coalesce(pg_catalog.nextval({sequence}),-1)::text||' '||{NOW_MICROS}::text")
     }
 
     /// Returns the lower bound of the next token. Call it before sending [`Self::next_number_sql`].
@@ -88,7 +117,7 @@ impl PostgresSession {
 
     /// Checks once that the sequence exists and satisfies [`IS_INCREASING`]. Creates the sequence if it is missing.
     pub(crate) async fn ensure_sequence(&self) -> Result<()> {
-        if self.sequence().is_validated.load(Ordering::Acquire) {
+        if self.has_validated_sequence() {
             return Ok(());
         }
         let sql = self.connector.sequence_query();
@@ -130,7 +159,7 @@ impl PostgresSession {
             _ => format!("savepoint token;select {next};rollback to token;release token"),
         };
         let drawn = self.query_value(&sql).await.map_err(failure::statement_error)?;
-        let token = self.validate_token(drawn.as_deref(), floor).await?;
+        let token = self.token_from(self.check_number(drawn.as_deref(), floor)?).await?;
         if let Some(hold) = self.transaction_hold() {
             self.move_to_new_transaction(hold).await?;
         }
@@ -145,25 +174,26 @@ impl PostgresSession {
         Err(self.undo_after_error(error, &hold.abort_sql()).await)
     }
 
-    /// Turns the result of [`Self::next_number_sql`] into a token.
-    pub(crate) async fn validate_token(&self, drawn: Option<&str>, floor: TokenFloor) -> Result<u64> {
+    /// Decides whether the result of [`Self::next_number_sql`] is a token. It must have been drawn while the lock was
+    /// held.
+    pub(crate) fn check_number(&self, drawn: Option<&str>, floor: TokenFloor) -> Result<Drawn> {
         let parse = |(number, now): (&str, &str)| number.parse::<i64>().ok().zip(now.parse::<i64>().ok());
         let (number, now) = drawn.and_then(|drawn| parse(drawn.split_once(' ')?)).ok_or_else(|| {
             Error::new(ErrorKind::Internal, "the server returned no number for a fencing token").may_have_taken_effect()
         })?;
         let is_recent = now.saturating_sub(number) <= MAX_LAG_MICROS;
+        let raise = Raise { floor, held_at: now };
         let Ok(number) = u64::try_from(number) else {
             self.sequence().tokens.record_gap();
             logs::warn!(lock.backend = "postgres", "the fencing token sequence was dropped; creating it again");
-            self.recreate_sequence().await?;
-            return self.raise(floor).await;
+            return Ok(Drawn::NoSequence(raise));
         };
         let tokens = &self.sequence().tokens;
         let is_unraisable = self.sequence().is_unraisable.load(Ordering::Acquire);
         match tokens.accept(number, floor) {
             // A pooler may have moved this session to another server since the session began. So a pooled session
             // raises the sequence for every token, unless the sequence can't be raised.
-            Some(token) if is_unraisable || is_recent && !self.identity.is_pooled() => Ok(token),
+            Some(token) if is_unraisable || is_recent && !self.identity.is_pooled() => Ok(Drawn::Token(token)),
             None if is_unraisable => {
                 // Let the next request notice that somebody has followed the advice.
                 self.sequence().is_validated.store(false, Ordering::Release);
@@ -173,7 +203,20 @@ impl PostgresSession {
                 ))
                 .with_advice("grant update on it, and make sure that its maximum is at least 9007199254740991"))
             }
-            _ => self.raise(floor).await,
+            _ => Ok(Drawn::TooLow(raise)),
+        }
+    }
+
+    /// Returns the token, after a raise if that is needed.
+    pub(crate) async fn token_from(&self, drawn: Drawn) -> Result<u64> {
+        // Boxing keeps the future small for a number that is a token already.
+        match drawn {
+            Drawn::Token(token) => Ok(token),
+            Drawn::TooLow(raise) => Box::pin(self.raise(raise)).await,
+            Drawn::NoSequence(raise) => {
+                Box::pin(self.recreate_sequence()).await?;
+                Box::pin(self.raise(raise)).await
+            }
         }
     }
 
@@ -193,24 +236,29 @@ impl PostgresSession {
     }
 
     /// Raises the sequence to the server's time, and returns the new value as a token. If the sequence is already
-    /// ahead, this only draws its next number.
+    /// high enough, this only draws its next number. So only the first raise of a batch calls `setval`, and waits for a
+    /// commit.
     ///
     /// The exclusive lock keeps other sessions from drawing a number meanwhile. Otherwise, a delayed `setval` could set
     /// the sequence back, and a number that another session has drawn would be drawn again.
-    async fn raise(&self, floor: TokenFloor) -> Result<u64> {
+    async fn raise(&self, Raise { floor, held_at }: Raise) -> Result<u64> {
         let sequence = self.connector.sequence_name();
         let lock = self.sequence_lock().arguments();
+        let timeout = self.lock_timeout_sql();
+        let least = floor.least();
+        let enough = format!("greatest('{held_at}'::int8,'{least}'::int8)");
+        let wanted = format!("greatest({NOW_MICROS},'{least}'::int8)");
+        // `wanted` is below `enough` if the clock was set back, and `setval` must never lower the sequence.
         let sql = format!(
-            "select {};select pg_catalog.pg_advisory_lock({lock});\
-             select case when drawn>=wanted then drawn else pg_catalog.setval('{sequence}',wanted) end from \
-             (select pg_catalog.nextval('{sequence}') as drawn,greatest({NOW_MICROS},'{}'::int8) as wanted offset 0) s;\
-             select pg_catalog.pg_advisory_unlock({lock})",
-            self.lock_timeout_sql(),
-            floor.least()
+            "select {timeout};select pg_catalog.pg_advisory_lock({lock});select {timeout};\
+             select case when drawn>=least(enough,wanted) then drawn \
+             else pg_catalog.setval('{sequence}',wanted) end from \
+             (select pg_catalog.nextval('{sequence}') as drawn,{enough} as enough,{wanted} as wanted offset 0) s;\
+             select pg_catalog.pg_advisory_unlock({lock})"
         );
         match self.query(&sql).await {
             Ok(messages) => {
-                let number = statements::rows(&messages).nth(2).and_then(|row| row.get(0)?.parse().ok());
+                let number = statements::rows(&messages).nth(3).and_then(|row| row.get(0)?.parse().ok());
                 let raised = number.map(|number| self.sequence().tokens.raised(number));
                 raised.ok_or_else(|| {
                     Error::new(ErrorKind::Internal, "the server returned no number for the raised sequence")

@@ -4,6 +4,8 @@
 #![cfg(target_os = "linux")]
 
 mod bad_input;
+mod batches;
+mod bursts;
 mod cancels;
 mod common;
 mod connecting;

@@ -1,0 +1,39 @@
+//! Limits how long a request waits for a lock on a table or a sequence.
+//!
+//! The limit is half a heartbeat, so that a blocked request fails before a missed heartbeat ends the session and its
+//! holds. The server's `lock_timeout` applies to each wait separately. So it is set before each wait, to what is left of
+//! the limit.
+
+use std::time::Duration;
+
+use crate::session::PostgresSession;
+use crate::tokens::NOW_MICROS;
+
+/// The session setting with the server's time at the start of the latest batch.
+const BATCH_START_SETTING: &str = "pilotman.batch";
+/// The server's time when the current request arrived, in microseconds since 1970.
+const REQUEST_START_MICROS: &str = "(extract(epoch from pg_catalog.statement_timestamp())*1000000)::int8";
+
+impl PostgresSession {
+    /// Returns an expression that sets `lock_timeout` for the rest of the transaction.
+    pub(crate) fn lock_timeout_sql(&self) -> String {
+        let limit = (self.connector.postgres.sessions.heartbeat / 2).as_millis().clamp(1, i32::MAX as u128);
+        let start = if self.shares_lock_timeout {
+            &format!("nullif(pg_catalog.current_setting('{BATCH_START_SETTING}',true),'')::int8")
+        } else {
+            REQUEST_START_MICROS
+        };
+        let millis = format!("greatest(1,{limit}-greatest(0,{NOW_MICROS}-{start})/1000)");
+        format!("pg_catalog.set_config('lock_timeout',{millis}::text,true)")
+    }
+
+    /// For [`Self::shares_lock_timeout`], tells the server that a batch began `elapsed` ago.
+    pub(crate) async fn set_batch_start(&self, elapsed: Duration) {
+        if self.shares_lock_timeout {
+            let start = format!("({NOW_MICROS}-'{}'::int8)::text", elapsed.as_micros());
+            let sql = format!("select pg_catalog.set_config('{BATCH_START_SETTING}',{start},false)");
+            // If the session has failed, the batch's own statements report that.
+            let _ = self.query(&sql).await;
+        }
+    }
+}
