@@ -14,7 +14,7 @@ type Error = Box<dyn std::error::Error + Send + Sync>;
 async fn main() -> Result<(), Error> {
     let url = env::var("DATABASE_URL")?;
     let pool = PgPool::connect(&url).await?;
-    let lock_pool = PgPoolOptions::new().max_connections(4).connect(&url).await?;
+    let lock_pool = PgPoolOptions::new().max_connections(8).connect(&url).await?;
     let locks = Locks::builder().use_backend(table_backend(lock_pool)).build()?;
 
     let app = Router::new().route("/invoices/{id}/pay", post(handler)).with_state((pool, locks.clone()));

@@ -12,7 +12,7 @@ use pilotman_session::sql::{admit, table_backend};
 async fn main() -> Result<()> {
     let url = std::env::var("DATABASE_URL")?;
     let pool = Pool::builder(Manager::new(url.parse()?, NoTls)).build()?;
-    let lock_pool = Pool::builder(Manager::new(url.parse()?, NoTls)).max_size(4).build()?;
+    let lock_pool = Pool::builder(Manager::new(url.parse()?, NoTls)).max_size(8).build()?;
     let locks = Locks::builder().use_backend(table_backend(Adapter(lock_pool))).build()?;
 
     let paid = pay(&pool, &locks).await;

@@ -27,7 +27,7 @@ async fn main() -> Result<()> {
     create_table(&mut Adapter(pool.get().await?)).await?;
 
     // With a pool of their own, the locks never wait behind the program's queries.
-    let lock_pool = Pool::builder(Manager::new(url.parse()?, NoTls)).max_size(4).build()?;
+    let lock_pool = Pool::builder(Manager::new(url.parse()?, NoTls)).max_size(8).build()?;
     let locks = Locks::builder().use_backend(table_backend(Adapter(lock_pool))).build()?;
     let paid = pay(&pool, &locks).await;
     locks.close().await; // also after an error, while the runtime still runs

@@ -10,7 +10,7 @@ use pilotman_diesel::{admit, table_backend};
 async fn main() -> Result<()> {
     let url = std::env::var("DATABASE_URL")?;
     let pool = Pool::builder().build(Manager::new(&url)).await?;
-    let lock_pool = Pool::builder().max_size(4).build(Manager::<AsyncPgConnection>::new(&url)).await?;
+    let lock_pool = Pool::builder().max_size(8).build(Manager::<AsyncPgConnection>::new(&url)).await?;
     let locks = Locks::builder().use_backend(table_backend(lock_pool)).build()?;
 
     let paid = pay(&pool, &locks).await;

@@ -32,7 +32,7 @@ async fn on_postgres(url: &str) -> Result<()> {
     create_table(&mut pool.get().await?).await?;
 
     // With a pool of their own, the locks never wait behind the program's queries.
-    let lock_pool = bb8::Pool::builder().max_size(4).build(Manager::<AsyncPgConnection>::new(url)).await?;
+    let lock_pool = bb8::Pool::builder().max_size(8).build(Manager::<AsyncPgConnection>::new(url)).await?;
     let locks = Locks::builder().use_backend(table_backend(lock_pool)).build()?;
     let paid = pay_on_postgres(&pool, &locks).await;
     locks.close().await; // also after an error, while the runtime still runs
@@ -71,7 +71,7 @@ async fn on_mysql(url: &str) -> Result<()> {
     create_table(&mut pool.get().await?).await?;
 
     // With a pool of their own, the locks never wait behind the program's queries.
-    let lock_pool = deadpool::Pool::builder(Manager::<AsyncMysqlConnection>::new(url)).max_size(4).build()?;
+    let lock_pool = deadpool::Pool::builder(Manager::<AsyncMysqlConnection>::new(url)).max_size(8).build()?;
     // Without its database in the name, the table would follow each connection's `USE`.
     let database: String = select(sql::<Text>("DATABASE()")).get_result(&mut lock_pool.get().await?).await?;
     let backend = table_backend_named(lock_pool, &format!("{database}.pilotman_lock"))?;

@@ -25,7 +25,8 @@ impl Billing {
         create_table(&mut connection)?;
 
         // With a pool of their own, the locks never wait behind the program's queries.
-        let lock_pool = Pool::builder().max_size(4).build(ConnectionManager::<PgConnection>::new(url))?;
+        let manager = ConnectionManager::<PgConnection>::new(url);
+        let lock_pool = Pool::builder().max_size(8).min_idle(Some(1)).build(manager)?;
         Ok(Self { pool, locks: Locks::builder().use_backend(table_backend(lock_pool)).build()?.into() })
     }
 

@@ -13,7 +13,7 @@ use sea_orm::{ConnectionTrait, Database, DatabaseConnection, TransactionTrait};
 async fn main() -> Result<()> {
     let url = std::env::var("DATABASE_URL")?;
     let database = Database::connect(&url).await?;
-    let lock_pool = PgPoolOptions::new().max_connections(4).connect(&url).await?;
+    let lock_pool = PgPoolOptions::new().max_connections(8).connect(&url).await?;
     let locks = Locks::builder().use_backend(table_backend(lock_pool)).build()?;
 
     let paid = pay(&database, &locks).await;

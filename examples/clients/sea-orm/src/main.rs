@@ -28,7 +28,7 @@ async fn main() -> Result<()> {
     create_table(database.get_postgres_connection_pool()).await?;
 
     // With a pool of their own, the locks never wait behind the program's queries.
-    let lock_pool = PgPoolOptions::new().max_connections(4).connect(&url).await?;
+    let lock_pool = PgPoolOptions::new().max_connections(8).connect(&url).await?;
     let locks = Locks::builder().use_backend(table_backend(lock_pool)).build()?;
     let paid = pay(&database, &locks).await;
     locks.close().await; // also after an error, while the runtime still runs

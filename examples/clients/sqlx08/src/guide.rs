@@ -9,7 +9,7 @@ use sqlx::{PgPool, postgres::PgPoolOptions};
 async fn main() -> Result<()> {
     let url = std::env::var("DATABASE_URL")?;
     let pool = PgPool::connect(&url).await?;
-    let lock_pool = PgPoolOptions::new().max_connections(4).connect(&url).await?;
+    let lock_pool = PgPoolOptions::new().max_connections(8).connect(&url).await?;
     let locks = Locks::builder().use_backend(table_backend(lock_pool)).build()?;
 
     let paid = pay(&pool, &locks).await;

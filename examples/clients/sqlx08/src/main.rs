@@ -29,7 +29,7 @@ async fn on_postgres(url: &str) -> Result<()> {
     postgres::create_table(&pool).await?;
 
     // With a pool of their own, the locks never wait behind the program's queries.
-    let lock_pool = PoolOptions::new().max_connections(4).connect(url).await?;
+    let lock_pool = PoolOptions::new().max_connections(8).connect(url).await?;
     let locks = Locks::builder().use_backend(postgres::table_backend(lock_pool)).build()?;
     let paid = pay_on_postgres(&pool, &locks).await;
     locks.close().await; // also after an error, while the runtime still runs
@@ -61,7 +61,7 @@ async fn on_mysql(url: &str) -> Result<()> {
     mysql::create_table(&pool).await?;
 
     // With a pool of their own, the locks never wait behind the program's queries.
-    let lock_pool = PoolOptions::new().max_connections(4).connect(url).await?;
+    let lock_pool = PoolOptions::new().max_connections(8).connect(url).await?;
     // Without its database in the name, the table would follow each connection's `USE`.
     let table = format!("{}.pilotman_lock", pool.connect_options().get_database().context("name a database")?);
     let locks = Locks::builder().use_backend(mysql::table_backend_named(lock_pool, &table)?).build()?;
