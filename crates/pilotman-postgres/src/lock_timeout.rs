@@ -15,16 +15,28 @@ const BATCH_START_SETTING: &str = "pilotman.batch";
 const REQUEST_START_MICROS: &str = "(extract(epoch from pg_catalog.statement_timestamp())*1000000)::int8";
 
 impl PostgresSession {
-    /// Returns an expression that sets `lock_timeout` for the rest of the transaction.
+    fn lock_timeout_millis(&self) -> u128 {
+        (self.connector.postgres.sessions.heartbeat / 2).as_millis().clamp(1, i32::MAX as u128)
+    }
+
+    /// Returns an expression that sets `lock_timeout` for a request's first wait, until the transaction ends.
     pub(crate) fn lock_timeout_sql(&self) -> String {
-        let limit = (self.connector.postgres.sessions.heartbeat / 2).as_millis().clamp(1, i32::MAX as u128);
+        if self.shares_lock_timeout {
+            return self.remaining_lock_timeout_sql();
+        }
+        // A literal costs the server less, and most requests wait at most once.
+        set_lock_timeout(&format!("'{}'", self.lock_timeout_millis()))
+    }
+
+    /// Returns such an expression for a later wait.
+    pub(crate) fn remaining_lock_timeout_sql(&self) -> String {
+        let limit = self.lock_timeout_millis();
         let start = if self.shares_lock_timeout {
             &format!("nullif(pg_catalog.current_setting('{BATCH_START_SETTING}',true),'')::int8")
         } else {
             REQUEST_START_MICROS
         };
-        let millis = format!("greatest(1,{limit}-greatest(0,{NOW_MICROS}-{start})/1000)");
-        format!("pg_catalog.set_config('lock_timeout',{millis}::text,true)")
+        set_lock_timeout(&format!("greatest(1,{limit}-greatest(0,{NOW_MICROS}-{start})/1000)::text"))
     }
 
     /// For [`Self::shares_lock_timeout`], tells the server that a batch began `elapsed` ago.
@@ -36,4 +48,8 @@ impl PostgresSession {
             let _ = self.query(&sql).await;
         }
     }
+}
+
+fn set_lock_timeout(millis: &str) -> String {
+    format!("pg_catalog.set_config('lock_timeout',{millis},true)")
 }

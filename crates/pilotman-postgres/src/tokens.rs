@@ -97,12 +97,13 @@ impl PostgresSession {
     /// number -1, because an error would abort the transaction.
     pub(crate) fn next_number_sql(&self) -> String {
         let timeout = self.lock_timeout_sql();
+        let remaining = self.remaining_lock_timeout_sql();
         // `case` forces the calls to run in this order. The subquery runs only once, however many numbers a statement
         // draws. `nextval` can wait too, so it gets what the first wait has left of the limit.
         let sequence = format!(
             "(select case when {timeout} is null then null \
              when pg_catalog.pg_advisory_xact_lock_shared({}) is null then null \
-             when {timeout} is null then null else pg_catalog.to_regclass('{}') end)",
+             when {remaining} is null then null else pg_catalog.to_regclass('{}') end)",
             self.sequence_lock().arguments(),
             self.connector.sequence_name()
         );
@@ -245,12 +246,13 @@ impl PostgresSession {
         let sequence = self.connector.sequence_name();
         let lock = self.sequence_lock().arguments();
         let timeout = self.lock_timeout_sql();
+        let remaining = self.remaining_lock_timeout_sql();
         let least = floor.least();
         let enough = format!("greatest('{held_at}'::int8,'{least}'::int8)");
         let wanted = format!("greatest({NOW_MICROS},'{least}'::int8)");
         // `wanted` is below `enough` if the clock was set back, and `setval` must never lower the sequence.
         let sql = format!(
-            "select {timeout};select pg_catalog.pg_advisory_lock({lock});select {timeout};\
+            "select {timeout};select pg_catalog.pg_advisory_lock({lock});select {remaining};\
              select case when drawn>=least(enough,wanted) then drawn \
              else pg_catalog.setval('{sequence}',wanted) end from \
              (select pg_catalog.nextval('{sequence}') as drawn,{enough} as enough,{wanted} as wanted offset 0) s;\
