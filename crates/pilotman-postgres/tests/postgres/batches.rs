@@ -15,6 +15,10 @@ use crate::common::{
 };
 
 const BATCH_SIZE: usize = 8;
+/// The limit for a batch's waits is half of this.
+const LONG_HEARTBEAT: Duration = Duration::from_secs(10);
+/// Well above that limit, and below the time of two waits.
+const ONE_LIMIT: Duration = Duration::from_millis(8500);
 
 /// Returns a client that runs on the test's only thread, so that concurrent attempts reach its session together.
 fn client_on_this_thread(postgres: Postgres) -> Locks {
@@ -237,15 +241,17 @@ async fn full_lock_table_loses_no_hold_and_leaves_none_behind() {
 }
 
 #[tokio::test]
-async fn locked_sequence_fails_only_the_attempts_that_need_a_number() {
-    let fixture = Fixture::new(ms(5000)).await;
+async fn locked_sequence_fails_only_the_attempts_that_need_a_number_in_real_time() {
+    let fixture = Fixture::new(LONG_HEARTBEAT).await;
     let Fixture { name, options, locks: client, admin } = &fixture;
     let names = mixed_names(name, BATCH_SIZE);
     let bystander = client.mutex(name).acquire().await.unwrap();
     let _taken = locks(options.clone().application_name("rival")).mutex(&names[3].0).acquire().await.unwrap();
     let _blocker = fixture.lock_sequence().await;
 
+    let start = Instant::now();
     let attempts = try_each(client, &names).await;
+    assert!(start.elapsed() < ONE_LIMIT, "the retries have waited again: {:?}", start.elapsed());
     for (nth, (attempt, (_, wants_token))) in attempts.iter().zip(&names).enumerate() {
         let expected = if nth == 3 {
             Ok(false)
@@ -262,9 +268,6 @@ async fn locked_sequence_fails_only_the_attempts_that_need_a_number() {
     assert_eq!(count_locks(admin, name).await, 1);
     bystander.finish().await.unwrap();
 }
-
-/// The limit for a batch's waits is half of this.
-const LONG_HEARTBEAT: Duration = Duration::from_secs(10);
 
 /// Lets a batch wait 4 s for `first_blocker`, and then for a locked sequence. It must fail after 5 s in all. With a
 /// limit for each wait it would take 9 s, and a first wait that is a little longer would end the session.
@@ -286,7 +289,7 @@ async fn assert_waits_share_a_limit(fixture: &Fixture, first_blocker: Client) {
     for attempt in attempts {
         assert_error(&attempt.unwrap_err(), ErrorKind::Unavailable, &["lock timeout"]);
     }
-    assert!(time < ms(8500), "{time:?}");
+    assert!(time < ONE_LIMIT, "{time:?}");
     assert_eq!(count_locks(admin, name).await, 1);
     bystander.finish().await.unwrap();
 }
