@@ -13,11 +13,11 @@ use crate::clock::{Sleep, Time};
 use crate::records::{Records, newer_record_error};
 use crate::{Error, ErrorKind, Guard, LossReason, Result};
 
-mod first_read;
 mod interval;
 mod memory;
 mod wait;
 
+use interval::IntervalCheck;
 pub(super) use memory::TickMemory;
 
 const FUTURE_RUN_WARNING: &str =
@@ -56,14 +56,7 @@ pub struct JobClaim {
     has_own_limit: bool,
     /// Whether a scheduler has a gap to report, which must not wait for a slow winner.
     pub(super) is_brief: bool,
-    needs_first_read: bool,
-    /// Whether the job has a first read, and that hasn't ruled out a last run whose interval has ended.
-    may_be_overdue: bool,
-    /// When a due job stops waiting for a holder that may only be skipping. Retries don't move it.
-    skipper_wait_end: Option<Time>,
-    /// The record whose run the first read has found outside the interval.
-    old_record: Option<Record>,
-    planned_skip: Option<Box<first_read::PlannedSkip>>,
+    interval: IntervalCheck,
     /// The run for which the job is skipped without the lock.
     skipped_for: Option<LastRun>,
     retries: StartRetries,
@@ -98,17 +91,13 @@ impl JobClaim {
     pub fn new(job: Job) -> Self {
         let retries = StartRetries::new(&job);
         let arrival = job.mutex.engine().clock.now();
-        let needs_first_read = job.skip_if_held && job.at_least.is_some() && job.tick.is_none();
+        let interval = IntervalCheck::new(&job);
         Self {
             job,
             arrival,
             has_own_limit: false,
             is_brief: false,
-            needs_first_read,
-            may_be_overdue: needs_first_read,
-            skipper_wait_end: None,
-            old_record: None,
-            planned_skip: None,
+            interval,
             skipped_for: None,
             retries,
             loss: None,
@@ -206,10 +195,10 @@ impl JobClaim {
             }
         }
 
-        let is_old = record.is_some_and(|record| self.is_known_as_old(record));
+        let is_old = record.is_some_and(|record| self.interval.is_known_as_old(record));
         let recent = history.last.as_ref().filter(|last| !is_old && self.is_within_interval(last.ago, waited));
         // Without its wait, the job would have skipped for that run's hold. Waiting must not add a second run.
-        let may_repeat = |run: &LastRun| self.job.may_repeat(run) && !self.has_waited_for_skipper();
+        let may_repeat = |run: &LastRun| self.job.may_repeat(run) && !self.interval.has_waited_for_skipper();
         let Some(run) = of_tick.iter().chain(recent).find(|run| !may_repeat(run)) else {
             let repeated = if self.job.tick.is_some() { of_tick.as_ref() } else { recent };
             let carried_attempts = self.carried_start(history).map(|own| own.attempts);
