@@ -443,8 +443,8 @@ impl Job {
     /// # Cost
     ///
     /// One [`Lock::acquire`](crate::Lock::acquire) and one [`Guard::release`]. A tick or an interval adds a
-    /// fencing token, a read and two durable writes. An interval with `skip_if_held` adds a read before the acquire,
-    /// which is all that a skip for a recent run costs.
+    /// fencing token, a read and two durable writes. An interval with `skip_if_held` adds a read before the acquire.
+    /// A skip near the interval's end costs only that read, and an earlier one also takes the lock.
     #[allow(clippy::manual_async_fn, reason = "callers can't prove an async fn Send if the work's error is boxed")]
     pub fn run<F, Fut>(
         &self,
