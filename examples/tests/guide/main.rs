@@ -38,6 +38,7 @@ static POSTGRES: LazyLock<String> = LazyLock::new(|| {
 include!(concat!(env!("OUT_DIR"), "/guide.rs"));
 
 // After the blocks, whose macros these use.
+mod change_backend;
 mod overload;
 mod rust_projects;
 
@@ -94,9 +95,7 @@ fn shell_blocks_run() {
 fn run(page: &Path, script: &str) {
     let directory = tempfile::tempdir().unwrap();
     for job in JOBS {
-        let path = directory.path().join(job);
-        fs::write(&path, "#!/bin/sh\nbasename \"$0\"\n").unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+        write_script(&directory.path().join(job), "basename \"$0\"");
     }
     let mut bash = Command::new("bash");
     bash.args(["-euc", script]).current_dir(directory.path()).env("PATH", path_with_pilotman());
@@ -105,6 +104,11 @@ fn run(page: &Path, script: &str) {
     let mut bash = Process::spawn("bash", bash, &directory.path().join("log")).unwrap();
     let status = bash.wait_exit(Duration::from_secs(120)).unwrap();
     assert!(status.success(), "{}: {status}\n{}", page.display(), fs::read_to_string(bash.log()).unwrap());
+}
+
+fn write_script(path: &Path, commands: &str) {
+    fs::write(path, format!("#!/bin/sh\n{commands}\n")).unwrap();
+    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
 /// Returns a `PATH` that includes `pilotman`. `cargo xtask guide` puts it in the parent of this binary's directory.
