@@ -20,11 +20,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     for mail in 1..=8 {
         let connections = connections.clone();
         workers.spawn(async move {
-            let permit = connections.acquire().await?;
-            println!("mail {mail}: sending");
-            time::sleep(Duration::from_millis(300)).await;
-            println!("mail {mail}: sent");
-            permit.finish().await
+            let sending = connections.run(async |_| {
+                println!("mail {mail}: sending");
+                time::sleep(Duration::from_millis(300)).await;
+                println!("mail {mail}: sent");
+            });
+            sending.await
         });
     }
     while let Some(worker) = workers.join_next().await {

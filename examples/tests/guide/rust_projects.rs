@@ -30,7 +30,7 @@ struct Work {
     may_end: Notify,
 }
 
-async fn send_invoice(_number: u32) -> std::io::Result<()> {
+pub(super) async fn send_invoice(_number: u32) -> std::io::Result<()> {
     let work = WORK.get();
     work.has_begun.send_replace(true);
     work.may_end.notified().await;
@@ -50,6 +50,34 @@ async fn while_working(replica: impl AsyncFn() -> Result<(), Error>, meanwhile: 
         work.may_end.notify_one();
     };
     timeout(TEST_TIMEOUT, async { tokio::join!(billing, watching) }).await.expect("a replica hangs");
+}
+
+/// Returns what the replica reports if `trouble` happens during its work.
+async fn outcome_after<T>(replica: impl Future<Output = T>, trouble: impl FnOnce()) -> T {
+    let work = Arc::new(Work::default());
+    let watching = async {
+        work.has_begun.subscribe().wait_for(|has_begun| *has_begun).await.unwrap();
+        trouble();
+        work.may_end.notify_one();
+    };
+    let billing = WORK.scope(work.clone(), replica);
+    timeout(TEST_TIMEOUT, async { tokio::join!(billing, watching) }).await.expect("a replica hangs").0
+}
+
+/// Returns what the replica reports if its Redis is away at the release.
+pub(super) async fn outcome_without_server<T>(replica: impl AsyncFnOnce(&Locks) -> T) -> T {
+    let (mut nodes, _, locks) = redis_clients(1).await;
+    outcome_after(replica(&locks), || _ = nodes[0].kill().unwrap()).await
+}
+
+/// Returns what the replica reports if a rival has taken its lock. Only the release can find that out.
+pub(super) async fn outcome_after_loss<T>(replica: impl AsyncFnOnce(&Locks) -> T) -> T {
+    let (nodes, _, locks) = redis_clients(1).await;
+    outcome_after(replica(&locks), || _ = nodes[0].cli(&["SET", "invoice:42", "a rival"]).unwrap()).await
+}
+
+fn assert_lost(outcome: Result<(), Error>) {
+    assert_eq!(outcome.unwrap_err().downcast_ref::<pilotman::Error>().unwrap().kind(), ErrorKind::Lost);
 }
 
 /// Returns whether the second replica works beside the first. Each must also work while the lock is free.
@@ -107,6 +135,40 @@ async fn rslock_and_its_port_exclude_each_other_on_one_server_and_on_three() {
         })
         .await;
     }
+}
+
+#[tokio::test]
+async fn port_from_rslock_fails_after_the_work_only_if_the_lock_was_lost() {
+    rslock_after!();
+    outcome_without_server(bill).await.unwrap();
+    assert_lost(outcome_after_loss(bill).await);
+}
+
+#[tokio::test]
+async fn port_from_set_nx_fails_after_the_work_only_if_the_lock_was_lost() {
+    set_nx_after!();
+    outcome_without_server(bill).await.unwrap();
+    assert_lost(outcome_after_loss(bill).await);
+}
+
+#[tokio::test]
+async fn port_from_sqlx_fails_after_the_work_only_if_the_lock_was_lost() {
+    sqlx_key!();
+    sqlx_after!();
+    // The port names no backend, and on PostgreSQL a server that is away ends the session, which is a loss.
+    outcome_without_server(bill).await.unwrap();
+    let server = Postgres::start(&[]).unwrap();
+    let locks = Locks::connect(&server.url()).await.unwrap();
+    let end_session = "SELECT pg_terminate_backend(pid, 10000) FROM pg_locks WHERE locktype = 'advisory'";
+    assert_lost(outcome_after(bill(&locks), || _ = server.sql(end_session).unwrap()).await);
+}
+
+/// The ports link to this code in `docs/library.md`.
+#[tokio::test]
+async fn code_of_the_library_page_fails_after_the_work_only_if_the_lock_was_lost() {
+    after_the_work!();
+    outcome_without_server(bill).await.unwrap();
+    assert_lost(outcome_after_loss(bill).await);
 }
 
 #[tokio::test]
