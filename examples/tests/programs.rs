@@ -2,6 +2,8 @@
 
 #![cfg(unix)]
 
+#[path = "programs/alerts.rs"]
+mod alerts;
 #[path = "programs/service.rs"]
 mod service;
 

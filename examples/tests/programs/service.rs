@@ -19,6 +19,8 @@ use pilotman_testkit::servers::redis::Node;
 use pilotman_testkit::wait::eventually as until;
 use tempfile::TempDir;
 
+use crate::alerts;
+
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
@@ -64,6 +66,51 @@ fn copies_write_each_report_once_and_go_on_after_an_outage() {
     deployment.restart_servers();
     let before = count_reports(&deployment);
     until("a report after the outage", || count_reports(&deployment) > before);
+}
+
+#[test]
+fn service_exports_each_series_that_its_alerts_name() {
+    let mut deployment = Deployment::new(Some(Node::start(&[]).unwrap()), "0 0 29 2 *");
+    let [copy] = deployment.start();
+    let metrics = || request(copy.address, "GET /metrics").unwrap().1;
+    until("a leader", || is_ready(copy.address));
+
+    // Without Redis, the leader can't renew and loses its lock, one request can't release, and another can't acquire.
+    let stalled = deployment.start_stalled_request(&copy, "ada");
+    let holds = || {
+        metrics()
+            .lines()
+            .filter_map(|line| line.strip_prefix("pilotman_holds{")?.rsplit(' ').next()?.parse::<u32>().ok())
+            .sum::<u32>()
+    };
+    until("the request's guard", || holds() == 2);
+    deployment.redis.as_mut().unwrap().kill().unwrap();
+    copy.proxy.requests(Flow::Pass);
+    assert_eq!(stalled.join().unwrap().0, 201);
+    assert_eq!(post(copy.address, "bob").unwrap().0, 503);
+
+    for selector in alerts::selectors("Watch a service") {
+        until(&format!("the series {selector:?}"), || selector.is_in(&metrics()));
+    }
+}
+
+#[test]
+fn command_prints_each_series_that_the_alerts_for_jobs_name() {
+    // `cargo xtask guide` puts the command beside the examples.
+    let (program, temp_dir) =
+        (Path::new(env!("CARGO_BIN_EXE_service")).with_file_name("pilotman"), tempfile::tempdir().unwrap());
+    let pilotman = |arguments: &[&str]| {
+        let mut command = Command::new(&program);
+        command.args(arguments).env("PILOTMAN_BACKEND", format!("file://{}", temp_dir.path().display()));
+        let output = command.output().expect("build the command first: cargo build -p pilotman-cli");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    pilotman(&["run", "--once-per", "day", "nightly", "--", "true"]);
+    let metrics = pilotman(&["jobs", "--prometheus"]);
+    for selector in alerts::selectors("Watch scheduled jobs") {
+        assert!(selector.is_in(&metrics), "{selector:?} is not in:\n{metrics}");
+    }
 }
 
 #[test]

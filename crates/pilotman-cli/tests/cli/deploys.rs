@@ -9,6 +9,8 @@ use pilotman_testkit::unique;
 use crate::common::*;
 
 const PAGE: &str = include_str!("../../../../docs/ci-steps.md");
+/// The backend of the recipes, which the tests replace with their own.
+const PAGE_URL: &str = "postgres://app@db.example/shop?scope=lease";
 const CI_STEPS: &str = "# Hold a lock across CI steps\n";
 const FREEZE: &str = "## Freeze deploys\n";
 
@@ -39,13 +41,15 @@ impl Project {
 
     /// `migration` is what `migrate.sh` does.
     fn command(&self, script: &str, migration: &str) -> Command {
-        let (url, path) = (shared("postgres").unwrap().url().to_owned(), std::env::var("PATH").unwrap());
+        let url = format!("{}{}", shared("postgres").unwrap().url(), self.query);
+        let script = script.replace(PAGE_URL, &url);
+        assert!(!script.contains(".example"), "the page has another URL: {script}");
+        let path = std::env::var("PATH").unwrap();
         let programs = Path::new(env!("CARGO_BIN_EXE_pilotman")).parent().unwrap();
         let mut command = Command::new(self.shell[0]);
-        command.args([self.shell[1], &script.replace("?scope=lease", &self.query)]).stdin(Stdio::null());
+        command.args([self.shell[1], &script]).stdin(Stdio::null());
         command.current_dir(self.scratch.path("")).env("PATH", format!("{}:{path}", programs.display()));
-        command.env("PILOTMAN_BACKEND", format!("{url}{}", self.query)).env("DATABASE_URL", url);
-        command.env("MIGRATION", migration);
+        command.env("PILOTMAN_BACKEND", url).env("MIGRATION", migration);
         command
     }
 
