@@ -1,4 +1,12 @@
 //! `cargo xtask compat`: checks that code and scripts written for the releases still work.
+//!
+//! Each program selects its features of the crate `pilotman`, but reuses the tests' builds of the other crates. Two
+//! kinds of programs are tested elsewhere:
+//!
+//! - Those in `testing/compat/clients` are compiled where their clients are built anyway. `cargo xtask lint` and the
+//!   tests cover sqlx 0.9, Kubernetes and MongoDB, and `cargo xtask clients` covers sqlx 0.8 and diesel.
+//! - The one in `testing/compat/servers` uses whatever a backend claims in its capabilities. The library's test
+//!   `released_on_servers` runs it on each backend, on servers that have no optional feature turned on.
 
 mod beside_release;
 mod inventory;

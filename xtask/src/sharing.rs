@@ -1,4 +1,8 @@
 //! Tests that the tasks reuse each other's builds. They read cargo's plans, and compile nothing.
+//!
+//! Cargo builds a crate again whenever its features differ. To avoid that, each task also builds `testing/features`,
+//! which turns on the features that any of them needs. xtask's manifest turns on the same features for its own
+//! dependencies. If a change breaks this, these tests name the crates that would be built twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};

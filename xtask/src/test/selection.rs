@@ -2,7 +2,13 @@
 //!
 //! Nothing here names a single test. Within a program, a test's own marks decide: `#[ignore = "long: …"]`, and the
 //! [end of its name](super::batch). In the [`partial_programs`], the list of mutants decides too. The only
-//! exception are [the crowds](is_left_out).
+//! exception are [the crowds](is_left_out). So before a merge, the other backends' own suites run only the tests that a
+//! mutant names. `--full` ends by listing every test of the workspace, and fails if no command or step runs one.
+//!
+//! To save time, most runs use one variant of each conformance case, and choose a different one for each backend. The
+//! cases of loss and renewal run with each kind of lock, because backends often have separate code for each. Setups
+//! with such code of their own, like the lock table and the .NET layouts, run a few basic cases before a merge:
+//! `.cargo/config.toml` lists them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;

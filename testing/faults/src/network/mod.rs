@@ -103,6 +103,8 @@ fn all_cases() -> impl Iterator<Item = &'static Case> {
     GROUPS.iter().flat_map(|(_, cases)| *cases)
 }
 
+/// The jobs must survive each of these: the short outages with default settings, and those of 20 s with the manual's.
+/// Sessions without a proxy must also survive the long drop with `heartbeat=30s`.
 const OUTAGES: &[Case] = &[
     Case::new("short-drop", SESSIONS, |target| outages::survives(target, Dropped, 6)),
     Case::new("short-silence", Scope::Only(&["redis"]), |target| outages::survives(target, Silent, 12)),
@@ -111,14 +113,22 @@ const OUTAGES: &[Case] = &[
 ];
 
 const CHECKS: &[Case] = &[
+    // In an endless drop, the job gets TERM within two heartbeats.
     Case::new("loss", SESSIONS, outages::loss_is_reported_within_two_heartbeats),
+    // With `heartbeat=30s`, it gets TERM before the next one starts.
     Case::new("long-heartbeat", Scope::Only(&["postgres"]), outages::long_heartbeat_gives_no_second_holder),
+    // After an endless drop, `run` names `release --force`.
     Case::new("stranded-lock", Scope::Only(&["mariadb"]), outages::stranded_lock_is_reported),
+    // `run` and a new `cron` connect if the first of two name servers is down, or if the only one takes 6 s.
     Case::new("second-dns", SLOW_LOOKUPS, names::second_name_server_is_enough),
     Case::new("late-dns", SLOW_LOOKUPS, names::late_answer_is_enough),
+    // If the only name server is down, the error names DNS.
     Case::new("dead-dns", SLOW_LOOKUPS, names::dead_resolver_is_named),
+    // In a silence from the start, `run` gives up after 5 s, or after 8 s on three members of etcd.
     Case::new("silent-server", SLOW_LOOKUPS, names::silent_server_gets_no_extra_time),
+    // One of two machines finds the read-only old primary for 5 s. No due time runs twice, and that machine moves on.
     Case::new("switchover-cron", Scope::Only(&["postgres"]), names::postgres_switchover_repeats_no_tick),
+    // The name leads to the read-only old primary for 5 s. `run --retry-unreachable` and `elect --observe` go on.
     Case::new("switchover-wait", Scope::Only(&["mariadb"]), names::mariadb_switchover_ends_no_wait),
 ];
 

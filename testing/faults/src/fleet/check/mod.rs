@@ -1,4 +1,4 @@
-//! The rules that a fleet's history must keep. The README describes them, and `tests/fleet.rs` breaks each.
+//! The rules that a fleet's history must keep. `tests/fleet.rs` breaks each.
 
 mod due_times;
 mod ends;
@@ -10,22 +10,42 @@ use std::collections::BTreeMap;
 use super::history::History;
 use super::jobs::JOBS;
 
+/// Each variant describes what violates the rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Rule {
+    /// Work exited with 0 under its lock, but `ended` has another code. It is excused if the server answered within the
+    /// lease that the lock was gone, or if a fault hit the session before its unlock.
     SuccessUndone,
+    /// The code is 0, but the work didn't finish under its lock, or its session ended without a record.
     FalseSuccess,
+    /// A tick ran again after a success. Only on another instance is it excused: by lost data, or by a late record with
+    /// `--retry-failed`.
     Repeated,
+    /// An instance stopped trying to record an end less than half a lease (on sessions, 15 s) into a fault. Lost data
+    /// excuses it.
     GaveUp,
+    /// A script was killed early, at a time limit or before the end of a lease. Lost data or an ended session
+    /// excuses it.
     NoGrace,
+    /// A script outlived `--at-most`.
     LateKill,
+    /// The release came before the script's end, or over 3 s after its cleanup without a fault.
     BadRelease,
+    /// A due time ran nowhere, and an instance has no line for it. It is excused if its start is on record.
     Vanished,
+    /// A tick that ran is reported as missed. It is excused if it began after the report.
     FalseMiss,
+    /// An instance reports a gap twice.
     ReportedTwice,
+    /// A gap's range or count is wrong, or the instance has no reason to say that it can't tell. Lost data excuses it.
     BadReport,
+    /// An instance reports a gap only after two later runs of its own.
     LateReport,
+    /// Two runs of a job were alive at once. An ended session excuses it, and so does lost data, except on a quorum.
     Overlap,
+    /// An older tick began after a newer one. Lost data excuses it.
     OutOfOrder,
+    /// A log lacks an end, a job never ran, or the rules had nothing to check.
     Incomplete,
 }
 
