@@ -1,4 +1,18 @@
 //! One attempt's lease and key, from the grant to the revoke.
+//!
+//! All reads are linearizable. The backend sends these requests:
+//!
+//! | for | reads | writes | new revisions |
+//! |---|---|---|---|
+//! | a free lock and its release | 1 | 3 | 2 |
+//! | a release whose read is 100 ms late, in addition | 0 | 1 | 0 |
+//! | a refused attempt | 0 | 3 | 0 |
+//! | `try_acquire` on a semaphore that has holders, in addition | 0 | 1, or up to 4 in a race | 0 |
+//! | a wait, in addition to those of a free lock | 1, and a watch | 1 | 1 |
+//! | an hour of holding or waiting, with the default lease | 720, and 720 keep-alives | 0 | 0 |
+//! | awaiting `lost()` | 1, and a watch | 0 | 0 |
+//! | one write of a record | 1 | 1 | 1 |
+//! | `list` | 1 for each 1 000 keys under the prefix | 0 | 0 |
 
 use std::collections::BTreeMap;
 use std::pin::pin;

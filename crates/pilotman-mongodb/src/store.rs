@@ -1,6 +1,20 @@
 //! Implements [`Store`] with one document for each lock: `{ _id, version, body, written }`.
 //!
-//! MongoDB's manual describes the [write concerns] and [linearizable reads] that the locks rely on.
+//! MongoDB's manual describes the [write concerns] and [linearizable reads] that the locks rely on. Writes have the
+//! concern `{ w: "majority", j: true }`. A local read prepares the write that takes a free lock. All other reads are
+//! linearizable, so each adds an empty entry to the oplog.
+//!
+//! On a standalone server, all reads are local. In place of a linearizable read of a lock, a write that matches no
+//! document follows the read, and waits for the journal. Writes use `w: 1` there, because with `majority` such a server
+//! answers before the write is in its journal.
+//!
+//! | for | reads | writes |
+//! |---|---|---|
+//! | one acquire and its release | at most 1 | 2 |
+//! | a refused attempt | at most 2 | 0 |
+//! | an hour of holding, with the default lease of 60 s | 0 | 180 |
+//! | an hour of waiting | about 6 000; fewer with a longer `retry` | 0, or 180 for a write lock |
+//! | `list`, or one refresh of `top` | 1 for each 500 locks, and 1 more | 0 |
 //!
 //! [write concerns]: https://www.mongodb.com/docs/v4.2/reference/write-concern/
 //! [linearizable reads]: https://www.mongodb.com/docs/manual/reference/read-concern-linearizable/
