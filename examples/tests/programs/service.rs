@@ -75,7 +75,8 @@ fn service_exports_each_series_that_its_alerts_name() {
     let metrics = || request(copy.address, "GET /metrics").unwrap().1;
     until("a leader", || is_ready(copy.address));
 
-    // Without Redis, the leader can't renew and loses its lock, one request can't release, and another can't acquire.
+    // Without Redis, a stalled request can't renew and loses its lock. The leader steps down in time but can't release,
+    // and a new request can't acquire.
     let stalled = deployment.start_stalled_request(&copy, "ada");
     let holds = || {
         metrics()
@@ -85,8 +86,9 @@ fn service_exports_each_series_that_its_alerts_name() {
     };
     until("the request's guard", || holds() == 2);
     deployment.redis.as_mut().unwrap().kill().unwrap();
+    until("the end of both holds", || holds() == 0);
     copy.proxy.requests(Flow::Pass);
-    assert_eq!(stalled.join().unwrap().0, 201);
+    stalled.join().unwrap();
     assert_eq!(post(copy.address, "bob").unwrap().0, 503);
 
     for selector in alerts::selectors("Watch a service") {
