@@ -27,8 +27,9 @@
 //! # What can give two holders
 //!
 //! A lock is forgotten if a majority of the nodes loses its data at once, or if one time source steps all their clocks.
-//! A holder that is paused for longer than its lease also overlaps with the next one. Send the fencing token with each
-//! write, so that the resource can reject the old holder.
+//! While the holder has only a bare majority, it is enough that one node loses the lock. A holder that is paused for
+//! longer than its lease also overlaps with the next one. Send the fencing token with each write, so that the resource
+//! can reject the old holder.
 //!
 //! [`redlock.md`](https://docs.rs/crate/pilotman-redis/latest/source/redlock.md) lists every such case, and says how to
 //! restart or replace nodes.

@@ -11,11 +11,11 @@ use crate::engine::{Hold, Ownership};
 use crate::{Error, Fence, HoldState, LossReason, Release, Result, Votes};
 
 /// A held lock. Dropping the guard releases the lock in the background, and a normal exit of the process waits for
-/// that. [`finish`](Self::finish) waits for the release, and fails if the lock was lost while the guard lived.
-/// [`release`](Self::release) reports such a loss in its result instead.
+/// that. [`finish`](Self::finish) waits for the release. It fails if the lock was lost while the guard lived, or if
+/// the release fails. [`release`](Self::release) reports such a loss in its result instead.
 ///
 /// A guard is also a proof: a function that must run under a lock can take a `&Guard`. Guards are `Send` and belong to
-/// no thread. In a child process made by `fork`, they do nothing.
+/// no thread. In a child process made by `fork`, they protect nothing, although they go on saying `Held`.
 ///
 /// ```
 /// # use pilotman_core as pilotman;

@@ -264,7 +264,8 @@ impl Lock {
     /// # Errors
     ///
     /// Any error of [`Self::try_acquire_for`]. If the server can't be reached, the call fails, unless
-    /// [`Self::retry_unreachable`] is set. Once the call is waiting behind a holder, it tolerates outages of up to 5 s.
+    /// [`Self::retry_unreachable`] is set. Once the call is waiting behind a holder, it goes on for 5 s after it has
+    /// noticed an outage.
     ///
     /// # Cost
     ///
