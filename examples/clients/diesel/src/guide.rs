@@ -9,7 +9,8 @@ use pilotman_diesel::blocking::{admit, table_backend};
 fn main() -> Result<()> {
     let url = std::env::var("DATABASE_URL")?;
     let pool = Pool::new(ConnectionManager::new(&url))?;
-    let lock_pool = Pool::builder().max_size(8).min_idle(Some(1)).build(ConnectionManager::<PgConnection>::new(&url))?;
+    let lock_pool =
+        Pool::builder().max_size(8).min_idle(Some(1)).build(ConnectionManager::<PgConnection>::new(&url))?;
     let locks: Locks = Locks::builder().use_backend(table_backend(lock_pool)).build()?.into();
 
     let paid = pay(&pool, &locks);
