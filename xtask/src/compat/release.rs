@@ -18,7 +18,7 @@ pub(super) struct Release {
     pub(super) superseded: &'static [&'static str],
 }
 
-pub(super) const RELEASES: [Release; 10] = [
+pub(super) const RELEASES: [Release; 11] = [
     // 0.1.1 inserted a variant, which changed the results of `kind as u8`.
     Release { version: "0.1.0", commit: "83581d7", features: "oracle", superseded: &["ErrorKind"] },
     Release { version: "0.1.1", commit: "3e254158", features: "oracle", superseded: &[] },
@@ -30,6 +30,7 @@ pub(super) const RELEASES: [Release; 10] = [
     Release { version: "0.1.7", commit: "9610a019", features: "mongodb,oracle", superseded: &[] },
     Release { version: "0.1.8", commit: "8816346b", features: "mongodb,oracle", superseded: &[] },
     Release { version: "0.1.9", commit: "0e333c47", features: "mongodb,oracle", superseded: &[] },
+    Release { version: "0.1.10", commit: "5d916f9b", features: "mongodb,oracle", superseded: &[] },
 ];
 
 /// A choice among the [`RELEASES`].
