@@ -19,6 +19,7 @@ mod replicas;
 mod rows;
 mod scale;
 mod service;
+mod sharing;
 mod turns;
 mod usage;
 mod workload;

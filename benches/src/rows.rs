@@ -11,7 +11,7 @@ use crate::loads::{self, Load};
 use crate::network::FAR;
 use crate::replicas::{self, Leader};
 use crate::workload::Workload::{Contention, Pair, Tasks};
-use crate::{Options, Result, burst, counts, distance, jobs, postgres_loads, scale, service, turns};
+use crate::{Options, Result, burst, counts, distance, jobs, postgres_loads, scale, service, sharing, turns};
 
 pub(crate) struct Row {
     pub(crate) name: &'static str,
@@ -70,6 +70,11 @@ const ROWS: &[Row] = &[
     row("fenced-tasks-on-postgres", POSTGRES, |o| Box::pin(postgres_loads::fenced_tasks(o))),
     row("fenced-burst-on-postgres", POSTGRES, |o| Box::pin(postgres_loads::fenced_burst(o))),
     row("table-tasks-on-postgres", POSTGRES, |o| Box::pin(postgres_loads::table_tasks(o))),
+    row("readers-redis", REDIS, |o| Box::pin(sharing::readers_on_redis(o))),
+    row("readers-postgres", POSTGRES, |o| Box::pin(sharing::readers_on_postgres(o))),
+    row("readers-table", POSTGRES, |o| Box::pin(sharing::readers_on_table(o))),
+    row("permits-redis", REDIS, |o| Box::pin(sharing::permits_on_redis(o))),
+    row("permits-postgres", POSTGRES, |o| Box::pin(sharing::permits_on_postgres(o))),
     row("load-taken-redis-near", REDIS, |o| Box::pin(loads::compare(o, Load::Taken, 1, None))),
     row("load-taken-redis-far", REDIS, |o| Box::pin(loads::compare(o, Load::Taken, 1, Some(FAR)))),
     row("load-taken-quorum-near", REDIS, |o| Box::pin(loads::compare(o, Load::Taken, 3, None))),
