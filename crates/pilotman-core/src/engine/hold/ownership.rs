@@ -1,10 +1,11 @@
 //! One caller's right to a hold. When that right ends, the hold is released or handed off to the next local waiter.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, MutexGuard};
 use std::task::{Wake, Waker};
 
-use crate::clock::Time;
+use super::lease_state::Status;
+use crate::clock::{Alarm, Time};
 use crate::engine::lock_queue::Waiter;
 use crate::engine::queue::{Queue, ReleaseStep, Ticketed};
 use crate::engine::release::ReleaseProgress;
@@ -99,13 +100,10 @@ impl Ownership {
         }
         self.hold = None;
         status.released = true;
-        hold.epoch.store(self.epoch.wrapping_add(1), Ordering::Release);
-        let limit_alarm = status.limit_alarm.take();
-        let _wakers = status.wakers.take();
+        hold.epoch.store(self.next_epoch(), Ordering::Release);
+        let watchers = Watchers::take(&mut status);
         drop(status);
-        if let Some(alarm) = limit_alarm {
-            hold.engine().clock.disarm(alarm);
-        }
+        watchers.dismiss(&hold);
         lock_queue.metrics.held(self.since, &*hold.engine().clock);
         hold.remove_from_gauge();
         lock_queue.contention().hold_ended(&hold, true);
@@ -116,50 +114,36 @@ impl Ownership {
 
     fn release(&mut self) -> ReleaseProgress {
         let Some(hold) = self.hold.take() else { return ReleaseProgress::Done(Ok(Release::Released)) };
-        let lock_queue = hold.lock_queue();
-        let engine = &*lock_queue.engine;
-        if engine.is_forked() {
+        if hold.engine().is_forked() {
             // The hold belongs to the parent. Leak it, because dropping it could close shared resources.
             std::mem::forget(hold);
             return ReleaseProgress::Done(Err(Error::new(ErrorKind::Closed, "the hold belongs to the parent process")));
         }
-
         if self.is_received {
-            lock_queue.metrics.held(self.since, &*engine.clock);
+            hold.lock_queue().metrics.held(self.since, &*hold.engine().clock);
             hold.remove_from_gauge();
         }
-
-        // Take the mutexes of the hold and the queue. A hold that turns out to be lost ends here.
         hold.expire_if_due();
+
+        // Decide under the mutexes. Wakers and tracing subscribers run arbitrary code, so all else must come after that.
+        let (ending, watchers) = self.choose_ending(&hold);
+        watchers.dismiss(&hold);
+        self.log_release(&hold, &ending);
+        self.carry_out(hold, ending)
+    }
+
+    /// Ends this ownership, and decides what becomes of the hold.
+    fn choose_ending(&self, hold: &Arc<Hold>) -> (Ending, Watchers) {
+        let lock_queue = hold.lock_queue();
         let mut can_hand_off = !hold.lease.is_at_risk() && !hold.is_hand_off_disabled.load(Ordering::Acquire);
         // When the hand-off started. `Some` also means that the hold has already been verified.
         let mut hand_off_start = None;
-        let (mut status, mut queue) = loop {
+        let (mut status, queue) = loop {
             let mut status = hold.lease.status();
             if let Some(reason) = status.loss.clone() {
                 let was_released = std::mem::replace(&mut status.released, true);
-                let limit_alarm = status.limit_alarm.take();
-                let wakers = status.wakers.take();
-                drop(status);
-                drop(wakers);
-                if let Some(alarm) = limit_alarm {
-                    engine.clock.disarm(alarm);
-                }
-                if self.is_received {
-                    logs::debug!(
-                        lock.name = lock_queue.spec.target.name.as_str(),
-                        lock.backend = engine.kind,
-                        "released after its loss"
-                    );
-                }
-                if !was_released && reason != LossReason::HoldLimit {
-                    // Remove whatever is left of the hold at the backend. This is safe because a release only ever
-                    // removes its own hold.
-                    lock_queue.clean_up(hold.holding().clone());
-                }
-                return ReleaseProgress::Done(Ok(Release::AlreadyLost(reason)));
+                return (Ending::Lost { reason, was_released }, Watchers::take(&mut status));
             }
-
             let queue = lock_queue.queue();
             if hand_off_start.is_some() || queue.len() == 0 {
                 break (status, queue);
@@ -167,66 +151,125 @@ impl Ownership {
             drop((queue, status));
             // There is a waiter, so verify the hold: a lost hold must never be handed off. Without waiters this check
             // is unnecessary, because the release itself detects a loss.
-            hand_off_start = Some(Stopwatch::start(&*engine.clock));
-            if let Some(reason) = engine.backend.verify(&hold.holding) {
+            hand_off_start = Some(Stopwatch::start(&*hold.engine().clock));
+            if let Some(reason) = hold.engine().backend.verify(&hold.holding) {
                 hold.lose(reason, None);
             }
-            can_hand_off = can_hand_off && !engine.backend.is_left_free(&lock_queue.spec);
+            can_hand_off = can_hand_off && !hold.engine().backend.is_left_free(&lock_queue.spec);
         };
 
-        // Choose between a hand-off and a release.
-        let epoch = self.epoch.wrapping_add(1);
-        if queue.reached_hand_off_limit() {
-            hold.reached_hand_off_limit.store(true, Ordering::Relaxed);
-        }
-        let step = match (can_hand_off, engine.adapter.releases_inline) {
-            (false, _) => ReleaseStep::Backend,
-            (true, true) => queue.hand_off_or_count_release(),
-            (true, false) => queue.hand_off().map_or(ReleaseStep::Backend, ReleaseStep::Next),
-        };
-        if matches!(step, ReleaseStep::Next(_)) && !queue.needs_grant() {
-            lock_queue.changed.notify_one();
-        }
-        drop(queue);
-
-        // End this ownership.
-        let limit_alarm = status.limit_alarm.take();
-        let wakers = status.wakers.take();
-        hold.epoch.store(epoch, Ordering::Release);
+        let step = next_step(hold, queue, can_hand_off);
+        let watchers = Watchers::take(&mut status);
+        hold.epoch.store(self.next_epoch(), Ordering::Release);
         status.released = !matches!(step, ReleaseStep::Next(_));
         drop(status);
-        let had_holder = !matches!(step, ReleaseStep::Next(_))
-            && lock_queue.contention().hold_ended(&hold, self.is_received || self.is_handed_off);
 
-        // Wakers and tracing subscribers run arbitrary code, so no mutex may be held here.
-        drop(wakers);
-        if let Some(alarm) = limit_alarm {
-            engine.clock.disarm(alarm);
-        }
-        if self.is_received {
-            logs::debug!(
-                lock.name = lock_queue.spec.target.name.as_str(),
-                lock.backend = engine.kind,
-                lock.local_hand_off = matches!(step, ReleaseStep::Next(_)),
-                "released"
-            );
-        }
-
-        // Carry out the choice.
-        let waiter = match step {
-            ReleaseStep::Next(waiter) => waiter,
-            ReleaseStep::Backend | ReleaseStep::BackendOnly => {
-                return lock_queue.release(&hold, matches!(step, ReleaseStep::BackendOnly), had_holder);
-            }
+        let ending = match step {
+            ReleaseStep::Next(waiter) => Ending::HandOff { waiter, started: hand_off_start },
+            ReleaseStep::Backend | ReleaseStep::BackendOnly => Ending::Release {
+                is_queue_updated: matches!(step, ReleaseStep::BackendOnly),
+                had_holder: lock_queue.contention().hold_ended(hold, self.is_received || self.is_handed_off),
+            },
         };
-        let since = hand_off_start.unwrap_or_else(|| Stopwatch::start(&*engine.clock));
-        // The new owner must not inherit the previous owner's token.
-        let ownership =
-            Ownership { hold: Some(hold), epoch, token: None, since, is_handed_off: true, is_received: false };
-        ownership.start_hold_limit();
-        hand_off(ownership, waiter);
-        ReleaseProgress::Done(Ok(Release::Released))
+        (ending, watchers)
     }
+
+    fn next_epoch(&self) -> u32 {
+        self.epoch.wrapping_add(1)
+    }
+
+    fn log_release(&self, hold: &Hold, ending: &Ending) {
+        if !self.is_received {
+            return;
+        }
+        let name = hold.lock_queue().spec.target.name.as_str();
+        let backend = hold.engine().kind;
+        if matches!(ending, Ending::Lost { .. }) {
+            logs::debug!(lock.name = name, lock.backend = backend, "released after its loss");
+        } else {
+            let is_hand_off = matches!(ending, Ending::HandOff { .. });
+            logs::debug!(lock.name = name, lock.backend = backend, lock.local_hand_off = is_hand_off, "released");
+        }
+    }
+
+    fn carry_out(&self, hold: Arc<Hold>, ending: Ending) -> ReleaseProgress {
+        match ending {
+            Ending::Lost { reason, was_released } => {
+                if !was_released && reason != LossReason::HoldLimit {
+                    // Remove whatever is left of the hold at the backend. This is safe because a release only ever
+                    // removes its own hold.
+                    hold.lock_queue().clean_up(hold.holding().clone());
+                }
+                ReleaseProgress::Done(Ok(Release::AlreadyLost(reason)))
+            }
+            Ending::HandOff { waiter, started } => {
+                let since = started.unwrap_or_else(|| Stopwatch::start(&*hold.engine().clock));
+                // The new owner must not inherit the previous owner's token.
+                let mut next = Self::first(hold, None, since);
+                next.epoch = self.next_epoch();
+                next.is_handed_off = true;
+                next.start_hold_limit();
+                hand_off(next, waiter);
+                ReleaseProgress::Done(Ok(Release::Released))
+            }
+            Ending::Release { is_queue_updated, had_holder } => {
+                hold.lock_queue().release(&hold, is_queue_updated, had_holder)
+            }
+        }
+    }
+}
+
+/// What becomes of a hold when its ownership ends.
+enum Ending {
+    Lost {
+        reason: LossReason,
+        was_released: bool,
+    },
+    HandOff {
+        waiter: Ticketed<Waiter>,
+        started: Option<Stopwatch>,
+    },
+    /// The fields are those of [`LockQueue::release`].
+    Release {
+        is_queue_updated: bool,
+        had_holder: bool,
+    },
+}
+
+/// The tasks and the timer that have watched a hold for its owner.
+struct Watchers {
+    wakers: Vec<Waker>,
+    limit_alarm: Option<Alarm>,
+}
+
+impl Watchers {
+    fn take(status: &mut Status) -> Self {
+        Self { wakers: status.wakers.take(), limit_alarm: status.limit_alarm.take() }
+    }
+
+    /// Dropping a waker runs arbitrary code, so the caller must hold no mutex.
+    fn dismiss(self, hold: &Hold) {
+        drop(self.wakers);
+        if let Some(alarm) = self.limit_alarm {
+            hold.engine().clock.disarm(alarm);
+        }
+    }
+}
+
+/// Chooses between a hand-off and a release.
+fn next_step(hold: &Hold, mut queue: MutexGuard<'_, Queue<Waiter>>, can_hand_off: bool) -> ReleaseStep<Waiter> {
+    if queue.reached_hand_off_limit() {
+        hold.reached_hand_off_limit.store(true, Ordering::Relaxed);
+    }
+    let step = match (can_hand_off, hold.engine().adapter.releases_inline) {
+        (false, _) => ReleaseStep::Backend,
+        (true, true) => queue.hand_off_or_count_release(),
+        (true, false) => queue.hand_off().map_or(ReleaseStep::Backend, ReleaseStep::Next),
+    };
+    if matches!(step, ReleaseStep::Next(_)) && !queue.needs_grant() {
+        hold.lock_queue().changed.notify_one();
+    }
+    step
 }
 
 impl Drop for Ownership {
