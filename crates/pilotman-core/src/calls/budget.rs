@@ -140,6 +140,12 @@ pub(crate) fn no_answer(limit: Duration) -> Error {
         .silent()
 }
 
+/// Returns the error for a call that has run out of time inside this process, while the server answers.
+pub(crate) fn behind_own_requests() -> Error {
+    Error::unavailable("the call ran out of time behind this process's own lock requests")
+        .with_advice("the server is answering; wait longer, or ask for fewer locks at once")
+}
+
 /// Guards can be released while a thread's local values are being destroyed. Those calls have no current budget.
 fn replace_current(call: Option<Arc<Call>>) -> Option<Arc<Call>> {
     CURRENT.try_with(|current| current.replace(call)).ok().flatten()

@@ -131,7 +131,18 @@ impl<'a> Contention<'a> {
     }
 
     pub(super) fn hold_began(self) {
-        self.with_state(LockState::add_hold);
+        self.with_state(|lock| {
+            lock.add_hold();
+            // Reading the clock would be much of a local acquire's cost.
+            if self.lock_queue.engine.adapter.has_outages {
+                lock.note_grant(self.now());
+            }
+        });
+    }
+
+    /// Returns when a server last granted this lock to this process.
+    pub(super) fn last_grant(self) -> Time {
+        self.with_state(|lock| lock.last_grant())
     }
 
     /// Stops counting a hold, and returns whether a caller had it until now. One that nobody took has kept nobody out.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use super::{Budget, Call, CallKind, Pace, no_answer};
+use super::{Budget, Call, CallKind, Pace, behind_own_requests, no_answer};
 use crate::calls::admission::{AttemptSlot, Reply};
 use crate::clock::Time;
 use crate::select::until;
@@ -118,8 +118,7 @@ impl Pace {
             // Answers early in the wait don't show that the server is still alive.
             no_answer(Duration::new(silence.as_secs(), silence.subsec_millis() * 1_000_000))
         } else {
-            Error::unavailable("the call ran out of time behind this process's own lock requests")
-                .with_advice("the server is answering; wait longer, or ask for fewer locks at once")
+            behind_own_requests()
         };
         error.no_effect(true)
     }

@@ -7,6 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use super::queued_wait::WaitEnd;
+use crate::calls::budget::behind_own_requests;
 use crate::clock::{Sleep, Time};
 use crate::engine::{LockQueue, Wait};
 use crate::{Error, Result};
@@ -18,6 +19,8 @@ const MAX_FIRST_PROBE_DELAY: Duration = Duration::from_secs(1);
 /// Extra time for a late reply. Without it, a very short wait on a busy machine would report an outage instead of
 /// contention.
 pub(crate) const GRACE: Duration = Duration::from_millis(20);
+/// A line that moves has at most this many round trips between two grants. On a store, it needs a read and two writes.
+const ROUND_TRIPS_PER_GRANT: u32 = 4;
 
 /// What a wait has learned from the backend so far.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -68,8 +71,22 @@ impl TimeLimit {
         };
         // A read-only server that has not ended the wait is a failover in progress.
         let as_outage = |error: Error| if error.is_read_only() { error.into_outage() } else { error };
-        let error = contention.failure_since(self.since).map(as_outage).or_else(|| bottleneck().map(Error::silent));
-        lock_queue.add_context(error.unwrap_or_else(|| no_answer_in_wait(self.limit)))
+        let error = match self.recent_grant(lock_queue) {
+            // A failure before that grant is over.
+            Some(granted) => contention.failure_since(granted).or_else(|| Some(behind_own_requests().silent())),
+            None => contention.failure_since(self.since).or_else(|| bottleneck().map(Error::silent)),
+        };
+        lock_queue.add_context(error.map_or_else(|| no_answer_in_wait(self.limit), as_outage))
+    }
+
+    /// Returns when the server last granted the lock to another caller of this process, if that shows that it answers.
+    /// A grant early in the wait doesn't.
+    fn recent_grant(&self, lock_queue: &LockQueue) -> Option<Time> {
+        let LockQueue { engine, spec, .. } = lock_queue;
+        let granted = lock_queue.contention().last_grant();
+        let usual_gap = engine.pace.round_trip() * ROUND_TRIPS_PER_GRANT;
+        let longest_silence = usual_gap.max(self.limit.min(spec.operation_timeout()) / 2);
+        (granted > self.since && engine.clock.now().since(granted) <= longest_silence).then_some(granted)
     }
 
     fn update_evidence(&mut self, lock_queue: &LockQueue) {

@@ -38,6 +38,8 @@ pub(super) struct LockState {
     primitive: Option<Primitive>,
     /// The number of holds that a caller has, or is about to get.
     holds: u32,
+    /// When a server last granted this lock.
+    last_grant: Time,
     /// The latest rival that has been seen.
     seen: Proof,
     /// What had been seen before a failure that the backend retries by itself.
@@ -67,6 +69,14 @@ impl LockState {
 
     pub(super) fn add_hold(&mut self) {
         self.holds += 1;
+    }
+
+    pub(super) fn note_grant(&mut self, now: Time) {
+        self.last_grant = now;
+    }
+
+    pub(super) fn last_grant(&self) -> Time {
+        self.last_grant
     }
 
     pub(super) fn remove_hold(&mut self) {
