@@ -156,7 +156,7 @@ impl Variant {
     /// Returns whether this is one of the few fast variants that show that a setup keeps a second holder out.
     pub(crate) fn is_basic(&self) -> bool {
         match self.case_name {
-            ("stale", _) => true,
+            ("sharing" | "stale", _) => true,
             ("mutex", "excludes_other_clients") | ("tokens", "increase_over_a_loss") => self.represents_its_kind(),
             _ => false,
         }

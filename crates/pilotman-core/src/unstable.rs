@@ -12,6 +12,7 @@ pub use password::explain_refusal;
 
 pub use crate::acquisition::Acquisition;
 pub use crate::calls::slots::{SlotPermit, Slots};
+pub use crate::engine::SHORT_LINE;
 pub use crate::error::spell_duration;
 pub use crate::job::{JobClaim, JobNotice, MissCause, NoRun, RunEnd, Ticks, WorkEnd, is_job_record_needed};
 #[cfg(feature = "schedule")]

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use common::distant::{Distant, Server};
 use common::{Scripted, TIMEOUT, eventually, poll_once, with_timeout};
 use metrics::{
     Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, Recorder, SharedString, Unit,
@@ -333,6 +334,33 @@ async fn loss_that_only_the_release_detects_is_counted() {
     script.lose_before_release();
     guard.finish().await.unwrap_err();
     assert_eq!(losses(), 1.0);
+}
+
+#[tokio::test]
+async fn gauge_counts_each_guard_of_a_shared_hold() {
+    let gauge = || Sums::get().sum("pilotman_holds{backend=distant,primitive=read}");
+    assert_eq!(gauge(), 0.0);
+    let server = Arc::new(Server::default());
+    let lock = Locks::builder(Distant(server.clone())).build().rw_lock("shared");
+    let mut reads = tokio::task::JoinSet::new();
+    let writer = lock.write().await.unwrap();
+    for _ in 0..20 {
+        let lock = lock.clone();
+        reads.spawn(async move { lock.read().await.unwrap() });
+    }
+    eventually("the readers should be refused", async || server.attempts.lock().unwrap().len() > 21).await;
+    writer.finish().await.unwrap();
+
+    let mut guards = with_timeout(reads.join_all()).await;
+    assert!(server.holders().await < guards.len());
+    assert_eq!(gauge(), 20.0);
+    guards.truncate(15);
+    assert_eq!(gauge(), 15.0);
+    server.lose_holds().await;
+    for guard in guards {
+        guard.finish().await.unwrap_err();
+    }
+    assert_eq!(gauge(), 0.0);
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman_core::backend::{
     self, Attempt, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Identity, Inspection, Leftover,
-    Outcome, RecordStore, Released, Renewal,
+    Outcome, RecordStore, Released, Renewal, SharedReads,
 };
 use pilotman_core::unstable::logs;
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
@@ -153,6 +153,10 @@ impl Backend for EtcdBackend {
         Box::pin(async { contender.write(None).await?.map(|_| contender.token()).ok_or(Error::lost(LossReason::Gone)) })
     }
 
+    fn shared_reads(&self) -> Option<&dyn SharedReads> {
+        Some(self)
+    }
+
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async { self.cluster.disconnect() })
     }
@@ -199,5 +203,13 @@ impl Backend for EtcdBackend {
 
     fn observe(&self, hold: &Arc<Holding>) {
         Hold::of(hold).observe();
+    }
+}
+
+/// Each token is a write of the hold's key, and those can't overlap. So only readers without tokens share a hold.
+impl SharedReads for EtcdBackend {
+    fn confirm<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
+        let contender = &Hold::of(hold).contender;
+        Box::pin(async { contender.confirm().await?.map(drop).ok_or(Error::lost(LossReason::Gone)) })
     }
 }

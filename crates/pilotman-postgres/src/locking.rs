@@ -58,6 +58,11 @@ impl Driver for PostgresDriver {
     fn shares_sessions(&self) -> bool {
         self.0.postgres.scope == Scope::Session
     }
+
+    fn can_mint_several(&self) -> bool {
+        // In a transaction, a failed statement would end the hold.
+        self.0.postgres.scope == Scope::Session
+    }
 }
 
 impl PostgresSession {
@@ -297,6 +302,13 @@ impl Session for PostgresSession {
             self.mark_lost();
         }
         token
+    }
+
+    async fn mint_several(&mut self, count: usize) -> Result<Vec<u64>> {
+        if !self.is_usable() {
+            return Err(Error::lost(LossReason::SessionEnded));
+        }
+        self.more_tokens(count).await
     }
 
     async fn ping(&mut self) -> Result<()> {

@@ -51,6 +51,10 @@ macro_rules! delegate_to_sessions {
             Box::pin(self.sessions.mint(hold))
         }
 
+        fn shared_reads(&self) -> Option<&dyn $crate::core::backend::SharedReads> {
+            Some(&self.sessions)
+        }
+
         fn upgrade<'a>(
             &'a self,
             hold: &'a std::sync::Arc<$crate::core::backend::Holding>,

@@ -43,6 +43,12 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
         true
     }
 
+    /// Returns whether the sessions have [`Session::mint_several`].
+    #[doc(hidden)]
+    fn can_mint_several(&self) -> bool {
+        false
+    }
+
     /// Closes the connections that the driver keeps besides its sessions. The pool calls it after ending those.
     #[doc(hidden)]
     fn close_other_connections(&self) -> BoxFuture<'_, ()> {
@@ -276,6 +282,13 @@ pub trait Session: Send + 'static {
     ///
     /// One round trip.
     fn mint(&mut self, request: &Self::Request) -> impl Future<Output = Result<u64>> + Send;
+
+    /// Implements `SharedReads::mint_several` for a hold of this session, in one round trip.
+    #[doc(hidden)]
+    fn mint_several(&mut self, count: usize) -> impl Future<Output = Result<Vec<u64>>> + Send {
+        let _ = count;
+        async { Err(pilotman_core::Error::unsupported("this driver creates its fencing tokens one by one")) }
+    }
 
     /// Checks that the server answers.
     ///

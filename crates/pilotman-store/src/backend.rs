@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman_core::backend::{
     Attempt, AttemptId, Backend, BoxFuture, Budget, Environment, Finding, Grant, Holder, Holding, Identity, Inspection,
-    Leftover, Outcome, Page, Prepared, RecordStore, Released, Renewal, Severity,
+    Leftover, Outcome, Page, Prepared, RecordStore, Released, Renewal, Severity, SharedReads,
 };
 use pilotman_core::{Capabilities, Fencing, LeaseBounds, LockOptions, Name, Primitive, Result, Target, Waiting};
 
@@ -194,7 +194,11 @@ impl<S: Store> Backend for StoreBackend<S> {
 
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
         let Attempt { id, spec, .. } = &hold.attempt;
-        Box::pin(spec.prepared::<Lock<S>>().mint(*id))
+        Box::pin(async { Ok(spec.prepared::<Lock<S>>().mint(*id, 1).await?[0]) })
+    }
+
+    fn shared_reads(&self) -> Option<&dyn SharedReads> {
+        Some(self)
     }
 
     fn detach<'a>(&'a self, hold: &'a Holding, id: AttemptId, duration: Duration) -> BoxFuture<'a, Result<bool>> {
@@ -266,5 +270,19 @@ impl<S: Store> Backend for StoreBackend<S> {
 
     fn records(&self) -> Option<&dyn RecordStore> {
         Some(self)
+    }
+}
+
+impl<S: Store> SharedReads for StoreBackend<S> {
+    fn confirm<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(hold.attempt.spec.prepared::<Lock<S>>().confirm(hold.attempt.id))
+    }
+
+    fn can_mint_several(&self) -> bool {
+        true
+    }
+
+    fn mint_several<'a>(&'a self, hold: &'a Holding, count: usize) -> BoxFuture<'a, Result<Vec<u64>>> {
+        Box::pin(hold.attempt.spec.prepared::<Lock<S>>().mint(hold.attempt.id, count))
     }
 }

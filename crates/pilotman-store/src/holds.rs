@@ -49,16 +49,24 @@ impl<S: Store> Lock<S> {
         Ok(renewed.into_iter().map(renewal).collect())
     }
 
-    pub(crate) async fn mint(&self, id: AttemptId) -> Result<u64> {
-        let token = self.update(|draft| {
-            let token = draft.record.next_token(draft.store_time);
+    /// Issues `count` tokens in one write. The hold keeps the last, as it would after that many writes.
+    pub(crate) async fn mint(&self, id: AttemptId, count: usize) -> Result<Vec<u64>> {
+        let tokens = self.update(|draft| {
+            let tokens: Vec<_> = (0..count).map(|_| draft.record.next_token(draft.store_time)).collect();
+            let last_token = draft.record.token;
             let minted = draft.record.hold(&id.to_string()).map(|hold| {
-                hold.token = token;
+                hold.token = last_token;
                 hold.since = draft.store_time;
             });
-            write_if(minted.is_some(), minted.map(|()| token))
+            write_if(minted.is_some(), minted.map(|()| tokens))
         });
-        token.await?.ok_or_else(|| Error::lost(LossReason::Gone))
+        tokens.await?.ok_or_else(|| Error::lost(LossReason::Gone))
+    }
+
+    /// Fails with `Lost` if the hold is gone. It only reads, so it needn't wait for this process's writes.
+    pub(crate) async fn confirm(&self, id: AttemptId) -> Result<()> {
+        let mut record = self.read().await?.record;
+        record.hold(&id.to_string()).map(drop).ok_or_else(|| Error::lost(LossReason::Gone))
     }
 
     /// Overwrites the record, and never deletes it: a late write of an earlier attempt could create it again.

@@ -4,10 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, Budget, Environment, Finding, Holder, Holding, Inspection, Leftover, Outcome,
-    Prepared, RecordStore, Released, Renewal,
+    Prepared, RecordStore, Released, Renewal, SharedReads,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 
@@ -207,6 +207,10 @@ impl Backend for ZooKeeperBackend {
         })
     }
 
+    fn shared_reads(&self) -> Option<&dyn SharedReads> {
+        Some(self)
+    }
+
     fn verify(&self, hold: &Holding) -> Option<LossReason> {
         AttemptNode::of(hold).map_or_else(Some, |node| node.loss())
     }
@@ -263,5 +267,20 @@ impl Backend for ZooKeeperBackend {
 
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.sessions.close())
+    }
+}
+
+impl SharedReads for ZooKeeperBackend {
+    fn confirm<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
+        // Only a write is sure to see a deletion that another server of the ensemble has made.
+        Box::pin(async { self.mint(hold).await.map(drop) })
+    }
+
+    fn can_mint_several(&self) -> bool {
+        true
+    }
+
+    fn mint_several<'a>(&'a self, hold: &'a Holding, count: usize) -> BoxFuture<'a, Result<Vec<u64>>> {
+        Box::pin(try_join_all((0..count).map(|_| self.mint(hold))))
     }
 }

@@ -21,6 +21,7 @@ mod records;
 mod runtime;
 mod rw;
 mod semaphore;
+mod sharing;
 mod stale;
 mod timeouts;
 mod tokens;
@@ -31,6 +32,7 @@ pub(crate) fn all() -> Vec<Case> {
     [
         mutex::CASES,
         rw::CASES,
+        sharing::CASES,
         upgradeable::CASES,
         semaphore::CASES,
         all::CASES,

@@ -41,6 +41,7 @@ mod identity;
 mod leftover;
 mod listing;
 mod records;
+mod shared_reads;
 mod text;
 mod timing;
 pub use crate::attempt_id::AttemptId;
@@ -56,6 +57,8 @@ pub use identity::Identity;
 pub use leftover::Leftover;
 pub use listing::{Inspection, Page};
 pub use records::{ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
+#[doc(hidden)]
+pub use shared_reads::SharedReads;
 pub use text::printable;
 pub(crate) use timing::operation_timeout;
 pub use timing::{OPERATION_LIMIT, SHORT_OUTAGE, before_timeout, drift, next_pause, operation_limit};
@@ -429,6 +432,12 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
     /// in the caller's own task, which is faster. The engine calls this before each request, so a backend can return
     /// `None` while it is disconnected.
     fn direct(&self) -> Option<&dyn DirectBackend> {
+        None
+    }
+
+    /// Returns `Some` if a long line of readers may share one hold. The answer must not change.
+    #[doc(hidden)]
+    fn shared_reads(&self) -> Option<&dyn SharedReads> {
         None
     }
 

@@ -1,7 +1,7 @@
 //! A hold: what the backend granted, the state of its lease, and its current owner.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
+use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::calls::deadlines::Timed;
 use crate::clock::Time;
 use crate::sync::wake_all;
 use crate::{HoldState, LossReason, logs};
-use lease_state::LeaseState;
+use lease_state::{LeaseState, Status};
 use unlogged::UnloggedLoss;
 
 pub(super) mod detach;
@@ -19,9 +19,11 @@ pub(super) mod grant;
 pub(super) mod lease_state;
 pub(super) mod ownership;
 pub(super) mod renewer;
+pub(super) mod sharing;
 pub(super) mod unlogged;
 
 /// A hold of this process. Each local hand-off passes it to a new *owner*: the next task that acquires the lock.
+/// Readers can also [share](sharing) a hold.
 pub(crate) struct Hold {
     lock_queue: Arc<LockQueue>,
     pub(super) holding: Arc<Holding>,
@@ -38,8 +40,8 @@ pub(crate) struct Hold {
     pub(super) is_hand_off_disabled: AtomicBool,
     /// Whether the limit on consecutive local hand-offs was reached. If so, other processes should get the lock next.
     pub(super) reached_hand_off_limit: AtomicBool,
-    /// Whether the hold is currently included in the `holds` gauge.
-    pub(super) is_in_gauge: AtomicBool,
+    /// How many guards of this hold the `holds` gauge includes.
+    guards_in_gauge: AtomicU32,
     /// Whether a caller has the hold or is about to get it, so that it counts as a rival of the other callers.
     pub(super) is_rival: AtomicBool,
 }
@@ -56,7 +58,7 @@ impl Hold {
             needs_token,
             is_hand_off_disabled: AtomicBool::new(false),
             reached_hand_off_limit: AtomicBool::new(false),
-            is_in_gauge: AtomicBool::new(false),
+            guards_in_gauge: AtomicU32::new(0),
             is_rival: AtomicBool::new(true),
         }
     }
@@ -120,12 +122,20 @@ impl Hold {
         self.engine().clock.now() >= self.deadline() && self.lease.status().loss.is_none()
     }
 
+    /// Returns whether the owner or sharer with this `epoch` has released the hold before any loss.
+    fn is_released_by(&self, status: &Status, epoch: u32) -> bool {
+        match &status.sharers {
+            Some(sharers) => sharers.has_released(epoch),
+            None => self.epoch.load(Ordering::Acquire) != epoch,
+        }
+    }
+
     /// Returns the state as seen by the owner with this `epoch`.
     pub(crate) fn state(self: &Arc<Self>, epoch: u32) -> (HoldState, Option<LossReason>) {
         self.expire_if_due();
         {
             let status = self.lease.status();
-            if self.epoch.load(Ordering::Acquire) != epoch {
+            if self.is_released_by(&status, epoch) {
                 return (HoldState::Released, None);
             }
             // A `HoldHandle` must still see the loss after the guard is dropped.
@@ -162,7 +172,7 @@ impl Hold {
             (status.wakers.take(), self.engine().announce_loss())
         };
         self.log_loss(&reason, unlogged);
-        self.remove_from_gauge();
+        self.remove_from_gauge(u32::MAX);
         self.lock_queue.metrics.lost(reason.as_str());
         self.lock_queue.on_loss(self, &reason, || wake_all(wakers));
     }
@@ -204,10 +214,10 @@ impl Hold {
         id: &mut Option<u64>,
         cx: &mut Context<'_>,
     ) -> Poll<LossReason> {
-        let is_current_owner = |hold: &Self| hold.epoch.load(Ordering::Acquire) == epoch;
+        let is_held = |status: MutexGuard<'_, Status>| status.is_live() && !self.is_released_by(&status, epoch);
 
         // The first poll asks the backend to report a loss.
-        if is_current_owner(self) && self.lease.is_live() && !self.observed.swap(true, Ordering::AcqRel) {
+        if is_held(self.lease.status()) && !self.observed.swap(true, Ordering::AcqRel) {
             self.lock_queue.engine.subscribe(self);
             self.lock_queue.engine.backend.observe(&self.holding);
             // A hold that ended since the check above may have unsubscribed before we subscribed, which would leave the
@@ -220,7 +230,7 @@ impl Hold {
         // Check and store the waker under one mutex, or a loss in between would wake nobody.
         self.expire_if_due();
         let mut status = self.lease.status();
-        if !is_current_owner(self) {
+        if self.is_released_by(&status, epoch) {
             return Poll::Pending;
         }
         if let Some(reason) = &status.loss {
@@ -243,9 +253,16 @@ impl Hold {
         self.is_hand_off_disabled.store(true, Ordering::Release);
     }
 
-    pub(super) fn remove_from_gauge(&self) {
-        if self.is_in_gauge.swap(false, Ordering::AcqRel) {
-            self.lock_queue.metrics.holds(-1.0);
+    fn add_to_gauge(&self) {
+        self.guards_in_gauge.fetch_add(1, Ordering::AcqRel);
+        self.lock_queue.metrics.holds(1.0);
+    }
+
+    /// Removes up to this many guards from the gauge. After a loss, none is left there.
+    fn remove_from_gauge(&self, guards: u32) {
+        let lower = |count: u32| (count > 0).then(|| count.saturating_sub(guards));
+        if let Ok(count) = self.guards_in_gauge.fetch_update(Ordering::AcqRel, Ordering::Acquire, lower) {
+            self.lock_queue.metrics.holds(-f64::from(count.min(guards)));
         }
     }
 }

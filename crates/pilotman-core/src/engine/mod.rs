@@ -26,7 +26,8 @@
 //!
 //! 1. If the lock is taken, the caller joins the queue (`QueuedWait`).
 //! 2. [`LockQueue::apply`] starts one [acquire task](acquire::task) for the lock. That task waits at the backend.
-//! 3. The task passes a grant to the waiter that is first at that moment (`AcquireTask::deliver`).
+//! 3. The task passes a grant to the waiter that is first at that moment (`AcquireTask::deliver`). A long line of
+//!    readers [shares](hold::sharing) it.
 //! 4. At the timeout, [`acquire::time_limit::TimeLimit`] ends the wait. It reports [contention] only if the
 //!    lock was known to be taken: the backend said so, or this process held it. Otherwise it reports an outage.
 //! 5. If the caller isn't polled then, an alarm takes it out of the queue. Its next poll gets an [`Extension`], in
@@ -92,6 +93,7 @@ pub(crate) use acquire::{Arrival, Wait};
 pub(crate) use hold::Hold;
 pub(crate) use hold::ownership::Ownership;
 use hold::renewer;
+pub use hold::sharing::SHORT_LINE;
 pub(crate) use lock_queue::LockQueue;
 use release::exit::ExitDelay;
 use release::releaser;

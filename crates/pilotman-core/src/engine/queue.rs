@@ -6,7 +6,7 @@
 //! A *turn* is the time for which this process keeps one grant from the backend, including its local hand-offs. A
 //! *reservation* sets room aside for a hold while a caller makes its own attempt.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// The maximum number of consecutive local hand-offs before other processes get a turn.
 pub(crate) const MAX_HAND_OFFS: u32 = 16;
@@ -16,6 +16,11 @@ pub(crate) const MAX_HAND_OFFS: u32 = 16;
 pub(crate) struct Queue<W> {
     /// Waiters in ticket order.
     waiting: VecDeque<Ticketed<W>>,
+    /// Waiters that need no further grant, because they are about to share one. They can still leave, but no longer
+    /// count as being in line.
+    set_aside: BTreeMap<u64, W>,
+    /// The greatest length that `waiting` has had since it was last empty.
+    longest_line: usize,
     next_ticket: u64,
     /// The number of holds plus the number of reservations.
     hold_count: u32,
@@ -60,6 +65,8 @@ impl<W> Queue<W> {
     pub(crate) fn new(limit: Option<u32>, fair: bool) -> Self {
         Self {
             waiting: VecDeque::new(),
+            set_aside: BTreeMap::new(),
+            longest_line: 0,
             next_ticket: 0,
             hold_count: 0,
             limit: limit.unwrap_or(u32::MAX),
@@ -112,13 +119,40 @@ impl<W> Queue<W> {
     pub(crate) fn push(&mut self, waiter: W) -> (u64, TaskAction) {
         self.next_ticket += 1;
         self.waiting.push_back((self.next_ticket, waiter));
+        self.measure_line();
         (self.next_ticket, self.next_action())
+    }
+
+    /// Called after a waiter has joined the line.
+    fn measure_line(&mut self) {
+        let is_new_line = self.waiting.len() == 1;
+        self.longest_line = if is_new_line { 1 } else { self.longest_line.max(self.waiting.len()) };
+    }
+
+    /// Returns the most waiters that have been in line at once, since the line began.
+    pub(crate) fn longest_line(&self) -> usize {
+        self.longest_line
+    }
+
+    /// Sets aside the waiter that has just got a grant, and the next `others`. Returns their tickets.
+    pub(crate) fn set_aside(&mut self, first: Ticketed<W>, others: usize) -> Vec<u64> {
+        let waiters: Vec<_> = std::iter::once(first).chain(self.waiting.drain(..others)).collect();
+        let tickets = waiters.iter().map(|(ticket, _)| *ticket).collect();
+        self.set_aside.extend(waiters);
+        tickets
+    }
+
+    /// Removes and returns those of these waiters that haven't left since they were set aside.
+    pub(crate) fn take_set_aside(&mut self, tickets: &[u64]) -> Vec<Ticketed<W>> {
+        tickets.iter().filter_map(|ticket| self.set_aside.remove_entry(ticket)).collect()
     }
 
     /// Removes a waiter if it is still queued.
     pub(crate) fn cancel(&mut self, ticket: u64) -> Option<W> {
-        let index = self.waiting.binary_search_by_key(&ticket, |(ticket, _)| *ticket).ok()?;
-        self.waiting.remove(index).map(|(_, waiter)| waiter)
+        match self.waiting.binary_search_by_key(&ticket, |(ticket, _)| *ticket) {
+            Ok(index) => self.waiting.remove(index).map(|(_, waiter)| waiter),
+            Err(_) => self.set_aside.remove(&ticket),
+        }
     }
 
     /// Returns whether a task is waiting and there is room for another hold.
@@ -194,6 +228,7 @@ impl<W> Queue<W> {
     pub(crate) fn put_back(&mut self, (ticket, waiter): Ticketed<W>) -> TaskAction {
         let index = self.waiting.partition_point(|(other, _)| *other < ticket);
         self.waiting.insert(index, (ticket, waiter));
+        self.measure_line();
         self.next_action()
     }
 
@@ -223,7 +258,8 @@ impl<W> Queue<W> {
 
     /// Removes all waiters.
     pub(crate) fn drain(&mut self) -> Vec<W> {
-        self.waiting.drain(..).map(|(_, waiter)| waiter).collect()
+        let set_aside = std::mem::take(&mut self.set_aside);
+        set_aside.into_iter().chain(self.waiting.drain(..)).map(|(_, waiter)| waiter).collect()
     }
 
     /// Removes waiters from the front while they match `predicate`.
@@ -241,7 +277,7 @@ impl<W> Queue<W> {
         self.waiting.iter().map(|(_, waiter)| waiter)
     }
 
-    /// Returns the number of waiters.
+    /// Returns the number of waiters in line.
     pub(crate) fn len(&self) -> usize {
         self.waiting.len()
     }

@@ -136,6 +136,8 @@ pub(crate) enum ReleaseProgress {
     Done(Result<Release>),
     /// The release still needs a request. Dropping this value sends it in the background.
     Pending(DeferredRelease),
+    /// A background task sends the result, because several readers [share](super::hold::sharing) the hold.
+    Shared(oneshot::Receiver<Result<Release>>),
 }
 
 impl ReleaseProgress {
@@ -144,6 +146,7 @@ impl ReleaseProgress {
         match self {
             Self::Done(answer) => answer,
             Self::Pending(deferred) => Box::pin(deferred.release()).await,
+            Self::Shared(answer) => answer.await.unwrap_or_else(|_| Err(runtime_ended())),
         }
     }
 }

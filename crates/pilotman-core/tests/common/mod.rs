@@ -2,6 +2,8 @@
 // No test binary uses every helper.
 #![allow(dead_code)]
 
+pub(crate) mod distant;
+
 use std::any::Any;
 use std::future::Future;
 use std::pin::Pin;

@@ -20,6 +20,7 @@ mod release_first;
 mod rivals;
 mod secrets;
 mod send;
+mod sharing;
 mod shutdown;
 mod test_locks;
 mod trace;

@@ -4,10 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, DirectBackend, Environment, Finding, FreeTurns, Grant, Holder, Holding, Inspection,
-    Leftover, Outcome, Prepared, RecordStore, Released, Renewal, Spec,
+    Leftover, Outcome, Prepared, RecordStore, Released, Renewal, SharedReads, Spec,
 };
 use pilotman_core::unstable::logs;
 use pilotman_core::{
@@ -205,6 +205,10 @@ impl Backend for RedlockBackend {
         self.quorum.allows_direct_requests().then_some(self)
     }
 
+    fn shared_reads(&self) -> Option<&dyn SharedReads> {
+        Some(self)
+    }
+
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
         Box::pin(acquire::attempt(&self.quorum, attempt))
     }
@@ -284,6 +288,26 @@ impl Backend for RedlockBackend {
 
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.quorum.close())
+    }
+}
+
+impl SharedReads for RedlockBackend {
+    fn confirm<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(crate::common::renewal::confirm(self, hold))
+    }
+
+    fn can_mint_several(&self) -> bool {
+        true
+    }
+
+    fn mint_several<'a>(&'a self, hold: &'a Holding, count: usize) -> BoxFuture<'a, Result<Vec<u64>>> {
+        Box::pin(async move {
+            let mut tokens = try_join_all((0..count).map(|_| self.mint(hold))).await?;
+            // Each is the largest among its own quorum of nodes, so two can be equal.
+            tokens.sort_unstable();
+            tokens.dedup();
+            Ok(tokens)
+        })
     }
 }
 

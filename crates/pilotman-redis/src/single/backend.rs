@@ -6,10 +6,10 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use pilotman_core::backend::{
     Attempt, AttemptId, Backend, BoxFuture, Budget, DirectBackend, Environment, Finding, FreeTurns, Grant, Holder,
-    Holding, Inspection, Leftover, Outcome, Prepared, RecordStore, Released, Renewal, Spec,
+    Holding, Inspection, Leftover, Outcome, Prepared, RecordStore, Released, Renewal, SharedReads, Spec,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 use redis::Value;
@@ -269,6 +269,10 @@ impl Backend for RedisBackend {
         (self.node.runs_on_any_thread() && self.node.is_connected()).then_some(self)
     }
 
+    fn shared_reads(&self) -> Option<&dyn SharedReads> {
+        Some(self)
+    }
+
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
         Box::pin(self.attempt(attempt, AcquireMode::Once))
     }
@@ -390,6 +394,20 @@ impl Backend for RedisBackend {
 
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async { self.node.close() })
+    }
+}
+
+impl SharedReads for RedisBackend {
+    fn confirm<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
+        Box::pin(crate::common::renewal::confirm(self, hold))
+    }
+
+    fn can_mint_several(&self) -> bool {
+        true
+    }
+
+    fn mint_several<'a>(&'a self, hold: &'a Holding, count: usize) -> BoxFuture<'a, Result<Vec<u64>>> {
+        Box::pin(try_join_all((0..count).map(|_| self.mint(hold))))
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use pilotman_core::Result;
 use pilotman_core::backend::{AttemptId, BoxFuture, Released};
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::SHORT_LINE;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::callers::Callers;
@@ -27,6 +28,25 @@ pub(crate) struct Held<S: Session> {
     pub(crate) cookie: S::Cookie,
 }
 
+/// An attempt that the session has yet to answer.
+struct Pending<S: Session> {
+    id: AttemptId,
+    request: S::Request,
+    in_crowd: InCrowd,
+    /// Whether its caller is to join the lock queue instead, unless the statement is already under way.
+    is_turned_away: bool,
+}
+
+/// What becomes of an attempt if a session has more than [`SHORT_LINE`] attempts on its lock.
+///
+/// A session needs a round trip for each of those. In the engine's lock queue, readers share a grant instead, and
+/// permits are handed off.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum InCrowd {
+    Stays,
+    JoinsLockQueue,
+}
+
 pub(crate) type Key<S> = <<S as Session>::Request as Request>::Key;
 
 /// The state that a session's task shares with its callers.
@@ -44,7 +64,7 @@ pub(crate) struct State<S: Session> {
     /// The ids in `holds`, grouped by lock.
     keys: HashMap<Key<S>, Vec<AttemptId>>,
     /// Attempts that were sent but not answered. Each may become a hold.
-    pending: Vec<(AttemptId, S::Request)>,
+    pending: Vec<Pending<S>>,
     /// When the current command began.
     command_started_at: Option<Time>,
 }
@@ -65,6 +85,8 @@ pub(crate) enum Command<S: Session> {
     Release { ids: Vec<AttemptId>, reply: oneshot::Sender<Vec<Result<Released>>> },
     Abandon { id: AttemptId, reply: oneshot::Sender<()> },
     Mint { id: AttemptId, reply: oneshot::Sender<Result<u64>> },
+    MintSeveral { count: usize, reply: oneshot::Sender<Result<Vec<u64>>> },
+    Confirm { reply: oneshot::Sender<Result<()>> },
     Upgrade { id: AttemptId, waits: bool, reply: oneshot::Sender<Result<bool>> },
     Visit(Visit<S>),
     End { reply: oneshot::Sender<()> },
@@ -121,17 +143,22 @@ impl<S: Session> SessionHandle<S> {
     }
 
     /// Sends an attempt if the session is still suitable. Other attempts may have made the session unsuitable since it
-    /// was chosen.
+    /// was chosen. Otherwise drops `reply`.
     pub(crate) fn offer(
         &self,
         (id, request): (AttemptId, &S::Request),
         shares_sessions: bool,
+        in_crowd: InCrowd,
         reply: oneshot::Sender<Result<Attempted<S::Cookie>>>,
     ) {
         let mut state = self.state();
+        if in_crowd == InCrowd::JoinsLockQueue && state.pending_on(request.key()).count() >= SHORT_LINE {
+            // The earlier attempts go too. Otherwise the request of the lock queue would wait behind them.
+            return state.turn_away(request.key());
+        }
         let is_suitable = state.placement(request, shares_sessions).is_some();
         if is_suitable && self.send_locked(&mut state, Command::Try { id, request: request.clone(), reply }) {
-            state.pending.push((id, request.clone()));
+            state.pending.push(Pending { id, request: request.clone(), in_crowd, is_turned_away: false });
         }
     }
 
@@ -189,7 +216,7 @@ impl<S: Session> State<S> {
         if !shares_sessions || request.is_alone() || self.needs_own_session() {
             return None;
         }
-        let pending = || self.pending.iter().map(|(_, other)| other).filter(|other| other.key() == request.key());
+        let pending = || self.pending_on(request.key()).map(|other| &other.request);
         if self.keys.contains_key(request.key()) || pending().next().is_some() {
             (self.can_join(request) && pending().all(|other| request.can_join(other))).then_some(Placement::Joined)
         } else {
@@ -199,14 +226,28 @@ impl<S: Session> State<S> {
 
     /// Returns the ids of the session's holds and pending attempts on this lock.
     pub(crate) fn attempts_on(&self, key: &Key<S>) -> Vec<AttemptId> {
-        let pending = self.pending.iter().filter(|(_, pending)| pending.key() == key).map(|(id, _)| id);
+        let pending = self.pending_on(key).map(|pending| &pending.id);
         self.keys.get(key).into_iter().flatten().chain(pending).copied().collect()
+    }
+
+    fn pending_on(&self, key: &Key<S>) -> impl Iterator<Item = &Pending<S>> {
+        self.pending.iter().filter(move |pending| pending.request.key() == key)
+    }
+
+    fn turn_away(&mut self, key: &Key<S>) {
+        for pending in self.pending.iter_mut().filter(|pending| pending.request.key() == key) {
+            pending.is_turned_away = pending.in_crowd == InCrowd::JoinsLockQueue;
+        }
+    }
+
+    pub(crate) fn is_turned_away(&self, id: AttemptId) -> bool {
+        self.pending.iter().any(|pending| pending.is_turned_away && pending.id == id)
     }
 
     /// Returns whether the session's hold or pending attempt needs a session of its own.
     pub(crate) fn needs_own_session(&self) -> bool {
         let mut requests =
-            self.holds.values().map(|held| &held.request).chain(self.pending.iter().map(|(_, pending)| pending));
+            self.holds.values().map(|held| &held.request).chain(self.pending.iter().map(|pending| &pending.request));
         // Such a hold or attempt is the only one in its session, so checking the first is enough.
         requests.next().is_some_and(Request::is_alone)
     }
@@ -222,7 +263,7 @@ impl<S: Session> State<S> {
 
     /// Removes an attempt that was answered.
     pub(crate) fn remove_pending(&mut self, id: AttemptId) {
-        self.pending.retain(|(other, _)| *other != id);
+        self.pending.retain(|pending| pending.id != id);
     }
 
     /// Records the start of a command.

@@ -1,5 +1,7 @@
 //! Runs the operations of a backend on the sessions of its pool.
 
+mod direct;
+mod shared_reads;
 mod visit;
 
 use std::fmt;
@@ -21,7 +23,7 @@ use crate::pool::choice::Need;
 use crate::pool::limits::{MAX_SILENT_SESSIONS, MAX_USELESS_LOGINS};
 use crate::pool::registry::{AttemptDropGuard, SentAttempt};
 use crate::pool::selection::Offer;
-use crate::pool::session_handle::{Command, SessionHandle};
+use crate::pool::session_handle::{Command, InCrowd, SessionHandle};
 use crate::pool::state::{CookieOf, HandleOf, Pool, RequestOf};
 use crate::pool::task::session_ended_error;
 
@@ -261,7 +263,7 @@ impl<D: Driver> Sessions<D> {
         if let Some(events) = self.events_of(attempt) {
             events.asking(attempt.id);
         }
-        self.try_announced(handle, attempt, request).await
+        self.try_announced(handle, attempt, request, InCrowd::Stays).await
     }
 
     /// Returns where to report an attempt's requests. The engine itself sees those of an attempt that doesn't wait.
@@ -275,13 +277,14 @@ impl<D: Driver> Sessions<D> {
         handle: &HandleOf<D>,
         attempt: &Attempt,
         request: &RequestOf<D>,
+        in_crowd: InCrowd,
     ) -> Option<Result<Attempted<CookieOf<D>>>> {
         let id = attempt.id;
         let begun = self.0.environment.now();
         let shares_sessions = self.0.driver.shares_sessions();
         let drop_guard = AttemptDropGuard(&self.0.registry, id);
-        let reply =
-            self.send_attempt(handle, attempt, |reply| handle.offer((id, request), shares_sessions, reply)).await;
+        let offer = |reply| handle.offer((id, request), shares_sessions, in_crowd, reply);
+        let reply = self.send_attempt(handle, attempt, offer).await;
         drop_guard.disarm();
 
         if matches!(reply, Some(Ok(Attempted::Granted(_)))) {
@@ -536,31 +539,6 @@ impl<D: Driver> Sessions<D> {
             let _ = ended.await;
         }
         self.0.driver.close_other_connections().await;
-    }
-}
-
-impl<D: Driver> DirectBackend for Sessions<D> {
-    fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Option<Outcome>>> {
-        Box::pin(async move {
-            let request = attempt.spec.prepared();
-            // If no open session is suitable, leave the attempt to the engine's own task, which can open another one.
-            let Some(handle) = self.0.open_session_for(request, &[]) else { return Ok(None) };
-            match self.try_on(&handle, attempt, request).await {
-                Some(Ok(Attempted::Granted(granted))) => Ok(Some(Outcome::Granted(self.grant(&handle, granted)))),
-                Some(Ok(Attempted::Contended)) => Ok(Some(Outcome::Contended { retry_after: None })),
-                Some(Err(error)) if !is_session_failure(&error, &handle) => Err(error),
-                // The session can't take this request, or has ended along with its holds. Let the engine try another
-                // one.
-                Some(Ok(Attempted::Elsewhere) | Err(_)) | None => Ok(None),
-            }
-        })
-    }
-
-    fn release<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {
-        Box::pin(async move {
-            let released = self.release(std::slice::from_ref(hold)).await.pop();
-            released.unwrap_or_else(|| Err(Error::unavailable("the session hasn't answered the release")))
-        })
     }
 }
 

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 use crate::driver::{Attempted, Driver, Session};
 use crate::pool::limits::{DISPLACEMENT_PAUSE, MAX_POLL_INTERVAL, MIN_POLL_INTERVAL};
-use crate::pool::session_handle::{Command, Waited};
+use crate::pool::session_handle::{Command, InCrowd, Waited};
 use crate::pool::sessions::{Sessions, is_session_failure, timeout_error};
 use crate::pool::state::{CookieOf, HandleOf, RequestOf};
 use crate::pool::task::session_ended_error;
@@ -236,7 +236,7 @@ impl<D: Driver> Sessions<D> {
         let shared = self.0.open_session_for(request, slice::from_ref(&winner)).unwrap_or(winner);
         // The released grant may have kept out another call of this process. To the engine, this is still the request
         // that was granted, so that call doesn't take the grant for a rival's.
-        match self.try_announced(&shared, attempt, request).await {
+        match self.try_announced(&shared, attempt, request, InCrowd::Stays).await {
             Some(Ok(Attempted::Granted(granted))) => Ok(Some(self.grant(&shared, granted))),
             Some(Err(error)) if !is_session_failure(&error, &shared) => Err(error),
             Some(Ok(Attempted::Contended)) => {

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use super::sharing::Sharers;
 use crate::LossReason;
 use crate::backend::drift;
 use crate::clock::{Alarm, Time};
@@ -30,6 +31,8 @@ pub(crate) struct Status {
     pub(crate) wakers: Wakers,
     /// The alarm that enforces `hold_at_most`.
     pub(crate) limit_alarm: Option<Alarm>,
+    /// Set if several readers share the hold.
+    pub(crate) sharers: Option<Box<Sharers>>,
 }
 
 impl Status {

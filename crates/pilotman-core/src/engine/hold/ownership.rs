@@ -5,6 +5,7 @@ use std::sync::{Arc, MutexGuard};
 use std::task::{Wake, Waker};
 
 use super::lease_state::Status;
+use super::sharing::{self, Departure};
 use crate::clock::{Alarm, Time};
 use crate::engine::lock_queue::Waiter;
 use crate::engine::queue::{Queue, ReleaseStep, Ticketed};
@@ -17,21 +18,43 @@ use crate::{Error, ErrorKind, LossReason, Release, Result, logs};
 pub(crate) struct Ownership {
     /// `None` only once the release has started.
     hold: Option<Arc<Hold>>,
-    /// Distinguishes this owner from earlier and later owners of the same hold.
+    /// Distinguishes this owner from the other owners of the same hold.
     epoch: u32,
     token: Option<u64>,
     /// Started at the grant, or at the start of the hand-off.
     since: Stopwatch,
-    /// The hold came from another holder of this process.
-    is_handed_off: bool,
+    origin: Origin,
     /// Whether the acquiring caller has received this value.
     is_received: bool,
+    /// Whether any caller has had the hold.
+    had_holder: bool,
+}
+
+/// How an owner has come by its hold.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    Grant,
+    /// From another holder of this process.
+    HandOff,
+    /// The owner is one of the hold's [sharers](sharing).
+    Share,
 }
 
 impl Ownership {
     /// Creates the first ownership of a newly granted hold.
     pub(crate) fn first(hold: Arc<Hold>, token: Option<u64>, since: Stopwatch) -> Self {
-        Self { hold: Some(hold), epoch: 0, token, since, is_handed_off: false, is_received: false }
+        Self::new(hold, Origin::Grant, 0, token, since)
+    }
+
+    /// Creates the ownership of the sharer with this index.
+    pub(super) fn share(hold: Arc<Hold>, index: u32, token: Option<u64>) -> Self {
+        let since = Stopwatch::start(&*hold.engine().clock);
+        Self::new(hold, Origin::Share, index, token, since)
+    }
+
+    fn new(hold: Arc<Hold>, origin: Origin, epoch: u32, token: Option<u64>, since: Stopwatch) -> Self {
+        let had_holder = origin == Origin::HandOff;
+        Self { hold: Some(hold), epoch, token, since, origin, is_received: false, had_holder }
     }
 
     pub(crate) fn hold(&self) -> &Arc<Hold> {
@@ -62,17 +85,28 @@ impl Ownership {
         }
     }
 
+    /// Stops the `hold_at_most` timer of a hold that no caller has yet.
+    pub(super) fn stop_hold_limit(&mut self) {
+        // An alarm that is already firing then has a stale epoch.
+        self.epoch = self.next_epoch();
+        let hold = self.hold();
+        let mut status = hold.lease.status();
+        hold.epoch.store(self.epoch, Ordering::Release);
+        let watchers = Watchers::take(&mut status);
+        drop(status);
+        watchers.dismiss(hold);
+    }
+
     /// Records metrics and logs the acquire. Called when the caller has received the hold and its final token.
     pub(crate) fn mark_received(&mut self) {
         self.is_received = true;
+        self.had_holder = true;
         let hold = self.hold();
-        if !hold.is_in_gauge.swap(true, Ordering::AcqRel) {
-            hold.lock_queue().metrics.holds(1.0);
-        }
+        hold.add_to_gauge();
         if !hold.lease.is_live() {
-            hold.remove_from_gauge();
+            hold.remove_from_gauge(1);
         }
-        if self.is_handed_off {
+        if self.origin == Origin::HandOff {
             hold.lock_queue().metrics.handed_off(self.since, &*hold.lock_queue().engine.clock);
         }
         let spec = &hold.lock_queue().spec;
@@ -85,9 +119,15 @@ impl Ownership {
         );
     }
 
-    /// Ends the ownership by handing the hold off to the next local waiter or releasing it.
+    /// Ends the ownership by handing the hold off to the next local waiter or releasing it. The caller awaits the result.
     pub(crate) fn end(mut self) -> ReleaseProgress {
-        self.release()
+        self.release(true)
+    }
+
+    /// Like [`Self::end`], when the last sharer of the hold has left.
+    pub(super) fn end_after_sharers(mut self, had_holder: bool) -> ReleaseProgress {
+        self.had_holder = had_holder;
+        self.end()
     }
 
     /// Ends the ownership without a release, because the hold goes on under another id.
@@ -105,14 +145,14 @@ impl Ownership {
         drop(status);
         watchers.dismiss(&hold);
         lock_queue.metrics.held(self.since, &*hold.engine().clock);
-        hold.remove_from_gauge();
+        hold.remove_from_gauge(1);
         lock_queue.contention().hold_ended(&hold, true);
         lock_queue.unregister(&hold);
         lock_queue.update(Queue::returned);
         hold.engine().close_backend_if_unused();
     }
 
-    fn release(&mut self) -> ReleaseProgress {
+    fn release(&mut self, is_awaited: bool) -> ReleaseProgress {
         let Some(hold) = self.hold.take() else { return ReleaseProgress::Done(Ok(Release::Released)) };
         if hold.engine().is_forked() {
             // The hold belongs to the parent. Leak it, because dropping it could close shared resources.
@@ -121,15 +161,25 @@ impl Ownership {
         }
         if self.is_received {
             hold.lock_queue().metrics.held(self.since, &*hold.engine().clock);
-            hold.remove_from_gauge();
+            hold.remove_from_gauge(1);
         }
         hold.expire_if_due();
+        if self.origin == Origin::Share {
+            return self.leave_sharers(&hold, is_awaited);
+        }
 
         // Decide under the mutexes. Wakers and tracing subscribers run arbitrary code, so all else must come after that.
         let (ending, watchers) = self.choose_ending(&hold);
         watchers.dismiss(&hold);
-        self.log_release(&hold, &ending);
+        self.log_release(&hold, matches!(ending, Ending::Lost { .. }), matches!(ending, Ending::HandOff { .. }));
         self.carry_out(hold, ending)
+    }
+
+    fn leave_sharers(&self, hold: &Arc<Hold>, is_awaited: bool) -> ReleaseProgress {
+        let release = hold.leave(Departure { epoch: self.epoch, is_received: self.is_received, is_awaited });
+        let is_lost = !hold.is_released_by(&hold.lease.status(), self.epoch);
+        self.log_release(hold, is_lost, false);
+        release
     }
 
     /// Ends this ownership, and decides what becomes of the hold.
@@ -168,7 +218,7 @@ impl Ownership {
             ReleaseStep::Next(waiter) => Ending::HandOff { waiter, started: hand_off_start },
             ReleaseStep::Backend | ReleaseStep::BackendOnly => Ending::Release {
                 is_queue_updated: matches!(step, ReleaseStep::BackendOnly),
-                had_holder: lock_queue.contention().hold_ended(hold, self.is_received || self.is_handed_off),
+                had_holder: lock_queue.contention().hold_ended(hold, self.had_holder),
             },
         };
         (ending, watchers)
@@ -178,16 +228,15 @@ impl Ownership {
         self.epoch.wrapping_add(1)
     }
 
-    fn log_release(&self, hold: &Hold, ending: &Ending) {
+    fn log_release(&self, hold: &Hold, is_lost: bool, is_hand_off: bool) {
         if !self.is_received {
             return;
         }
         let name = hold.lock_queue().spec.target.name.as_str();
         let backend = hold.engine().kind;
-        if matches!(ending, Ending::Lost { .. }) {
+        if is_lost {
             logs::debug!(lock.name = name, lock.backend = backend, "released after its loss");
         } else {
-            let is_hand_off = matches!(ending, Ending::HandOff { .. });
             logs::debug!(lock.name = name, lock.backend = backend, lock.local_hand_off = is_hand_off, "released");
         }
     }
@@ -205,9 +254,7 @@ impl Ownership {
             Ending::HandOff { waiter, started } => {
                 let since = started.unwrap_or_else(|| Stopwatch::start(&*hold.engine().clock));
                 // The new owner must not inherit the previous owner's token.
-                let mut next = Self::first(hold, None, since);
-                next.epoch = self.next_epoch();
-                next.is_handed_off = true;
+                let next = Self::new(hold, Origin::HandOff, self.next_epoch(), None, since);
                 next.start_hold_limit();
                 hand_off(next, waiter);
                 ReleaseProgress::Done(Ok(Release::Released))
@@ -274,7 +321,7 @@ fn next_step(hold: &Hold, mut queue: MutexGuard<'_, Queue<Waiter>>, can_hand_off
 
 impl Drop for Ownership {
     fn drop(&mut self) {
-        drop(self.release());
+        drop(self.release(false));
     }
 }
 
@@ -325,12 +372,13 @@ pub(crate) fn send_grant(
     let is_shared = lock_queue.spec.target.primitive.limit() != Some(1);
     match granted {
         Ok(ownership) if next.1.since > sent && is_shared => hand_off(ownership, next),
+        Ok(ownership) => sharing::send_grant(next, ownership, sent),
         // The lease has already run out. The first time, assume that this process was paused, and keep waiting.
         Err(error) if error.is_retryable() && !next.1.had_late_grant => {
             next.1.had_late_grant = true;
             lock_queue.requeue(next);
         }
-        granted => next.1.send(granted.map(Some)),
+        Err(error) => next.1.send(Err(error)),
     }
 }
 

@@ -67,7 +67,7 @@ impl<S: Session> Task<S> {
         let Some(command) = self.backlog.pop_front() else { return self.receive().await };
 
         self.handle.state().start_command(self.watchdog.clock().now());
-        let was_release = is_release(&command);
+        let was_urgent = is_urgent(&command);
         let performed = self.perform(command).await.and_then(|()| self.ensure_usable());
         if performed.is_err() {
             self.handle.state().close();
@@ -84,7 +84,7 @@ impl<S: Session> Task<S> {
         }
 
         // Each queued command may be slow, as on a locked token table. Let newer releases go first.
-        if !was_release && self.backlog.back().is_some_and(can_be_overtaken) {
+        if !was_urgent && self.backlog.back().is_some_and(can_be_overtaken) {
             let next = self.commands.try_recv().ok();
             self.fill_backlog(next);
         }
@@ -101,7 +101,7 @@ impl<S: Session> Task<S> {
                 // Without a hold, the attempt may still be in the backlog. If this command overtook it, the attempt
                 // could then win a lock that nobody releases.
                 Command::Abandon { id, .. } => self.handle.state().held(*id).is_some(),
-                command => is_release(command),
+                command => is_urgent(command),
             };
             let position = if goes_first { self.backlog.partition_point(is_release) } else { self.backlog.len() };
             self.backlog.insert(position, command);
@@ -181,6 +181,10 @@ impl<S: Session> Task<S> {
                     None => Err(Error::lost(LossReason::Gone)),
                 });
             }
+            Command::MintSeveral { count, reply } => {
+                let _ = reply.send(self.watchdog.run(self.session.mint_several(count)).await?);
+            }
+            Command::Confirm { reply } => self.confirm_each(reply).await?,
             Command::Upgrade { id, waits, reply } => self.upgrade(id, waits, reply).await?,
             Command::Visit(visit) => self.visit(visit).await?,
             Command::End { .. } => {
@@ -229,18 +233,23 @@ impl<S: Session> Task<S> {
             let mut shared = self.handle.state();
             // The server would grant a session the same lock twice, so refuse requests that conflict with this
             // session's own holds. Also skip those whose caller is gone: a grant would block the caller's next attempt.
-            let is_sent = |(_, request, reply): &QueuedAttempt<S>| shared.can_join(request) && !reply.is_closed();
-            let (sent, refused) = batch.into_iter().partition::<Vec<_>, _>(is_sent);
-            for (id, ..) in &refused {
-                shared.remove_pending(*id);
+            let is_sent = |(id, request, reply): &QueuedAttempt<S>| {
+                shared.can_join(request) && !reply.is_closed() && !shared.is_turned_away(*id)
+            };
+            let (sent, unsent) = batch.into_iter().partition::<Vec<_>, _>(is_sent);
+            let mut refused = Vec::new();
+            for (id, _, reply) in unsent {
+                let answer = if shared.is_turned_away(id) { Attempted::Elsewhere } else { Attempted::Contended };
+                refused.push((reply, answer));
+                shared.remove_pending(id);
             }
             let with_cookies = |(_, request, _): &QueuedAttempt<S>| (request.clone(), shared.cookies(request.key()));
             let requests: Vec<_> = sent.iter().map(with_cookies).collect();
             (sent, refused, requests)
         };
         // Send replies after unlocking the mutex, because the callers' wakers may run arbitrary code.
-        for (_, _, reply) in refused {
-            let _ = reply.send(Ok(Attempted::Contended));
+        for (reply, answer) in refused {
+            let _ = reply.send(Ok(answer));
         }
 
         let answers = match &requests[..] {
@@ -292,6 +301,23 @@ impl<S: Session> Task<S> {
         let mut answers = self.release(&ids).await?.into_iter();
         for (count, reply) in replies {
             let _ = reply.send(answers.by_ref().take(count).collect());
+        }
+        Ok(())
+    }
+
+    /// Shows that the session still has its holds. One ping serves the callers that have asked before it.
+    async fn confirm_each(&mut self, reply: oneshot::Sender<Result<()>>) -> SessionResult {
+        let mut replies = vec![reply];
+        while let Some(Command::Confirm { reply }) = self.next_if(|command| matches!(command, Command::Confirm { .. }))
+        {
+            replies.push(reply);
+        }
+        self.watchdog.run(self.session.ping()).await?.map_err(|error| {
+            self.failure = Some(("a session failed the check of its holds", error));
+            self.watchdog.broken(EndReason::Unknown)
+        })?;
+        for reply in replies {
+            let _ = reply.send(Ok(()));
         }
         Ok(())
     }
@@ -383,6 +409,12 @@ impl<S: Session> Task<S> {
 
 fn is_release<S: Session>(command: &Command<S>) -> bool {
     matches!(command, Command::Release { .. })
+}
+
+/// Returns whether a command goes before attempts. The readers of a shared hold wait for its tokens, and for its check
+/// instead of a release.
+fn is_urgent<S: Session>(command: &Command<S>) -> bool {
+    is_release(command) || matches!(command, Command::Confirm { .. } | Command::MintSeveral { .. })
 }
 
 /// Returns whether later commands may leave the channel before this one has run. A wait looks for its cancellation only

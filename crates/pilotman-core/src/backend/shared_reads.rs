@@ -1,0 +1,28 @@
+//! What the engine needs from a backend, so that the readers of one process can share a hold.
+
+use std::sync::Arc;
+
+use super::{BoxFuture, Holding};
+use crate::{Error, Result};
+
+/// The requests for a read hold that several guards share. Without them, each reader gets a hold of its own.
+pub trait SharedReads: Sync {
+    /// Asks the server whether the hold still exists. It must find each loss that a release would find.
+    ///
+    /// # Errors
+    ///
+    /// `Lost` if the hold is gone, and any other error if that isn't known.
+    fn confirm<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>>;
+
+    /// Returns whether [`Self::mint_several`] works. If it doesn't, only readers without tokens share a hold.
+    fn can_mint_several(&self) -> bool {
+        false
+    }
+
+    /// Creates up to `count` different fencing tokens, in about the time of one. Each must be greater than the token of
+    /// the grant. No guard has the hold yet.
+    fn mint_several<'a>(&'a self, hold: &'a Holding, count: usize) -> BoxFuture<'a, Result<Vec<u64>>> {
+        let _ = (hold, count);
+        Box::pin(async { Err(Error::unsupported("this backend creates its fencing tokens one by one")) })
+    }
+}

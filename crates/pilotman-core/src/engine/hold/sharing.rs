@@ -1,0 +1,317 @@
+//! Lets a long line of readers share one hold. One by one, the line would move by one reader for each round trip, and
+//! would never end if readers arrive faster than that.
+//!
+//! These are the rules:
+//!
+//! 1. Only readers whose calls began before the request was sent share its grant. Each of them could have sent that
+//!    request itself, so none overtakes a writer. They come from one lock queue, so they have the same options.
+//! 2. A line that has never had more than [`SHORT_LINE`] readers is served one by one. So each reader of a small
+//!    program has its own hold, and its own line in `status`.
+//! 3. Each *sharer* has its own token. All wait in the lock queue until the tokens have arrived, so they can leave as
+//!    usual. Those who get no token wait for the next grant.
+//! 4. All get their guards at the same time, and `hold_at_most` counts from then.
+//! 5. The lease and its loss belong to the hold. The last sharer to leave releases it.
+//! 6. An awaited release reports a loss that only the server knows of. So a sharer that leaves before the last one waits
+//!    for a request that is sent after it has left: a *check* of the hold, or its release.
+
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+use crate::clock::Time;
+use crate::engine::lock_queue::Waiter;
+use crate::engine::queue::Ticketed;
+use crate::engine::release::ReleaseProgress;
+use crate::engine::{Hold, Ownership};
+use crate::{Error, HoldState, Primitive, Release, Result, logs};
+
+/// The longest line of readers that is served one by one.
+pub const SHORT_LINE: usize = 8;
+/// The most readers with tokens that share one hold. A renewal may have to wait behind their requests for tokens.
+const MAX_TOKENS: usize = 256;
+
+/// Gives the grant of a request that went out at `sent` to the `first` waiter, and to the readers that may share it.
+pub(super) fn send_grant(first: Ticketed<Waiter>, mut ownership: Ownership, sent: Time) {
+    let Some(limit) = sharer_limit(&ownership) else { return first.1.send(Ok(Some(ownership))) };
+    let lock_queue = ownership.hold().lock_queue().clone();
+
+    let mut queue = lock_queue.queue();
+    let others = queue.waiters().take(limit - 1).take_while(|waiter| waiter.since <= sent).count();
+    if others == 0 || queue.longest_line() <= SHORT_LINE {
+        drop(queue);
+        return first.1.send(Ok(Some(ownership)));
+    }
+    let tickets = queue.set_aside(first, others);
+    drop(queue);
+    // The acquire task may no longer be needed.
+    lock_queue.changed.notify_one();
+
+    ownership.stop_hold_limit();
+    match ownership.token() {
+        Some(token) => SharedGrant { ownership: Some(ownership), tokens: vec![Some(token)], tickets }.mint_tokens(),
+        None => SharedGrant { ownership: Some(ownership), tokens: vec![None; tickets.len()], tickets }.deliver(),
+    }
+}
+
+/// Returns how many readers can share this hold, or `None` if it can't be shared.
+fn sharer_limit(ownership: &Ownership) -> Option<usize> {
+    let hold = ownership.hold();
+    if hold.lock_queue().spec.target.primitive != Primitive::Read {
+        return None;
+    }
+    let shared_reads = hold.engine().backend.shared_reads()?;
+    match ownership.token() {
+        Some(_) => shared_reads.can_mint_several().then_some(MAX_TOKENS),
+        None => Some(usize::MAX),
+    }
+}
+
+/// A grant on its way to its sharers. It reaches them even if its task ends early.
+struct SharedGrant {
+    /// `None` once it has been delivered.
+    ownership: Option<Ownership>,
+    /// The readers, which the lock queue has set aside.
+    tickets: Vec<u64>,
+    /// One element for each reader that can be served.
+    tokens: Vec<Option<u64>>,
+}
+
+impl SharedGrant {
+    /// Asks for the missing tokens in the background, and then delivers the grant.
+    fn mint_tokens(mut self) {
+        let Some(hold) = self.ownership.as_ref().map(|ownership| ownership.hold().clone()) else { return };
+        let engine = hold.engine().clone();
+        // Make `close` and the exit wait: if the readers leave in the meantime, the hold still has to be released.
+        let delay = engine.delay(engine.delay_exit());
+        let spawned = engine.spawn(async move {
+            match mint_several(&hold, self.tickets.len() - 1).await {
+                Ok(tokens) => self.tokens.extend(tokens.into_iter().map(Some)),
+                Err(error) => report_failure(&hold, &error, "readers failed to get their fencing tokens"),
+            }
+            self.deliver();
+            drop(delay);
+        });
+        if let Err(error) = spawned {
+            logs::warn!(%error, "readers can't get their fencing tokens");
+        }
+    }
+
+    fn deliver(&mut self) {
+        let Some(ownership) = self.ownership.take() else { return };
+        let hold = ownership.hold().clone();
+        let lock_queue = hold.lock_queue();
+        // The lease may have run out while the tokens were on their way.
+        if hold.state(ownership.epoch()).0 == HoldState::Lost {
+            self.tokens.clear();
+        }
+
+        let mut readers = lock_queue.queue().take_set_aside(&self.tickets);
+        for unserved in readers.split_off(self.tokens.len().min(readers.len())) {
+            lock_queue.requeue(unserved);
+        }
+        if readers.is_empty() {
+            return drop(ownership);
+        }
+
+        // Count all sharers before waking the first. Otherwise that one could leave as the last, and release the hold.
+        ownership.start_hold_limit();
+        hold.lease.status().sharers = Some(Box::new(Sharers::new(ownership, readers.len())));
+        for (index, ((_, reader), token)) in (0..).zip(readers.into_iter().zip(&self.tokens)) {
+            reader.send(Ok(Some(Ownership::share(hold.clone(), index, *token))));
+        }
+    }
+}
+
+impl Drop for SharedGrant {
+    fn drop(&mut self) {
+        self.deliver();
+    }
+}
+
+/// Returns the tokens in rising order, so that they follow the order of the readers.
+async fn mint_several(hold: &Hold, count: usize) -> Result<Vec<u64>> {
+    let engine = hold.engine();
+    let shared_reads = engine.backend.shared_reads().ok_or_else(no_longer_shares)?;
+    let request = shared_reads.mint_several(hold.holding(), count);
+    let mut tokens = engine.with_timeout(&hold.lock_queue().spec, request).await?;
+    tokens.sort_unstable();
+    Ok(tokens)
+}
+
+fn no_longer_shares() -> Error {
+    Error::new(crate::ErrorKind::Internal, "the backend no longer supports a hold that it has shared")
+}
+
+/// Logs the error of a request for a shared hold, and tells the sharers if it is a loss.
+fn report_failure(hold: &Arc<Hold>, error: &Error, what: &str) {
+    if let Some(reason) = error.loss() {
+        hold.lose(reason.clone(), None);
+    }
+    logs::debug!(error = %hold.lock_queue().add_context(error.clone()), "{what}");
+}
+
+/// Where a sharer that has left awaits the result of its release.
+type Reply = oneshot::Sender<Result<Release>>;
+
+/// The readers that share a hold. A sharer's epoch is its index.
+pub(crate) struct Sharers {
+    /// The right to the hold itself, which the last sharer ends.
+    ownership: Option<Ownership>,
+    /// Whether each sharer has left before any loss. The handles of the others must go on reporting the loss.
+    has_released: Vec<bool>,
+    /// How many sharers have not left yet.
+    remaining: usize,
+    /// Whether any sharer has received its guard.
+    had_holder: bool,
+    /// The sharers that await a check, in the order in which they left. A task makes checks while there are any.
+    replies: Vec<Reply>,
+    is_checking: bool,
+}
+
+impl Sharers {
+    fn new(ownership: Ownership, count: usize) -> Self {
+        Self {
+            ownership: Some(ownership),
+            has_released: vec![false; count],
+            remaining: count,
+            had_holder: false,
+            replies: Vec::new(),
+            is_checking: false,
+        }
+    }
+
+    pub(super) fn has_released(&self, epoch: u32) -> bool {
+        self.has_released[epoch as usize]
+    }
+}
+
+/// A sharer that ends its share.
+pub(super) struct Departure {
+    pub(super) epoch: u32,
+    pub(super) is_received: bool,
+    /// Whether the sharer awaits the result. A dropped guard needs no check.
+    pub(super) is_awaited: bool,
+}
+
+impl Hold {
+    /// Ends a share of this hold.
+    pub(super) fn leave(self: &Arc<Self>, departure: Departure) -> ReleaseProgress {
+        let mut status = self.lease.status();
+        let loss = status.loss.clone();
+        let sharers = status.sharers.as_mut().expect("a hold with shares has sharers");
+        sharers.has_released[departure.epoch as usize] = loss.is_none();
+        sharers.had_holder |= departure.is_received;
+        sharers.remaining -= 1;
+
+        if let Some(ownership) = sharers.ownership.take_if(|_| sharers.remaining == 0) {
+            let replies = std::mem::take(&mut sharers.replies);
+            let had_holder = sharers.had_holder;
+            drop(status);
+            return self.release_for_all(ownership.end_after_sharers(had_holder), replies);
+        }
+        if loss.is_some() || !departure.is_awaited {
+            return ReleaseProgress::Done(Ok(loss.map_or(Release::Released, Release::AlreadyLost)));
+        }
+
+        let (reply, answer) = oneshot::channel();
+        sharers.replies.push(reply);
+        let was_checking = std::mem::replace(&mut sharers.is_checking, true);
+        drop(status);
+        if !was_checking {
+            self.spawn_for_sharers(Checker { hold: self.clone(), has_ended: false }.run());
+        }
+        ReleaseProgress::Shared(answer)
+    }
+
+    /// Gives the result of the release also to the sharers that await a check. That check may now come too late to find
+    /// the hold.
+    fn release_for_all(&self, release: ReleaseProgress, mut replies: Vec<Reply>) -> ReleaseProgress {
+        if replies.is_empty() {
+            return release;
+        }
+        let (reply, answer) = oneshot::channel();
+        replies.push(reply);
+        // They must not depend on the last sharer, whose future may be dropped or left unpolled.
+        self.spawn_for_sharers(async move { send_to_all(replies, &release.answer().await) });
+        ReleaseProgress::Shared(answer)
+    }
+
+    /// If the task can't start, dropping it fails the sharers that await it.
+    fn spawn_for_sharers(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Err(error) = self.engine().spawn(task) {
+            logs::warn!(%error, "readers can't learn the result of their release");
+        }
+    }
+}
+
+fn send_to_all(replies: Vec<Reply>, result: &Result<Release>) {
+    for reply in replies {
+        // The caller may have dropped the release future.
+        let _ = reply.send(result.clone());
+    }
+}
+
+/// The task that checks a hold for the sharers that have left it. A hold has at most one.
+struct Checker {
+    hold: Arc<Hold>,
+    has_ended: bool,
+}
+
+impl Checker {
+    async fn run(mut self) {
+        while let Some(count) = self.begin_check() {
+            let result = self.check().await;
+            // A sharer that has left since the check began may have been at work when the server answered it.
+            send_to_all(self.take_replies(count), &result);
+        }
+    }
+
+    fn with_sharers<T>(&self, access: impl FnOnce(&mut Sharers) -> T) -> T {
+        access(self.hold.lease.status().sharers.as_mut().expect("a hold with shares has sharers"))
+    }
+
+    /// Returns how many sharers await a check. If there are none, records that the task has ended.
+    fn begin_check(&mut self) -> Option<usize> {
+        let count = self.with_sharers(|sharers| {
+            sharers.is_checking = !sharers.replies.is_empty();
+            sharers.replies.len()
+        });
+        self.has_ended = count == 0;
+        (count > 0).then_some(count)
+    }
+
+    /// Returns the first `count` replies, unless the release has taken them over.
+    fn take_replies(&self, count: usize) -> Vec<Reply> {
+        self.with_sharers(|sharers| sharers.replies.drain(..count.min(sharers.replies.len())).collect())
+    }
+
+    async fn check(&self) -> Result<Release> {
+        let hold = &self.hold;
+        // Some backends check a hold by renewing it, which must not prolong one that is lost.
+        if let Some(reason) = hold.lease.status().loss.clone() {
+            return Ok(Release::AlreadyLost(reason));
+        }
+        let engine = hold.engine();
+        let shared_reads = engine.backend.shared_reads().ok_or_else(no_longer_shares)?;
+        let confirmed = engine.with_timeout(&hold.lock_queue().spec, shared_reads.confirm(hold.holding())).await;
+        let Err(error) = confirmed else { return Ok(Release::Released) };
+        report_failure(hold, &error, "the check of a shared hold failed");
+        match error.loss() {
+            Some(reason) => Ok(Release::AlreadyLost(reason.clone())),
+            None => Err(hold.lock_queue().add_context(error)),
+        }
+    }
+}
+
+/// Fails the sharers that await a check if the backend panics, or the runtime shuts down.
+impl Drop for Checker {
+    fn drop(&mut self) {
+        if !self.has_ended {
+            let unanswered = self.with_sharers(|sharers| {
+                sharers.is_checking = false;
+                std::mem::take(&mut sharers.replies)
+            });
+            drop(unanswered);
+        }
+    }
+}
