@@ -15,6 +15,7 @@
 //! | `services` | the simulated servers, and their backends |
 //! | `workload` | the programs that use the locks |
 //! | `schedules` | the program that runs a job's loop |
+//! | `readers` | many readers in each process, which share holds |
 //! | `crowd` | many processes on one lock of a store |
 //! | `standbys` | processes that wait for many names on a database, and want busy locks |
 //! | `defects` | deliberate defects, which test the checkers |
@@ -31,6 +32,7 @@ mod late;
 mod network;
 mod plan;
 mod process;
+mod readers;
 mod schedules;
 mod services;
 mod simulation;
@@ -84,6 +86,11 @@ pub fn has_standbys(seed: u64) -> bool {
 /// coarsely for that.
 pub fn has_tight_interval(seed: u64) -> bool {
     !is_store(seed) && seed % 100 == 42
+}
+
+/// Returns whether each process of this seed has so many readers that they share holds.
+pub fn has_many_readers(seed: u64) -> bool {
+    seed % 100 == 36
 }
 
 /// Returns whether the acquires of this seed are polled late. That includes a fifth of the bursts.

@@ -7,8 +7,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime};
 
 use pilotman_simulator::{
-    DEFAULT_SEEDS, Defect, Run, has_late_polls, has_long_outages, has_standbys, has_tight_interval, is_burst, is_crowd,
-    is_store,
+    DEFAULT_SEEDS, Defect, Run, has_late_polls, has_long_outages, has_many_readers, has_standbys, has_tight_interval,
+    is_burst, is_crowd, is_store,
 };
 
 const USAGE: &str = "\
@@ -18,7 +18,7 @@ Usage: cargo xtask simulate [OPTIONS]
   --seeds COUNT   run this many seeds (default: those of the tests)
   --minutes M     run seeds for this long, from one that the time of day chooses
   --from N        begin with this seed
-  --only KIND     run only one kind of seed: stores, crowds, outages, bursts, standbys, intervals or late
+  --only KIND     run only one kind of seed: stores, crowds, outages, bursts, standbys, intervals, late or readers
   --defect NAME   inject a deliberate defect";
 
 #[derive(Default)]
@@ -48,6 +48,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--only" if value == "standbys" => options.only = Some(has_standbys),
             "--only" if value == "intervals" => options.only = Some(has_tight_interval),
             "--only" if value == "late" => options.only = Some(has_late_polls),
+            "--only" if value == "readers" => options.only = Some(has_many_readers),
             "--only" => return Err(format!("unknown kind {value:?}")),
             "--defect" => {
                 let known: Vec<_> = Defect::ALL.iter().map(|(defect, _)| *defect).chain([Defect::None]).collect();

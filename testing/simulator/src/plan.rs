@@ -36,6 +36,8 @@ pub(crate) enum Workload {
     /// Each process waits once for each of a few mutexes, so that no later holder makes up for an old refusal.
     SingleWaits,
     ReadersAndWriters,
+    /// So many readers in each process that they share holds.
+    ManyReaders,
     Permits,
     Election,
     Jobs,
@@ -120,6 +122,7 @@ impl Plan {
             _ if crate::has_standbys(seed) => Self::standbys(world),
             _ if crate::has_long_outages(seed) => Self::long_outages(world, 4),
             _ if crate::has_tight_interval(seed) => Self::tight_interval(world),
+            _ if crate::has_many_readers(seed) => Self::many_readers(world),
             1..=4 | 6 | 8 => Self::quiet(world),
             11..=12 => Self::restarts(world),
             13..=14 => Self::many_ticks(world),
@@ -305,6 +308,21 @@ impl Plan {
             reset_percent: 0,
             disruptions: Vec::new(),
             ..plan
+        }
+    }
+
+    /// A third of these runs have no faults. A long hold keeps the writers out, so there are few.
+    fn many_readers(world: &World) -> Self {
+        let faults =
+            if world.chance(33) { Self { disruptions: Vec::new(), ..Self::quiet(world) } } else { Self::mixed(world) };
+        Self {
+            is_quiet: false,
+            processes: world.pick(&[1, 2, 2, 3]),
+            workloads: vec![Workload::ManyReaders],
+            dropped_percent: world.pick(&[0, 10, 40]),
+            unpolled_percent: world.pick(&[0, 0, 0, 10]),
+            long_percent: world.pick(&[0, 0, 2]),
+            ..faults
         }
     }
 

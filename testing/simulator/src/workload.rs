@@ -151,6 +151,7 @@ impl Program {
                 Workload::Burst => tasks.extend(share_tasks(BURST_SIZE, |caller| self.clone().join_burst(caller))),
                 Workload::Crowd => tasks.push(Box::pin(self.clone().join_crowd())),
                 Workload::Standbys => tasks.extend(self.standby_tasks()),
+                Workload::ManyReaders => tasks.extend(self.reader_tasks()),
                 Workload::Private => tasks.push(Box::pin(self.clone().work(workload))),
                 _ => (0..self.plan.tasks).for_each(|_| tasks.push(Box::pin(self.clone().work(workload)))),
             }
@@ -311,6 +312,9 @@ impl Program {
         let acquire = self.perhaps_late(call.id, lock.try_acquire_for(limit.unwrap_or(Duration::MAX)));
         let result = self.unless_dropped(acquire).await;
         let Some(guard) = call.answer_with(result, Guard::token) else { return };
+        if mode == Mode::Read {
+            self.world.note(call.process, format_args!("reads as {}", guard.owner_id()));
+        }
         let fence = guard.fence().filter(|_| mode == Mode::Exclusive);
         self.write(&call, fence.clone());
         let loss = work_until_lost(work(), guard.lost()).await;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{
     Attempt, AttemptId, Backend, BoxFuture, DirectBackend, Environment, Events, Grant, Holding, Inspection, NewRecord,
-    Outcome, Prepared, Record, RecordKey, RecordStore, Released, Renewal, Watch, operation_limit, within,
+    Outcome, Prepared, Record, RecordKey, RecordStore, Released, Renewal, SharedReads, Watch, operation_limit, within,
 };
 use pilotman_core::{
     Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Name, Result, Target, Waiting,
@@ -361,8 +361,31 @@ impl Backend for LeaseBackend {
         self.settings.is_direct.then_some(self)
     }
 
+    fn shared_reads(&self) -> Option<&dyn SharedReads> {
+        Some(self)
+    }
+
     fn records(&self) -> Option<&dyn RecordStore> {
         Some(self)
+    }
+}
+
+impl SharedReads for LeaseBackend {
+    fn confirm<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
+        let id = hold.attempt.id;
+        let confirm = move |server: &mut Server| server.table.hold(id.0).map(drop);
+        Box::pin(async move { self.call(("confirm", id), confirm).await?.ok_or_else(|| Error::lost(LossReason::Gone)) })
+    }
+
+    fn can_mint_several(&self) -> bool {
+        true
+    }
+
+    fn mint_several<'a>(&'a self, hold: &'a Holding, count: usize) -> BoxFuture<'a, Result<Vec<u64>>> {
+        let id = hold.attempt.id;
+        let mint =
+            move |server: &mut Server| server.table.hold(id.0).is_some().then(|| server.table.next_tokens(count));
+        Box::pin(async move { self.call(("mint", id), mint).await?.ok_or_else(|| Error::lost(LossReason::Gone)) })
     }
 }
 

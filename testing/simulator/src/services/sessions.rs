@@ -241,6 +241,10 @@ impl Driver for SimulatedDriver {
     fn shares_sessions(&self) -> bool {
         self.settings.shares_sessions
     }
+
+    fn can_mint_several(&self) -> bool {
+        self.settings.shares_sessions
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -377,6 +381,10 @@ impl Session for SimulatedSession {
 
     async fn mint(&mut self, _: &LockRequest) -> Result<u64> {
         self.connection.query("mint", Table::next_token).await
+    }
+
+    async fn mint_several(&mut self, count: usize) -> Result<Vec<u64>> {
+        self.connection.query("mint", move |table| table.next_tokens(count)).await
     }
 
     async fn ping(&mut self) -> Result<()> {

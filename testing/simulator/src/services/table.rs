@@ -56,6 +56,10 @@ impl Table {
         self.last_token
     }
 
+    pub(super) fn next_tokens(&mut self, count: usize) -> Vec<u64> {
+        (0..count).map(|_| self.next_token()).collect()
+    }
+
     pub(super) fn hold(&mut self, id: u128) -> Option<&mut Claim> {
         self.claims.iter_mut().find(|claim| claim.id == id && claim.is_hold())
     }

@@ -6,5 +6,6 @@ mod checkers;
 mod crowds;
 mod defects;
 mod determinism;
+mod readers;
 mod seeds;
 mod standbys;
