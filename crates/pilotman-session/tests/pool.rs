@@ -7,9 +7,12 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Prepared};
 use pilotman_core::clock::ManualClock;
-use pilotman_core::{Capabilities, Error, ErrorKind, Guard, HoldState, LockOptions, Locks, Result, Target, Waiting};
+use pilotman_core::{
+    Capabilities, Error, ErrorKind, Guard, HoldState, Lock, LockOptions, Locks, Result, Target, Waiting,
+};
 use pilotman_session::{Attempted, Driver, Granted, Request, Session, SessionOptions, Sessions, Stop};
 use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -25,7 +28,7 @@ impl Request for Name {
     }
 
     fn can_join(&self, _: &Self) -> bool {
-        false
+        self.0.ends_with("joins")
     }
 
     fn needs_token(&self) -> bool {
@@ -37,6 +40,7 @@ impl Request for Name {
 /// when the test adds a permit to `slow_answers`. Grants `reply-lost` once, without a reply, and keeps its waiters
 /// waiting. Refuses `fenced-hangs` after two attempts that hang. Ignores the first attempt on `silent-once`. Refuses
 /// every other wait. Has lost `vanishes` by the time of its release. Closes a connection as it grants `closes`.
+/// One session can have several holds only of a name that ends in `joins`.
 #[derive(Debug)]
 struct Database {
     logins: AtomicUsize,
@@ -148,6 +152,7 @@ impl Backend for Simulated {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = Capabilities::default();
         (capabilities.mutex, capabilities.rw_lock, capabilities.waiting) = (true, true, Waiting::Queue);
+        capabilities.semaphore = true;
         capabilities
     }
 
@@ -449,4 +454,68 @@ async fn end_of_a_session_is_reported_to_all_its_holders() {
     database.closings.add_permits(1);
     settle().await;
     assert!(losses.iter().all(tokio::task::JoinHandle::is_finished), "a holder wasn't told");
+}
+
+/// Starts callers of a lock whose name is `slow-joins`, on an open session.
+async fn start_crowd(locks: &Locks, lock: &Lock, size: usize) -> Vec<JoinHandle<Guard>> {
+    locks.mutex("other").acquire().await.unwrap().finish().await.unwrap();
+    let mut crowd = Vec::new();
+    for lock in vec![lock.clone(); size] {
+        crowd.push(tokio::spawn(async move { lock.acquire().await.unwrap() }));
+        settle().await;
+    }
+    crowd
+}
+
+/// Answers this many slow attempts, one after another.
+async fn answer(database: &Database, attempts: usize) {
+    for _ in 0..attempts {
+        database.slow_answers.add_permits(1);
+        settle().await;
+    }
+}
+
+#[tokio::test]
+async fn crowd_of_readers_joins_the_lock_queue_and_shares_a_grant() {
+    for (size, served) in [(8, 3), (20, 20)] {
+        let (locks, database, _) = simulate();
+        let crowd = start_crowd(&locks, locks.rw_lock("slow-joins").reader(), size).await;
+        answer(&database, 3).await;
+        assert_eq!(crowd.iter().filter(|reader| reader.is_finished()).count(), served);
+    }
+}
+
+#[tokio::test]
+async fn crowd_at_a_semaphore_hands_its_permits_off_in_order() {
+    let (locks, database, _) = simulate();
+    let crowd = start_crowd(&locks, &locks.semaphore("slow-joins", 100), 12).await;
+    answer(&database, 1).await;
+    for caller in crowd {
+        assert!(caller.is_finished());
+        drop(caller.await.unwrap());
+        settle().await;
+    }
+}
+
+#[tokio::test]
+async fn check_of_a_shared_hold_asks_the_server_and_goes_before_attempts() {
+    let (locks, database, _) = simulate();
+    let mut crowd = start_crowd(&locks, locks.rw_lock("slow-joins").reader(), 20).await;
+    answer(&database, 3).await;
+    let sharer = crowd.pop().unwrap().await.unwrap();
+    let _attempts = ["slow-1", "slow-2"].map(|name| {
+        let mutex = locks.mutex(name);
+        tokio::spawn(async move { mutex.try_acquire().await })
+    });
+    settle().await;
+
+    database.ping_answers.forget_permits(usize::MAX);
+    let release = tokio::spawn(sharer.finish());
+    settle().await;
+    answer(&database, 1).await;
+    assert!(!release.is_finished(), "the server hasn't answered");
+    database.ping_answers.add_permits(1);
+    settle().await;
+    assert!(release.is_finished(), "the check waits behind an attempt");
+    release.await.unwrap().unwrap();
 }

@@ -19,8 +19,8 @@ pub trait SharedReads: Sync {
         false
     }
 
-    /// Creates up to `count` different fencing tokens, in about the time of one. Each must be greater than the token of
-    /// the grant. No guard has the hold yet.
+    /// Creates up to `count` fencing tokens, in about the time of one. Each must be greater than the token of the grant.
+    /// The engine sorts them, and drops any repeats. No guard has the hold yet.
     fn mint_several<'a>(&'a self, hold: &'a Holding, count: usize) -> BoxFuture<'a, Result<Vec<u64>>> {
         let _ = (hold, count);
         Box::pin(async { Err(Error::unsupported("this backend creates its fencing tokens one by one")) })

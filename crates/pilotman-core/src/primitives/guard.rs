@@ -107,7 +107,8 @@ impl Guard {
         Held { hold: self.hold().clone(), epoch: self.0.epoch(), token: self.0.token() }
     }
 
-    /// Returns an id for this hold that is safe to log. It can't be used to release the lock.
+    /// Returns an id for this hold that is safe to log. It can't be used to release the lock. Readers that
+    /// share a hold have the same id.
     pub fn owner_id(&self) -> String {
         self.hold().id().public()
     }
@@ -157,7 +158,8 @@ impl Guard {
     ///
     /// # Cost
     ///
-    /// One round trip. Nothing is sent if a waiter of this process gets the lock, or if the backend is local.
+    /// One round trip. Nothing is sent if a waiter of this process gets the lock, or if the backend is local. A
+    /// reader that shares its hold with others may first wait for the request of one of them.
     pub async fn release(self) -> Result<Release> {
         self.0.end().answer().await
     }

@@ -30,6 +30,8 @@ pub(crate) struct Server {
     /// How much longer than a round trip several tokens take.
     pub(crate) token_delay: Duration,
     pub(crate) refuses_tokens: bool,
+    /// Whether several tokens come in pairs of equal ones, as they can on a quorum.
+    pub(crate) repeats_tokens: bool,
     /// Whether requests wait for a new connection, which only the I/O thread can open.
     pub(crate) is_reconnecting: AtomicBool,
     /// Whether requests get no answer.
@@ -169,7 +171,8 @@ impl SharedReads for Distant {
             }
             let tokens: Result<Vec<_>> = (0..count).map(|_| LocalBackend::mint(&self.0.inner, hold)).collect();
             sleep(self.0.token_delay).await;
-            Ok(tokens?.into_iter().rev().collect())
+            let copies = if self.0.repeats_tokens { 2 } else { 1 };
+            Ok(tokens?.into_iter().rev().flat_map(|token| vec![token; copies]).take(count).collect())
         }))
     }
 }

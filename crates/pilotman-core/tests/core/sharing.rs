@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::budget::PausedClock;
 use crate::common::distant::{Distant, ROUND_TRIP, Server, Sharing};
+use crate::common::poll_once;
 
 const SECOND: Duration = Duration::from_secs(1);
 const LEASE: Duration = Duration::from_secs(30);
@@ -152,6 +153,13 @@ async fn each_sharer_has_its_own_token_and_they_rise_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn token_that_the_backend_repeats_goes_to_only_one_reader() {
+    let (locks, _) = open(Server { repeats_tokens: true, ..Server::default() });
+    let guards = read_after_write(&locks.rw_lock("a"), LONG_LINE).await;
+    assert_eq!(BTreeSet::from_iter(guards.iter().filter_map(Guard::token)).len(), LONG_LINE);
+}
+
+#[tokio::test(start_paused = true)]
 async fn backend_decides_which_readers_can_share() {
     for (sharing, with_tokens, without_tokens) in
         [(Sharing::WithTokens, 1, 1), (Sharing::WithoutTokens, LONG_LINE, 1), (Sharing::Never, LONG_LINE, LONG_LINE)]
@@ -194,6 +202,24 @@ async fn readers_can_leave_while_they_wait_for_their_tokens() {
     assert_eq!(holds_at_server(&locks).await, 0);
 
     line_awaiting_tokens(&lock).await.iter().for_each(JoinHandle::abort);
+    sleep(SECOND * 2).await;
+    assert_eq!(holds_at_server(&locks).await, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_tokens_ends_at_the_timeout_even_if_it_is_not_polled() {
+    let (locks, _) = open(slow_tokens());
+    let lock = locks.rw_lock("a");
+    let writer = lock.write().await.unwrap();
+    let first = line(lock.reader(), 1).await;
+    let mut unpolled: Vec<_> = (0..LONG_LINE).map(|_| Box::pin(lock.read_timeout(SECOND))).collect();
+    assert!(unpolled.iter_mut().all(|read| poll_once(read.as_mut()).is_pending()));
+    drop(writer);
+    drop(guards(first).await);
+
+    // The others have now been granted a hold, and their timeout passes before its tokens arrive.
+    sleep(SECOND / 2).await;
+    assert_eq!(holds_at_server(&locks).await, 1);
     sleep(SECOND * 2).await;
     assert_eq!(holds_at_server(&locks).await, 0);
 }

@@ -1,8 +1,11 @@
 //! Tests that fencing tokens keep increasing when the server loses sequence values.
 
+use std::sync::Arc;
+
 use futures_util::future::join_all;
-use pilotman_core::{ErrorKind, Locks};
-use pilotman_postgres::Scope;
+use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, Outcome, Spec};
+use pilotman_core::{ErrorKind, LockOptions, Locks, Name, Primitive, Target};
+use pilotman_postgres::{PostgresBackend, Scope};
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
@@ -237,5 +240,29 @@ async fn unsuitable_sequence_is_refused_and_leaves_no_lock() {
         assert!(error.to_string().contains("cache of 1"), "{definition}: {error}");
         eventually("nothing is left", || async { count_locks(&admin, &name).await == 0 }).await;
         admin.batch_execute(&format!("drop sequence {sequence}")).await.unwrap();
+    }
+}
+
+/// No program can stop between a grant and the tokens of its sharers, so this test calls the backend itself.
+#[tokio::test(flavor = "multi_thread")]
+async fn readers_of_a_shared_hold_get_no_tokens_from_a_sequence_that_has_gone_back() {
+    let server = Cluster::start(&[]).unwrap();
+    let backend = Arc::new(PostgresBackend::new(options_for_port(server.port())).unwrap());
+    let _engine = Locks::builder_shared(backend.clone()).runtime(tokio::runtime::Handle::current()).build();
+    let target = Target { name: Name::new("catalogue").unwrap(), primitive: Primitive::Read };
+    let mut options = LockOptions::default();
+    options.token = true;
+    let prepared = backend.prepare(&target, &options).unwrap();
+    let spec = Arc::new(Spec { target, options, lease: None, prepared });
+    let attempt = Attempt { id: AttemptId(1), spec, waits: false };
+    let Outcome::Granted(grant) = backend.try_acquire(&attempt).await.unwrap() else { panic!("the lock is free") };
+    let (first, hold) = (grant.token.unwrap(), Holding { attempt, state: grant.state });
+
+    let shared_reads = backend.shared_reads().unwrap();
+    assert_eq!(shared_reads.mint_several(&hold, 3).await.unwrap(), [first + 1, first + 2, first + 3]);
+    let admin = client(server.port()).await;
+    for change in ["alter sequence pilotman_fencing_token restart with 5", "drop sequence pilotman_fencing_token"] {
+        admin.batch_execute(change).await.unwrap();
+        assert_eq!(shared_reads.mint_several(&hold, 3).await.unwrap(), [0; 0], "{change}");
     }
 }

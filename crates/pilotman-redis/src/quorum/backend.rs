@@ -22,6 +22,7 @@ use super::status::QuorumStatus;
 use super::{acquire, inspect, release, renew, tokens};
 use crate::common::free_turns::LockTurns;
 use crate::common::kind::Kind;
+use crate::common::renewal::confirm_by_renewal;
 use crate::lease::{DEFAULT_LEASE, SHORTEST_LEASE};
 
 /// Locks on a quorum of independent Redis nodes.
@@ -293,7 +294,7 @@ impl Backend for RedlockBackend {
 
 impl SharedReads for RedlockBackend {
     fn confirm<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
-        Box::pin(crate::common::renewal::confirm(self, hold))
+        Box::pin(confirm_by_renewal(self, hold))
     }
 
     fn can_mint_several(&self) -> bool {
@@ -301,13 +302,8 @@ impl SharedReads for RedlockBackend {
     }
 
     fn mint_several<'a>(&'a self, hold: &'a Holding, count: usize) -> BoxFuture<'a, Result<Vec<u64>>> {
-        Box::pin(async move {
-            let mut tokens = try_join_all((0..count).map(|_| self.mint(hold))).await?;
-            // Each is the largest among its own quorum of nodes, so two can be equal.
-            tokens.sort_unstable();
-            tokens.dedup();
-            Ok(tokens)
-        })
+        // Each token is the largest among its own quorum of nodes, so two can be equal.
+        Box::pin(try_join_all((0..count).map(|_| self.mint(hold))))
     }
 }
 

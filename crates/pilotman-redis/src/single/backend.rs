@@ -19,6 +19,7 @@ use super::{inspect, waiting};
 use crate::common::free_turns::LockTurns;
 use crate::common::kind::Kind;
 use crate::common::records;
+use crate::common::renewal::confirm_by_renewal;
 use crate::common::timeout::{with_admin_timeout, within};
 use crate::failure::{not_released, unexpected_reply};
 use crate::node::Node;
@@ -399,7 +400,7 @@ impl Backend for RedisBackend {
 
 impl SharedReads for RedisBackend {
     fn confirm<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
-        Box::pin(crate::common::renewal::confirm(self, hold))
+        Box::pin(confirm_by_renewal(self, hold))
     }
 
     fn can_mint_several(&self) -> bool {

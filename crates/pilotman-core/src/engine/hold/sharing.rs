@@ -23,7 +23,7 @@ use crate::engine::lock_queue::Waiter;
 use crate::engine::queue::Ticketed;
 use crate::engine::release::ReleaseProgress;
 use crate::engine::{Hold, Ownership};
-use crate::{Error, HoldState, Primitive, Release, Result, logs};
+use crate::{Error, ErrorKind, HoldState, Primitive, Release, Result, logs};
 
 /// The longest line of readers that is served one by one.
 pub const SHORT_LINE: usize = 8;
@@ -128,18 +128,19 @@ impl Drop for SharedGrant {
     }
 }
 
-/// Returns the tokens in rising order, so that they follow the order of the readers.
+/// Returns different tokens in rising order, so that they follow the order of the readers.
 async fn mint_several(hold: &Hold, count: usize) -> Result<Vec<u64>> {
     let engine = hold.engine();
     let shared_reads = engine.backend.shared_reads().ok_or_else(no_longer_shares)?;
     let request = shared_reads.mint_several(hold.holding(), count);
     let mut tokens = engine.with_timeout(&hold.lock_queue().spec, request).await?;
     tokens.sort_unstable();
+    tokens.dedup();
     Ok(tokens)
 }
 
 fn no_longer_shares() -> Error {
-    Error::new(crate::ErrorKind::Internal, "the backend no longer supports a hold that it has shared")
+    Error::new(ErrorKind::Internal, "the backend no longer supports a hold that it has shared")
 }
 
 /// Logs the error of a request for a shared hold, and tells the sharers if it is a loss.

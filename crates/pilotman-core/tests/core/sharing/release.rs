@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use pilotman_core::Release;
 
 use super::*;
-use crate::common::poll_once;
 
 const GONE: Release = Release::AlreadyLost(LossReason::Gone);
 
