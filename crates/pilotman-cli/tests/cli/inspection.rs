@@ -73,6 +73,15 @@ fn list_subcommand_shows_names() {
     assert!(out(&scratch.run(&["list"])).contains("held one"));
 }
 
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
+#[test]
+fn list_of_held_locks_has_one_with_several_holders() {
+    let scratch = Scratch::new();
+    let _readers = [(); 2].map(|()| scratch.hold("shared", &["-s"]));
+    let held = json(&out(&scratch.run(&["list", "--held", "--json"])));
+    assert_eq!(held[0]["name"], "shared", "{held}");
+}
+
 #[test]
 fn name_subcommand_prints_lock_file() {
     let scratch = Scratch::new();

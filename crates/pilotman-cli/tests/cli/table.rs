@@ -2,6 +2,7 @@
 
 #[cfg(feature = "mysql")]
 mod admin;
+mod force_release;
 
 use pilotman_testkit::servers::shared;
 

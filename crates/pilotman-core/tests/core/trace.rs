@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crate::common::{Scripted, poll_once};
 use pilotman_core::memory::MemoryBackend;
+use pilotman_core::unstable::logs::{self, ThreadKind};
 use pilotman_core::{Locks, Primitive};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -194,4 +195,19 @@ async fn holder_is_woken_before_its_loss_is_logged() {
     let _subscriber = tracing::subscriber::set_default(events.clone());
     locks.force_release("a", Primitive::Mutex).await.unwrap();
     assert_eq!(events.messages(), ["woken", "lost"]);
+}
+
+/// The thread that writes such lines ends after each of them.
+#[test]
+fn each_of_several_losses_at_different_times_is_logged() {
+    let (sender, written) = std::sync::mpsc::channel();
+    for loss in 0..3 {
+        let sender = sender.clone();
+        std::thread::spawn(move || {
+            logs::set_thread_kind(ThreadKind::Watcher);
+            logs::write_later(move || sender.send(loss).unwrap());
+        });
+        assert_eq!(written.recv_timeout(Duration::from_secs(30)), Ok(loss));
+        std::thread::sleep(Duration::from_millis(100));
+    }
 }

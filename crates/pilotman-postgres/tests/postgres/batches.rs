@@ -316,6 +316,32 @@ async fn draw_and_raises_share_a_limit_in_real_time() {
 }
 
 #[tokio::test]
+async fn attempt_after_a_batch_has_a_limit_of_its_own_in_real_time() {
+    const HEARTBEAT: Duration = Duration::from_secs(5);
+    let fixture = Fixture::new(HEARTBEAT).await;
+    let Fixture { name, options, locks: warm, .. } = &fixture;
+    // The warm client's batch must raise the sequence, which lags behind the clock. A new client's goes one by one.
+    tokio::time::sleep(ms(1100)).await;
+    let clients = [warm.clone(), client_on_this_thread(options.clone())];
+    for client in &clients {
+        client.check().await.unwrap();
+        tokens(client, name).await;
+    }
+    tokio::time::sleep(HEARTBEAT / 2).await;
+
+    for client in &clients {
+        let blocker = fixture.lock_sequence().await;
+        let unblock = async move {
+            tokio::time::sleep(ms(300)).await;
+            drop(blocker);
+        };
+        let mutex = client.mutex(name).fenced().unwrap();
+        let (attempt, ()) = join(mutex.try_acquire(), unblock).await;
+        attempt.unwrap().unwrap().finish().await.unwrap();
+    }
+}
+
+#[tokio::test]
 async fn answer_with_too_few_rows_grants_nothing() {
     let server = Cluster::start(&[]).unwrap();
     let locks = locks(options_for_port(server.port()));

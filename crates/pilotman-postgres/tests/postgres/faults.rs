@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::{ErrorKind, HoldState, LockOptions, Locks, Release};
 use pilotman_postgres::{PostgresBackend, Scope};
-use pilotman_testkit::proxy::{Cut, Proxy, Traffic, unframed};
+use pilotman_testkit::proxy::{Cut, Flow, Proxy, Traffic, unframed};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
 use crate::common::{
@@ -363,6 +363,27 @@ async fn lease_is_lost_with_its_table() {
     let guard = locks.mutex("m").acquire().await.unwrap();
     value(&server.admin().await, &format!("drop table {table}")).await;
     assert_eq!(guard.finish().await.expect_err("the loss went unnoticed").kind(), ErrorKind::Lost);
+}
+
+/// The row then shows neither the hold nor the write that has ended it.
+#[tokio::test(flavor = "multi_thread")]
+async fn release_of_a_lease_is_no_loss_if_its_connection_breaks_and_a_rival_follows() {
+    let (server, name) = (Server::get(), unique("followed"));
+    let proxy = Proxy::in_front_of(server.port()).unwrap();
+    let [ours, theirs] = [proxy.port(), server.port()].map(|port| {
+        let backend = options_for_port(port).scope(Scope::Lease).into_backend().unwrap();
+        Locks::builder_shared(backend).options(LockOptions::default().operation_timeout(TIMEOUT)).build().mutex(&name)
+    });
+    let guard = ours.lease(Duration::from_secs(3600)).acquire().await.unwrap();
+    proxy.replies(Flow::Drop);
+    let rival = async {
+        let guard = theirs.acquire_timeout(TIMEOUT).await.unwrap();
+        proxy.replies(Flow::Pass);
+        proxy.cut(Cut::Reset);
+        guard
+    };
+    let (release, _rivals_guard) = tokio::join!(guard.release(), rival);
+    assert_eq!(release.unwrap(), Release::Released);
 }
 
 /// The server would grant the session a permit that it already holds.

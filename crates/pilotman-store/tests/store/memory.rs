@@ -22,6 +22,8 @@ pub(crate) struct Server {
     /// The errors with which the next puts fail.
     pub(crate) put_errors: Vec<Error>,
     pub(crate) loses_next_put: bool,
+    /// The key, text and condition of the last put that was lost.
+    lost_put: Option<(String, String, Option<u64>)>,
     pub(crate) loses_next_reply: bool,
     /// What another process writes right after a write whose reply is lost.
     pub(crate) next_text: Option<&'static str>,
@@ -34,6 +36,7 @@ pub(crate) struct Server {
     /// A client's clock, on which each request takes a second.
     pub(crate) client_clock: Option<Arc<ManualClock>>,
     pub(crate) ignores_conditions: bool,
+    pub(crate) fails_conditions: bool,
     pub(crate) has_no_stamps: bool,
     last_version: u64,
 }
@@ -51,6 +54,14 @@ impl Server {
         self.history.push((key.to_owned(), object.clone()));
         self.objects.insert(key.to_owned(), object);
         self.last_version
+    }
+
+    /// Lets the lost put arrive after all.
+    pub(crate) fn deliver_lost_put(&mut self) {
+        let (key, body, expected) = self.lost_put.take().expect("a put was lost");
+        if self.objects.get(&key).map(|object| object.version) == expected {
+            self.write(&key, &body, None);
+        }
     }
 }
 
@@ -124,6 +135,7 @@ impl Store for Memory {
 
     async fn put(&self, key: &str, put: Put<'_, u64>) -> Result<PutOutcome<u64>> {
         if std::mem::take(&mut self.server().loses_next_put) {
+            self.server().lost_put = Some((key.to_owned(), put.body.to_owned(), put.expected.copied()));
             return std::future::pending().await;
         }
         let write = |server: &mut Server| {
@@ -137,7 +149,8 @@ impl Store for Memory {
                 server.write(key, &text.replace("{n}", &(server.last_version + 1).to_string()), None);
             }
             let stored = server.objects.get(key);
-            if stored.map(|object| &object.version) != put.expected && !server.ignores_conditions {
+            let is_unchanged = stored.map(|object| &object.version) == put.expected;
+            if server.fails_conditions || !is_unchanged && !server.ignores_conditions {
                 return Ok(PutOutcome::Conflict);
             }
             let foreign = stored.and_then(|object| object.foreign.clone()).filter(|_| put.keeps_foreign);

@@ -7,7 +7,7 @@ use pilotman_core::{Error, LockOptions, Locks, Primitive, Release};
 use pilotman_store::StoreBackend;
 
 use crate::memory::Memory;
-use crate::{HOUR, LIMIT, requests};
+use crate::{HOUR, LIMIT, leave_a_hold, requests};
 
 fn throttled(pause: Duration) -> Error {
     Error::unavailable("slow down").no_effect(true).with_retry_after(Some(pause))
@@ -122,4 +122,38 @@ async fn a_release_by_id_reports_an_expired_lease_after_a_write_with_an_unknown_
     store.server().put_errors = vec![throttled(Duration::ZERO).may_have_taken_effect()];
     let release = store.locks().mutex("x").release_lease(&id).await;
     assert!(matches!(release, Ok(Release::AlreadyLost(_))), "{release:?}");
+}
+
+#[tokio::test]
+async fn a_write_that_arrives_after_its_caller_has_given_up_takes_no_lock() {
+    for is_new_name in [true, false] {
+        let store = Memory::default();
+        let locks = store.locks();
+        let mutex = locks.mutex("x").lease(HOUR);
+        if !is_new_name {
+            mutex.acquire().await.unwrap().finish().await.unwrap();
+        }
+        store.server().loses_next_put = true;
+        tokio::select! {
+            outcome = mutex.try_acquire() => panic!("the write should hang: {outcome:?}"),
+            () = until(|| !store.server().loses_next_put) => {}
+        }
+        locks.close().await;
+
+        store.server().deliver_lost_put();
+        let next = store.locks().mutex("x").try_acquire().await.unwrap();
+        assert!(next.is_some(), "the lock is held, and nobody has its guard; new name: {is_new_name}");
+    }
+}
+
+#[tokio::test]
+async fn a_store_that_refuses_every_write_is_an_outage_and_no_crowd() {
+    let store = Memory::default();
+    leave_a_hold(&store, 3_600_000);
+    store.server().fails_conditions = true;
+    let locks = store.locks().with_options(LockOptions::default().operation_timeout(LIMIT));
+    let error = locks.force_release("x", Primitive::Mutex).await.unwrap_err();
+    assert!(error.to_string().contains("refused 64 writes in a row, but the lock didn't change"), "{error}");
+    // Only the read after a conflict shows that it was false, and the first write has no earlier one to compare with.
+    assert_eq!(requests(&store).iter().filter(|request| **request == "put").count(), 66);
 }
