@@ -26,7 +26,7 @@ const SWITCHES: [(&str, &str, &str, &str); 9] = [
     ("AbandonOnlyReads", "holds", "!was_overwritten", "false"),
     ("TokenNotWritten", "holds", "draft.record.next_token(draft.store_time)", "draft.record.token + 1"),
     ("TokenNotWritten", "holds", "minted.is_some()", "false"),
-    ("TokenIgnoresClock", "record", "self.token.saturating_add(1).max(now)", "self.token + 1"),
+    ("TokenIgnoresClock", "lock_record", "self.token.saturating_add(1).max(now)", "self.token + 1"),
     ("WatchWithoutTimer", "acquire", "until.since(now)", "Duration::from_secs(3600)"),
 ];
 

@@ -8,9 +8,9 @@ use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 
 use crate::contender::{Contender, Look};
-use crate::lock::{Change, Lock, MAX_TIMEOUTS, Start};
+use crate::lock::{CONFLICT_TIMEOUTS, Change, Lock, Start};
+use crate::lock_record::Stamp;
 use crate::queue::GRACE_MS;
-use crate::record::Stamp;
 use crate::{Object, Store, locked};
 
 /// The pauses of a waiter whose watch has ended without a change.
@@ -32,7 +32,7 @@ impl<S: Store> Lock<S> {
                     return Ok(Outcome::Contended { retry_after: Some(until.since(self.requests.now())) });
                 }
                 Look::Deferred(until)
-                    if until.since(contender.began) > attempt.spec.operation_timeout() * MAX_TIMEOUTS =>
+                    if until.since(contender.began) > attempt.spec.operation_timeout() * CONFLICT_TIMEOUTS =>
                 {
                     return Err(Error::crowded().no_effect(contender.writes.is_empty()));
                 }

@@ -10,7 +10,7 @@ use pilotman_core::{Name, Result, Target};
 
 use crate::clock::{Comparison, stamp};
 use crate::lock::{Decision, View};
-use crate::record::{Entry, Stamp};
+use crate::lock_record::{Entry, Stamp};
 use crate::{Family, Store, StoreBackend};
 
 /// A page may need a request for each key.

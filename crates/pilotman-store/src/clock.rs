@@ -11,7 +11,7 @@ use pilotman_core::backend::{Finding, Severity};
 use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
 
-use crate::record::Stamp;
+use crate::lock_record::Stamp;
 use crate::{Snapshot, Store, locked};
 
 /// How long one reading of the store's clock is carried forward on this process's clock.

@@ -7,8 +7,8 @@ use pilotman_core::backend::{Attempt, Grant};
 use pilotman_core::clock::Time;
 
 use crate::lock::{Decision, Draft, Lock};
+use crate::lock_record::{Entry, LockRecord, Mode, Stamp, millis};
 use crate::queue::{Claim, GRACE_MS, LAST, MAX_WAITERS};
-use crate::record::{Entry, Mode, Record, Stamp, millis};
 use crate::{Store, locked};
 
 /// The shortest pause of a waiter in the queue.
@@ -170,7 +170,7 @@ impl<'a, S: Store> Contender<'a, S> {
 
     /// Returns whether the waiters for which the lock is kept have yet to show that they are alive. A refusal would make
     /// a job skip although nobody runs it, and taking the lock would let every newcomer jump the queue.
-    fn may_be_behind_the_dead(&self, record: &Record) -> bool {
+    fn may_be_behind_the_dead(&self, record: &LockRecord) -> bool {
         match self.claim.mode {
             // A writer that waits for other readers keeps this one out.
             Mode::Read if !record.holds.is_empty() => false,

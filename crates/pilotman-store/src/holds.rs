@@ -7,7 +7,7 @@ use pilotman_core::unstable::logs;
 use pilotman_core::{Error, LossReason, Result};
 
 use crate::lock::{Change, Decision, Lock, Start};
-use crate::record::{Entry, Stamp, millis};
+use crate::lock_record::{Entry, Stamp, millis};
 use crate::{Store, locked};
 
 fn write_if<T>(has_changed: bool, result: T) -> Decision<T> {

@@ -64,7 +64,7 @@
 
 #![forbid(unsafe_code)]
 
-// `record`, `queue` and `traffic` have the format and the rules, without I/O. `requests` talks to the store, and
+// `lock_record`, `queue` and `traffic` have the format and the rules, without I/O. `requests` talks to the store, and
 // `clock` follows its time. `lock` applies a change to a record with a conditional write. The other modules are
 // the changes.
 mod acquire;
@@ -75,9 +75,9 @@ mod contender;
 mod doctor;
 mod holds;
 mod lock;
-mod published;
+mod lock_record;
 mod queue;
-mod record;
+mod records;
 mod requests;
 mod store;
 mod traffic;

@@ -12,8 +12,8 @@ use pilotman_core::{Error, Result};
 use tokio::sync::{MutexGuard, Notify};
 
 use crate::clock::{micros, stamp};
+use crate::lock_record::{LONG_LEASE, LockRecord, MAX_BYTES, Mode, Stamp};
 use crate::queue::Claim;
-use crate::record::{LONG_LEASE, MAX_BYTES, Mode, Record, Stamp};
 use crate::requests::{Requests, Slot};
 use crate::traffic::Traffic;
 use crate::{Object, Put, PutOutcome, Snapshot, Store, locked};
@@ -21,7 +21,7 @@ use crate::{Object, Put, PutOutcome, Snapshot, Store, locked};
 /// How many conflicts one change accepts although the record is unchanged.
 const MAX_FALSE_CONFLICTS: u32 = 64;
 /// For how many operation timeouts a call may lose races or stand back, unless it is a wait. The engine ends it after 16.
-pub(crate) const MAX_TIMEOUTS: u32 = 12;
+pub(crate) const CONFLICT_TIMEOUTS: u32 = 12;
 /// How much longer than two writes a renewal waits for another change of its process.
 const RENEWAL_PATIENCE: Duration = Duration::from_millis(50);
 
@@ -78,7 +78,7 @@ pub(crate) enum Start<V> {
 
 /// One version of a record.
 pub(crate) struct View<V> {
-    pub(crate) record: Record,
+    pub(crate) record: LockRecord,
     /// `None` if the key doesn't exist.
     pub(crate) version: Option<V>,
     /// A time that the store's clock has reached.
@@ -87,7 +87,7 @@ pub(crate) struct View<V> {
 
 /// A copy of the record for a change to work on.
 pub(crate) struct Draft<'a, V> {
-    pub(crate) record: Record,
+    pub(crate) record: LockRecord,
     pub(crate) version: Option<&'a V>,
     /// The nonce that the write will have.
     pub(crate) nonce: &'a str,
@@ -121,8 +121,8 @@ impl<V> View<V> {
         store_time: Stamp,
         earlier: Option<&Self>,
     ) -> Result<Self> {
-        let Some(object) = object else { return Ok(Self { record: Record::default(), version: None, store_time }) };
-        let mut record = Record::parse(key, &object.body, object.foreign.as_ref())?;
+        let Some(object) = object else { return Ok(Self { record: LockRecord::default(), version: None, store_time }) };
+        let mut record = LockRecord::parse(key, &object.body, object.foreign.as_ref())?;
         let written = object.written.map(stamp);
         let latest = requests.store_clock.latest_write(store_time);
         record.stamp_published(written.unwrap_or(store_time).min(latest));
@@ -147,7 +147,7 @@ impl<V> View<V> {
 
     /// Starts the time of each entry that is seen for the first time. A long lease is judged anew at each read, so that
     /// a waiter is not hours behind a newcomer.
-    fn watching<S: Store>(requests: &Requests<S>, mut record: Record, version: V, store_time: Stamp) -> Self {
+    fn watching<S: Store>(requests: &Requests<S>, mut record: LockRecord, version: V, store_time: Stamp) -> Self {
         let now = requests.now();
         let judged_at = if requests.store_clock.is_distrusted(now) { 0 } else { store_time };
         for entry in record.entries().filter(|entry| entry.expires == Time::NEVER || entry.lease() > LONG_LEASE) {
@@ -216,7 +216,7 @@ impl<S: Store> Lock<S> {
         let mut turn = self.take_turn(kind).await?;
         // A lease counts from the decision to write, so that must come after the wait for a slot.
         slot.enter().await?;
-        let gives_up = requests.now().after(requests.environment().operation_timeout() * MAX_TIMEOUTS);
+        let gives_up = requests.now().after(requests.environment().operation_timeout() * CONFLICT_TIMEOUTS);
         let mut may_peek = matches!(start, Start::Peek);
         let mut first_view = self.first_view(start)?;
         // The results of the writes that may have been applied, by nonce.
@@ -359,7 +359,7 @@ impl<S: Store> Lock<S> {
     /// Returns whether many processes may be writing: the lock had waiters, or can have several holders.
     pub(crate) fn may_have_a_crowd(&self) -> bool {
         locked(&self.last_view).as_ref().is_some_and(|(view, _)| {
-            let Record { holds, queue, .. } = &view.record;
+            let LockRecord { holds, queue, .. } = &view.record;
             !queue.is_empty() || holds.iter().any(|hold| matches!(hold.mode, Mode::Read | Mode::Permit))
         })
     }
@@ -389,13 +389,13 @@ impl<S: Store> Lock<S> {
     }
 
     /// Some stores allow one write a second to a key. That is no outage while the record keeps changing.
-    fn is_newly_throttled(&self, record: &Record) -> bool {
+    fn is_newly_throttled(&self, record: &LockRecord) -> bool {
         locked(&self.throttled).replace(record.nonce.clone()).is_none_or(|nonce| nonce != record.nonce)
     }
 
     /// Reports the attempts that `record` keeps out, or that were overtaken since the token was `raced_token`. Any read
     /// counts, because a waiter can spend all its time behind another change of this process that keeps losing races.
-    fn report_rivals(&self, record: &Record, raced_token: Option<u64>) {
+    fn report_rivals(&self, record: &LockRecord, raced_token: Option<u64>) {
         let claims = locked(&self.claims).clone();
         if claims.is_empty() {
             return;
@@ -409,7 +409,7 @@ impl<S: Store> Lock<S> {
         for id in writers.keys().chain(&releasing) {
             rivals.remove(&id.to_string());
         }
-        let has_last_token = |record: &Record| record.holds.iter().any(|hold| hold.token == record.token);
+        let has_last_token = |record: &LockRecord| record.holds.iter().any(|hold| hold.token == record.token);
         if has_last_token(record) && !has_last_token(&rivals) {
             self.own_token.store(record.token, Ordering::Relaxed);
         }
@@ -434,7 +434,7 @@ impl<S: Store> Lock<S> {
         &self,
         slot: &mut Slot<'_, S>,
         view: &View<S::Version>,
-        mut record: Record,
+        mut record: LockRecord,
         nonce: &str,
     ) -> Result<bool> {
         record.name = record.name.or_else(|| self.name.clone());

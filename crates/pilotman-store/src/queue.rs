@@ -8,7 +8,7 @@
 use pilotman_core::Primitive;
 use pilotman_core::clock::Time;
 
-use crate::record::{Entry, Mode, Record, Stamp};
+use crate::lock_record::{Entry, LockRecord, Mode, Stamp};
 
 /// Further waiters join when there is room.
 pub(crate) const MAX_WAITERS: usize = 64;
@@ -44,7 +44,7 @@ fn fits<'a>(mode: Mode, limit: u32, others: impl Iterator<Item = &'a Entry>) -> 
     others.zip(1..).all(|(other, count)| other.mode == mode && count < limit)
 }
 
-impl Record {
+impl LockRecord {
     pub(crate) fn new_ticket(&self, now: Stamp) -> Stamp {
         self.queue.last().map_or(now, |last| now.max(last.since.saturating_add(1)))
     }

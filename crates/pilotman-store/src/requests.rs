@@ -12,7 +12,7 @@ use pilotman_core::unstable::{SlotPermit, Slots};
 use pilotman_core::{Error, Result};
 
 use crate::clock::StoreClock;
-use crate::record::Stamp;
+use crate::lock_record::Stamp;
 use crate::{Put, PutOutcome, Snapshot, Store, locked};
 
 #[derive(Debug)]

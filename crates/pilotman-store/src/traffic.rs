@@ -15,7 +15,7 @@ use pilotman_core::clock::Time;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::micros;
-use crate::record::{Entry, Record, Stamp};
+use crate::lock_record::{Entry, LockRecord, Stamp};
 
 /// Lets in a process that the record doesn't know yet, if its round trip is at most a third of this.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(300);
@@ -75,7 +75,7 @@ pub(crate) struct Traffic {
 impl Traffic {
     /// `lease` and `round_trip` are this process's own, which the record may not show.
     pub(crate) fn new<S: crate::Store>(
-        record: &Record,
+        record: &LockRecord,
         lease: Duration,
         round_trip: Duration,
         now: Time,
@@ -153,7 +153,7 @@ impl Traffic {
     }
 }
 
-impl Record {
+impl LockRecord {
     /// Returns whether the renewals of one more process would put the holders at risk.
     pub(crate) fn is_full_for(&self, process: &str, round_trip: Duration) -> bool {
         let holders: BTreeMap<_, _> = self.holds.iter().map(|hold| (&*hold.owner, hold)).collect();

@@ -2,17 +2,17 @@
 
 mod acquire_all;
 mod all;
+mod detached;
 mod fenced;
 mod guard;
-mod lease;
 mod lock;
 mod run;
 mod rw_lock;
 
 pub(crate) use acquire_all::acquire_all;
 pub use all::MultiGuard;
+pub use detached::LeaseId;
 pub use fenced::{Fenced, FencedGuard};
 pub use guard::{Guard, Held, Lost};
-pub use lease::LeaseId;
 pub use lock::{Lock, Mutex, Semaphore};
 pub use rw_lock::{RwLock, UpgradeableGuard};

@@ -12,7 +12,7 @@ use pilotman_core::clock::Clock;
 use pilotman_core::{Error, Result};
 
 use super::dialect::check_state;
-use super::pool::Connect;
+use super::own_pool::Connect;
 use crate::Host;
 use crate::client::{Client, Database, Failure, Rows};
 use crate::sql::ON_PRIMARY;

@@ -13,7 +13,7 @@ mod dialect;
 mod doctor;
 mod hosts;
 mod key;
-mod pool;
+mod own_pool;
 mod requests;
 mod statements;
 mod store;
@@ -24,4 +24,4 @@ pub use dialect::{Dialect, MYSQL, POSTGRES};
 pub use doctor::{LACKS_STANDBY_QUERY, MISSING_STANDBY_ADVICE};
 #[doc(hidden)]
 pub use hosts::compare_hosts;
-pub use pool::{Connect, driver_backend};
+pub use own_pool::{Connect, driver_backend};

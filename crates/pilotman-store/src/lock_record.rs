@@ -21,7 +21,7 @@ pub(crate) type Stamp = u64;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Record {
+pub(crate) struct LockRecord {
     #[serde(rename = "pilotman")]
     format: u32,
     /// The lock's name, for listings.
@@ -208,7 +208,7 @@ impl Entry {
     }
 }
 
-impl Record {
+impl LockRecord {
     /// Parses the text of `key`.
     pub(crate) fn parse(key: &str, body: &str, foreign: Option<&ForeignHold>) -> Result<Self> {
         #[derive(Deserialize)]
@@ -323,22 +323,22 @@ mod tests {
 
     #[test]
     fn format_1_is_read_and_written_unchanged() {
-        assert_eq!(Record::parse("key", FORMAT_1, None).unwrap().seal("c3").unwrap(), FORMAT_1);
+        assert_eq!(LockRecord::parse("key", FORMAT_1, None).unwrap().seal("c3").unwrap(), FORMAT_1);
     }
 
     #[test]
     fn other_texts_are_refused() {
         for text in ["42", "{}", r#"{"token":1}"#, "invoice,total", r#"{"pilotman":1,"holds":7}"#] {
-            let error = Record::parse("key", text, None).unwrap_err();
+            let error = LockRecord::parse("key", text, None).unwrap_err();
             assert!(error.to_string().contains("'key' holds something that is not a lock"), "{text}: {error}");
         }
-        let error = Record::parse("key", r#"{"pilotman":2,"holds":7}"#, None).unwrap_err();
+        let error = LockRecord::parse("key", r#"{"pilotman":2,"holds":7}"#, None).unwrap_err();
         assert!(error.to_string().contains("format 2"), "{error}");
     }
 
     #[test]
     fn only_the_stores_own_times_shorten_the_wait_for_a_holder() {
-        let mut hold = Record::parse("key", FORMAT_1, None).unwrap().holds.remove(0);
+        let mut hold = LockRecord::parse("key", FORMAT_1, None).unwrap().holds.remove(0);
         let lasts = |hold: &Entry, age: u64| hold.lasts(15 + age * 1_000_000, Duration::from_secs(1)).as_millis();
         assert_eq!([0, 4, 14, 35].map(|age| lasts(&hold, age)), [30_302, 30_302, 20_302, 0]);
         hold.renewed = None;

@@ -8,13 +8,13 @@ use pilotman_core::backend::{
 use pilotman_core::{Error, Result};
 
 use crate::lock::Decision;
-use crate::record::{self, Entry, Published, Stamp};
+use crate::lock_record::{Entry, LockRecord, Published, Stamp};
 use crate::{Family, Store, StoreBackend};
 
 /// A store that allows more requests at once reads many records fast enough without a listing, which may be long.
 const FEW_REQUESTS: usize = 16;
 
-fn slot(record: &mut record::Record, kind: RecordKind) -> Result<&mut Option<Published>> {
+fn slot(record: &mut LockRecord, kind: RecordKind) -> Result<&mut Option<Published>> {
     match kind {
         RecordKind::Election => Ok(&mut record.election),
         RecordKind::Job => Ok(&mut record.job),
