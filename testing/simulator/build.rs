@@ -12,17 +12,25 @@ const SOURCE: &str = "../../crates/pilotman-store/src";
 /// A variant of `Defect`, the file and the expression that it changes, and what it computes instead.
 const SWITCHES: [(&str, &str, &str, &str); 9] = [
     ("SameNonce", "requests", "self.environment().random.next()", "7"),
-    ("FailedWriteCounts", "lock", "has_retried = true", "return Ok(result)"),
+    (
+        "FailedWriteCounts",
+        "change",
+        "change.in_doubt.writes.push((nonce, result))",
+        "if matches!(next, Next::Retry) {
+            return Ok(result);
+        }
+        change.in_doubt.writes.push((nonce, result))",
+    ),
     (
         "ErrorIsContention",
         "acquire",
-        "contender.look(None).await?",
-        "let Ok(look) = contender.look(None).await else {
+        "contender.poll(None).await?",
+        "let Ok(outcome) = contender.poll(None).await else {
             return Ok(Outcome::Contended { retry_after: None });
         };
-        look",
+        outcome",
     ),
-    ("ClientClock", "lock", "object.written.map(stamp)", "Some(requests.now().as_nanos() / 1000)"),
+    ("ClientClock", "view", "object.written.map(stamp)", "Some(requests.now().as_nanos() / 1000)"),
     ("AbandonOnlyReads", "holds", "!was_overwritten", "false"),
     ("TokenNotWritten", "holds", "draft.record.next_token(draft.store_time)", "draft.record.token + 1"),
     ("TokenNotWritten", "holds", "minted.is_some()", "false"),

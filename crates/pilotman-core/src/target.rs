@@ -84,10 +84,10 @@ pub struct LockOptions {
     ///
     /// It measures the server's silence, so it doesn't end a wait behind this process's other requests.
     pub operation_timeout: Option<Duration>,
-    /// Whether the caller goes on to wait if a single attempt fails. Such an attempt stands back as a waiter does, for
+    /// Whether the caller goes on to wait if a single attempt fails. Such an attempt yields as a waiter does, for
     /// example during a [free turn](crate::backend::FreeTurns).
     pub will_wait: bool,
-    /// How long such a caller waits in all. Its single attempt must not stand back for that long.
+    /// How long such a caller waits in all. Its single attempt must not yield for that long.
     #[doc(hidden)]
     pub wait_limit: Option<Duration>,
     /// Whether the caller reports an error and starts over, so that no acquire needs to outlast a read-only server.

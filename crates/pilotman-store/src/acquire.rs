@@ -7,11 +7,14 @@ use pilotman_core::clock::Sleep;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 
-use crate::contender::{Contender, Look};
-use crate::lock::{CONFLICT_TIMEOUTS, Change, Lock, Start};
+use crate::change::{ChangeKind, Start};
+use crate::contender::{Contender, PollOutcome, Role};
+use crate::lock::Lock;
 use crate::lock_record::Stamp;
 use crate::queue::GRACE_MS;
-use crate::{Object, Store, locked};
+use crate::requests::allow_another_timeout;
+use crate::retries::CONFLICT_TIMEOUTS;
+use crate::{Object, Store};
 
 /// The pauses of a waiter whose watch has ended without a change.
 const WATCH_RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -22,26 +25,26 @@ const BACKLOG_TIME: Duration = Duration::from_millis(GRACE_MS / 2);
 impl<S: Store> Lock<S> {
     pub(crate) async fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
         self.attempt_began.notify_waiters();
-        let mut contender = Contender::new(self, attempt, false);
+        let mut contender = Contender::new(self, attempt, Role::single());
         loop {
-            match contender.look(None).await? {
-                Look::Granted(grant) => return Ok(Outcome::Granted(grant)),
-                Look::Taken { until, .. } => {
+            match contender.poll(None).await? {
+                PollOutcome::Granted(grant) => return Ok(Outcome::Granted(grant)),
+                PollOutcome::Taken { until, .. } => {
                     // The record has changed since any write of the attempt, so none can still be applied.
-                    locked(&self.writers).remove(&attempt.id);
+                    self.own_attempts.settle(&[attempt.id]);
                     return Ok(Outcome::Contended { retry_after: Some(until.since(self.requests.now())) });
                 }
-                Look::Deferred(until)
+                PollOutcome::Deferred(until)
                     if until.since(contender.began) > attempt.spec.operation_timeout() * CONFLICT_TIMEOUTS =>
                 {
                     return Err(Error::crowded().no_effect(contender.writes.is_empty()));
                 }
-                Look::Deferred(until) => {
+                PollOutcome::Deferred(until) => {
                     Budget::current().allow_pause(until.since(self.requests.now()));
                     Sleep::until(self.requests.environment().clock.clone(), until).await;
                 }
-                Look::Rewritten(sent) => contender.compare_clocks(sent).await?,
-                Look::Queued => unreachable!("only a waiter joins the queue"),
+                PollOutcome::Rewritten(sent) => contender.compare_clocks(sent).await?,
+                PollOutcome::Queued => unreachable!("only a waiter joins the queue"),
             }
         }
     }
@@ -50,24 +53,24 @@ impl<S: Store> Lock<S> {
         let environment = self.requests.environment();
         let (shortest, longest) = S::POLL.unwrap_or(WATCH_RETRY);
         let longest = attempt.spec.options.retry.unwrap_or(longest);
-        let mut contender = Contender::new(self, attempt, true);
+        let mut contender = Contender::new(self, attempt, Role::waiter());
         let mut pushed = None;
         let mut pause = shortest;
         let mut watched_for = Duration::ZERO;
         loop {
             let may_be_behind = pushed.is_some() && watched_for < BACKLOG_TIME;
-            let (version, until, interval, spare_time) = match contender.look(pushed.take()).await? {
-                Look::Granted(grant) => return Ok(grant),
-                Look::Taken { version, until, interval, spare_time } => (version, until, interval, spare_time),
-                Look::Queued => {
-                    contender.queued = self.requests.now();
+            let (version, until, interval, spare_time) = match contender.poll(pushed.take()).await? {
+                PollOutcome::Granted(grant) => return Ok(grant),
+                PollOutcome::Taken { version, until, interval, spare_time } => (version, until, interval, spare_time),
+                PollOutcome::Queued => {
+                    contender.note_queued();
                     continue;
                 }
-                Look::Rewritten(sent) => {
+                PollOutcome::Rewritten(sent) => {
                     contender.compare_clocks(sent).await?;
                     continue;
                 }
-                Look::Deferred(resumes) => {
+                PollOutcome::Deferred(resumes) => {
                     environment.events.crowded(attempt.id);
                     // An attempt may be the engine's probe for a new caller, which has less time.
                     within(&environment.clock, resumes.since(self.requests.now()), self.attempt_began.notified()).await;
@@ -105,40 +108,39 @@ impl<S: Store> Lock<S> {
 }
 
 impl<S: Store> Contender<'_, S> {
-    /// Starts from `pushed` if a watch has just delivered that.
-    async fn look(&mut self, pushed: Option<Object<S::Version>>) -> Result<Look<S::Version>> {
+    /// Makes one [change](crate::change) of the record. It starts from `pushed` if a watch has just delivered that.
+    async fn poll(&mut self, pushed: Option<Object<S::Version>>) -> Result<PollOutcome<S::Version>> {
         let lock = self.lock;
         let has_written = !self.writes.is_empty();
-        // The look may wait behind this process's other changes. That is no reason for the engine to probe.
-        if self.waits {
+        // The poll may wait behind this process's other changes. That is no reason for the engine to probe.
+        if self.waits() {
             lock.requests.environment().events.asking(self.attempt.id);
         }
-        let kind = if self.waits { Change::Wait } else { Change::Attempt };
+        let kind = if self.waits() { ChangeKind::Wait } else { ChangeKind::Attempt };
         // A peek saves time only if the lock is free. Otherwise a get must follow.
-        let expects_free_lock = !self.has_looked && !lock.may_have_a_crowd();
-        self.has_looked = true;
+        let expects_free_lock = !self.has_polled && !lock.may_have_a_crowd();
+        self.has_polled = true;
         let start = match pushed {
             Some(object) => Start::Pushed(object),
             None if expects_free_lock && lock.requests.store.can_peek() => Start::Peek,
             None => Start::LastSeen,
         };
-        let look = lock.apply(kind, start, |draft| self.decide(draft)).await;
-        if let Ok(Look::Granted(_)) = look {
-            locked(&lock.writers).insert(self.attempt.id, true);
+        let outcome = lock.apply(kind, start, |draft| self.decide(draft)).await;
+        if let Ok(PollOutcome::Granted(_)) = outcome {
+            lock.own_attempts.note_grant(self.attempt.id);
         }
-        look.map_err(|error| if has_written { error.may_have_taken_effect() } else { error })
+        outcome.map_err(|error| if has_written { error.may_have_taken_effect() } else { error })
     }
 
     /// Reads the record that the attempt has written after the store's time `sent`.
     async fn compare_clocks(&mut self, sent: Stamp) -> Result<()> {
         let Lock { requests, key, .. } = self.lock;
-        // The timeout is meant for the requests of an ordinary attempt.
-        Budget::current().allow_pause(Duration::ZERO);
+        allow_another_timeout();
         let snapshot = requests.get(key).await;
         let snapshot = snapshot.map_err(|error| error.no_effect(self.writes.is_empty()))?;
         requests.store_clock.compare(sent, &snapshot, requests.now());
         self.has_compared_clocks = true;
-        Budget::current().allow_pause(Duration::ZERO);
+        allow_another_timeout();
         Ok(())
     }
 }

@@ -8,9 +8,10 @@ use pilotman_core::unstable::retry::repeat;
 use pilotman_core::unstable::{is_job_record_needed, logs};
 use pilotman_core::{Name, Result, Target};
 
+use crate::change::Decision;
 use crate::clock::{Comparison, stamp};
-use crate::lock::{Decision, View};
 use crate::lock_record::{Entry, Stamp};
+use crate::view::View;
 use crate::{Family, Store, StoreBackend};
 
 /// A page may need a request for each key.

@@ -1,4 +1,4 @@
-//! Decides what an attempt does at each look at the record.
+//! Decides what an attempt does at each poll of the record.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -6,7 +6,8 @@ use std::time::Duration;
 use pilotman_core::backend::{Attempt, Grant};
 use pilotman_core::clock::Time;
 
-use crate::lock::{Decision, Draft, Lock};
+use crate::change::{Decision, Draft};
+use crate::lock::Lock;
 use crate::lock_record::{Entry, LockRecord, Mode, Stamp, millis};
 use crate::queue::{Claim, GRACE_MS, LAST, MAX_WAITERS};
 use crate::{Store, locked};
@@ -14,45 +15,103 @@ use crate::{Store, locked};
 /// The shortest pause of a waiter in the queue.
 const SHORTEST_POLL: Duration = Duration::from_millis(5);
 
-/// One attempt, over all its looks at the record. While it exists, each read of its process reports its rivals.
+/// One attempt, over all its polls of the record. While it exists, each read of its process reports its rivals.
 pub(crate) struct Contender<'a, S: Store> {
     pub(crate) lock: &'a Lock<S>,
     pub(crate) attempt: &'a Attempt,
-    pub(crate) waits: bool,
+    role: Role,
     claim: Claim,
     lease: Duration,
     pub(crate) began: Time,
-    /// The lock's token at the last look, and since when it has had that.
+    /// The lock's token at the last poll, and since when it has had that.
     last_token: Option<(u64, Time)>,
-    has_lost_a_turn: bool,
-    pub(crate) has_looked: bool,
-    /// The holds at the last look.
-    last_holds: Vec<Entry>,
-    /// Holds that were deleted with their record. Their holders work until they notice that.
-    deleted_holds: Vec<Entry>,
-    /// When the attempt's entry in the queue was last renewed, at the earliest.
-    pub(crate) queued: Time,
-    /// That entry's renewal at the last look, and the time of that look.
-    last_renewal: Option<(String, Time)>,
-    /// Whether the attempt is part of a round, and so may write after that round's end.
+    /// Whether another attempt has got the lock since the first poll.
+    was_overtaken: bool,
+    pub(crate) has_polled: bool,
+    /// Whether the attempt is part of a [round](crate::traffic), and so may write after that round's end.
     is_admitted: bool,
-    /// The round after which the attempt began to stand back, and when.
-    standing_back: Option<(Option<u32>, Time)>,
-    /// Since when only waiters have kept this single attempt out.
-    behind_queue: Option<Time>,
+    /// The round after which the attempt began to yield, and when.
+    yielding: Option<(Option<u32>, Time)>,
     /// Whether the attempt has [compared the store's clocks](crate::clock).
     pub(crate) has_compared_clocks: bool,
     /// The nonce and the time of each write that may have taken the lock.
     pub(crate) writes: Vec<(String, Time)>,
 }
 
-/// The result of one look.
-pub(crate) enum Look<V> {
+pub(crate) enum Role {
+    /// An attempt that ends if the lock is taken.
+    Single {
+        /// Since when only waiters have kept it out.
+        behind_queue: Option<Time>,
+    },
+    /// An attempt that goes on until it has the lock, and may join the queue.
+    Waiter(Waiter),
+}
+
+#[derive(Default)]
+pub(crate) struct Waiter {
+    /// The holds at the last poll.
+    last_holds: Vec<Entry>,
+    /// Holds that were deleted with their record. Their holders work until they notice that.
+    deleted_holds: Vec<Entry>,
+    /// When the attempt's entry in the queue was last renewed, at the earliest.
+    queued: Time,
+    /// That entry's renewal at the last poll, and the time of that poll.
+    last_renewal: Option<(String, Time)>,
+}
+
+impl Role {
+    pub(crate) fn single() -> Self {
+        Self::Single { behind_queue: None }
+    }
+
+    pub(crate) fn waiter() -> Self {
+        Self::Waiter(Waiter::default())
+    }
+
+    /// A single attempt doesn't watch the record for long enough to miss a hold.
+    fn deleted_holds(&self) -> &[Entry] {
+        match self {
+            Self::Single { .. } => &[],
+            Self::Waiter(waiter) => &waiter.deleted_holds,
+        }
+    }
+
+    /// Zero for an attempt that has never been in the queue.
+    fn queued(&self) -> Time {
+        match self {
+            Self::Single { .. } => Time::ZERO,
+            Self::Waiter(waiter) => waiter.queued,
+        }
+    }
+}
+
+impl Waiter {
+    fn observe_holds(&mut self, holds: &[Entry], was_record_deleted: bool, now: Time) {
+        if was_record_deleted {
+            self.deleted_holds.extend(self.last_holds.drain(..).filter(|hold| now < hold.expires));
+        }
+        self.last_holds = holds.to_vec();
+    }
+
+    /// Each hand-off renews all entries of the queue. A writer that notices this can skip a renewal of its own, which
+    /// would keep the record busy.
+    fn observe_own_entry(&mut self, entry: &Entry, now: Time) {
+        if let Some((renewal, seen)) = self.last_renewal.replace((entry.renewal.clone(), now))
+            && renewal != entry.renewal
+        {
+            self.queued = self.queued.max(seen);
+        }
+    }
+}
+
+/// The result of one poll.
+pub(crate) enum PollOutcome<V> {
     Granted(Grant),
     Taken {
         /// The version to watch.
         version: Option<V>,
-        /// When to look again even if the record doesn't change.
+        /// When to poll again even if the record doesn't change.
         until: Time,
         /// How often to poll, if the lock has a queue.
         interval: Option<Duration>,
@@ -61,79 +120,99 @@ pub(crate) enum Look<V> {
     },
     /// The attempt has written its entry in the queue.
     Queued,
-    /// The attempt has neither the lock nor a refusal, and looks again at this time.
+    /// The attempt has neither the lock nor a refusal, and polls again at this time.
     Deferred(Time),
     /// The attempt has written the record after this time of the store, to compare the store's clocks.
     Rewritten(Stamp),
 }
 
 impl<'a, S: Store> Contender<'a, S> {
-    pub(crate) fn new(lock: &'a Lock<S>, attempt: &'a Attempt, waits: bool) -> Self {
+    pub(crate) fn new(lock: &'a Lock<S>, attempt: &'a Attempt, role: Role) -> Self {
         let claim = Claim::new(attempt.id.to_string(), attempt.spec.target.primitive);
-        locked(&lock.claims).insert(attempt.id, (attempt.spec.clone(), claim.clone()));
+        lock.own_attempts.set_claim(attempt, &claim);
         let lease = attempt.spec.lease.unwrap_or(S::DEFAULT_LEASE);
         *locked(&lock.lease) = lease;
         Self {
             lock,
             attempt,
-            waits,
+            role,
             claim,
             lease,
             began: lock.requests.now(),
             last_token: None,
-            has_lost_a_turn: false,
-            has_looked: false,
-            last_holds: Vec::new(),
-            deleted_holds: Vec::new(),
-            queued: Time::ZERO,
-            last_renewal: None,
+            was_overtaken: false,
+            has_polled: false,
             is_admitted: false,
-            standing_back: None,
-            behind_queue: None,
+            yielding: None,
             has_compared_clocks: false,
             writes: Vec::new(),
         }
     }
 
-    pub(crate) fn decide(&mut self, draft: &mut Draft<'_, S::Version>) -> Decision<Look<S::Version>> {
+    pub(crate) fn waits(&self) -> bool {
+        matches!(self.role, Role::Waiter(_))
+    }
+
+    /// Notes that the waiter's entry has just been written.
+    pub(crate) fn note_queued(&mut self) {
+        if let Role::Waiter(waiter) = &mut self.role {
+            waiter.queued = self.lock.requests.now();
+        }
+    }
+
+    /// Takes the first of these cases that applies:
+    ///
+    /// 1. The record has a hold from an earlier write of this attempt, whose reply was lost. That is the grant.
+    /// 2. A hold seems to have expired, but the store's clocks must be compared first.
+    /// 3. The holders and the earlier waiters leave room, so the attempt takes the lock.
+    /// 4. The view may be outdated, so the change has to read the record.
+    /// 5. A waiter joins the queue, or keeps its place.
+    /// 6. Only waiters keep a single attempt out, and they may be dead. It gives them time to come.
+    /// 7. The single attempt is refused.
+    pub(crate) fn decide(&mut self, draft: &mut Draft<'_, S::Version>) -> Decision<PollOutcome<S::Version>> {
         if let Some(hold) = draft.record.hold(&self.claim.id)
             && let Some((_, sent)) = self.writes.iter().find(|(nonce, _)| *nonce == hold.renewal)
         {
             return Decision::Keep(granted(hold.token, *sent));
         }
         if self.must_compare_clocks(draft) {
-            let look = Look::Rewritten(draft.store_time);
-            return if draft.is_current { Decision::Write(look) } else { Decision::Keep(look) };
+            let outcome = PollOutcome::Rewritten(draft.store_time);
+            return if draft.is_current { Decision::Write(outcome) } else { Decision::Keep(outcome) };
         }
         draft.record.remove_expired(draft.now);
-        self.deleted_holds.retain(|hold| draft.now < hold.expires);
+        if let Role::Waiter(waiter) = &mut self.role {
+            waiter.deleted_holds.retain(|hold| draft.now < hold.expires);
+        }
         if draft.is_current {
             self.observe(draft);
         }
-        let has_room = self.claim.fits_beside(draft.record.holds.iter().chain(&self.deleted_holds));
+
+        let has_room = self.claim.fits_beside(draft.record.holds.iter().chain(self.role.deleted_holds()));
+        let is_behind_queue = has_room && self.may_be_behind_the_dead(&draft.record);
         let decision = if has_room && draft.record.admits(&self.claim) {
             self.take(draft)
         } else if !draft.is_current {
             Decision::Keep(self.taken(draft))
-        } else if self.waits {
-            self.wait_in_line(draft)
-        } else if has_room && self.may_be_behind_the_dead(&draft.record) {
-            self.outwait_the_queue(draft)
-        } else if draft.record.holds.iter().any(|hold| hold.renewed.is_none())
-            && !self.lock.has_asked_for_stamp.swap(true, Ordering::Relaxed)
-        {
-            // Without a time, no single attempt would ever take over. Kubernetes begins to keep one at this write.
-            Decision::Write(self.taken(draft))
         } else {
-            Decision::Keep(self.taken(draft))
+            match &mut self.role {
+                Role::Waiter(_) => self.wait_in_line(draft),
+                Role::Single { behind_queue } if is_behind_queue => {
+                    let since = *behind_queue.get_or_insert(draft.now);
+                    self.outwait_the_queue(draft, since)
+                }
+                Role::Single { .. } => self.refuse(draft),
+            }
         };
         if matches!(decision, Decision::Write(_)) {
-            locked(&self.lock.writers).insert(self.attempt.id, false);
+            self.lock.own_attempts.note_write(self.attempt.id);
         }
         decision
     }
 
-    /// Extends the holds that only the time of an answer has ended, or returns that the clocks must be compared first.
+    /// A hold can look expired by the time in the store's answer, which may be that of a proxy. It counts as expired only
+    /// if a comparison of the clocks backs that, so this gives each such hold the end that is proven.
+    ///
+    /// Returns `true` instead if a new comparison could end a hold sooner.
     fn must_compare_clocks(&self, draft: &mut Draft<'_, S::Version>) -> bool {
         let clock = &self.lock.requests.store_clock;
         let now = draft.now;
@@ -148,24 +227,31 @@ impl<'a, S: Store> Contender<'a, S> {
         false
     }
 
+    /// Notes what has changed since the last current view. A waiter gets its ticket from the first one.
     fn observe(&mut self, draft: &Draft<'_, S::Version>) {
         let record = &draft.record;
         // A deleted record may be back already, without its token.
         let is_deleted = draft.version.is_none() || record.token == 0 && self.last_token.is_some_and(|last| last.0 > 0);
         if self.last_token.is_none_or(|(token, _)| token != record.token) {
-            self.has_lost_a_turn |= self.last_token.replace((record.token, draft.now)).is_some();
+            self.was_overtaken |= self.last_token.replace((record.token, draft.now)).is_some();
         }
-        if !self.waits {
-            return;
-        }
+        let Role::Waiter(waiter) = &mut self.role else { return };
         if self.claim.ticket == LAST {
             self.claim.ticket = record.new_ticket(draft.store_time);
-            locked(&self.lock.claims).insert(self.attempt.id, (self.attempt.spec.clone(), self.claim.clone()));
+            self.lock.own_attempts.set_claim(self.attempt, &self.claim);
         }
-        if is_deleted {
-            self.deleted_holds.extend(self.last_holds.drain(..).filter(|hold| draft.now < hold.expires));
+        waiter.observe_holds(&record.holds, is_deleted, draft.now);
+    }
+
+    /// A single attempt takes over from a dead holder only if the store has dated the hold. Kubernetes begins to do that
+    /// at this process's first write, so the first refusal by an undated hold writes the record.
+    fn refuse(&self, draft: &Draft<'_, S::Version>) -> Decision<PollOutcome<S::Version>> {
+        let has_undated_hold = draft.record.holds.iter().any(|hold| hold.renewed.is_none());
+        if has_undated_hold && !self.lock.has_asked_for_stamp.swap(true, Ordering::Relaxed) {
+            Decision::Write(self.taken(draft))
+        } else {
+            Decision::Keep(self.taken(draft))
         }
-        self.last_holds.clone_from(&record.holds);
     }
 
     /// Returns whether the waiters for which the lock is kept have yet to show that they are alive. A refusal would make
@@ -175,44 +261,47 @@ impl<'a, S: Store> Contender<'a, S> {
             // A writer that waits for other readers keeps this one out.
             Mode::Read if !record.holds.is_empty() => false,
             // Another grant doesn't prove that all permits were in use, but a caller that goes on to wait skips nothing.
-            _ => !(self.has_lost_a_turn && (self.claim.limit == 1 || self.attempt.spec.options.will_wait)),
+            _ => !(self.was_overtaken && (self.claim.limit == 1 || self.attempt.spec.options.will_wait)),
         }
     }
 
-    fn outwait_the_queue(&mut self, draft: &mut Draft<'_, S::Version>) -> Decision<Look<S::Version>> {
-        let since = *self.behind_queue.get_or_insert(draft.now);
+    fn outwait_the_queue(
+        &mut self,
+        draft: &mut Draft<'_, S::Version>,
+        since: Time,
+    ) -> Decision<PollOutcome<S::Version>> {
         let grace = Duration::from_millis(GRACE_MS);
-        let ends = since.after(grace.min(self.patience(since)));
+        let ends = since.after(grace.min(self.max_yield(since)));
         if draft.now < ends {
-            return Decision::Keep(Look::Deferred(ends.min(draft.now.after(self.poll_interval(draft.now, 1)))));
+            return Decision::Keep(PollOutcome::Deferred(ends.min(draft.now.after(self.poll_interval(draft.now, 1)))));
         }
         // Nobody has come. Those who are alive get their places back.
-        if !self.has_lost_a_turn && draft.now.since(since) >= grace {
+        if !self.was_overtaken && draft.now.since(since) >= grace {
             draft.record.queue.clear();
         }
         self.take(draft)
     }
 
     /// Returns for how long after `since` the attempt may let others go first. A timed wait must not fail for that.
-    fn patience(&self, since: Time) -> Duration {
+    fn max_yield(&self, since: Time) -> Duration {
         let Attempt { id, spec, .. } = self.attempt;
         let time_left = self.lock.requests.environment().events.wait_ends(*id).since(since);
-        // A wait that breaks a pause makes all others begin it again, so it gives as much as it safely can. The whole
-        // limit must cover both the waiters' time and a pause.
+        // An attempt that writes during a pause makes all others begin that pause again, so it yields for as long as it
+        // safely can. It may have to yield twice, to the queue and for a pause, so each gets a quarter of the limit.
         let share = (time_left / 2).min(spec.options.wait_limit.unwrap_or(Duration::MAX) / 4);
         share.min(spec.operation_timeout() * 5)
     }
 
-    fn take(&mut self, draft: &mut Draft<'_, S::Version>) -> Decision<Look<S::Version>> {
+    fn take(&mut self, draft: &mut Draft<'_, S::Version>) -> Decision<PollOutcome<S::Version>> {
         let requests = &self.lock.requests;
         let owner = self.lock.requests.environment().process();
         if draft.record.is_full_for(&owner, requests.round_trip()) {
-            return Decision::Keep(Look::Deferred(draft.now.after(draft.traffic.pause)));
+            return Decision::Keep(PollOutcome::Deferred(draft.now.after(draft.traffic.pause)));
         }
-        if let Some(until) = self.stands_back_until(draft) {
-            return Decision::Defer(Look::Deferred(until));
+        if let Some(until) = self.yields_until(draft) {
+            return Decision::Defer(PollOutcome::Deferred(until));
         }
-        if self.waits {
+        if self.waits() {
             requests.environment().events.asking(self.attempt.id);
         }
         self.writes.push((draft.nonce.to_owned(), draft.now));
@@ -223,72 +312,75 @@ impl<'a, S: Store> Contender<'a, S> {
         Decision::Write(granted(token, draft.now))
     }
 
-    fn wait_in_line(&mut self, draft: &mut Draft<'_, S::Version>) -> Decision<Look<S::Version>> {
+    fn wait_in_line(&mut self, draft: &mut Draft<'_, S::Version>) -> Decision<PollOutcome<S::Version>> {
         self.lock.requests.environment().events.contended(self.attempt.id);
         if let Some(entry) = draft.record.queue.iter().find(|waiter| waiter.id == self.claim.id) {
-            // Each hand-off renews all entries. Writers that did so as well would keep the record busy.
-            if let Some((renewal, seen)) = self.last_renewal.replace((entry.renewal.clone(), draft.now))
-                && renewal != entry.renewal
-            {
-                self.queued = self.queued.max(seen);
+            if let Role::Waiter(waiter) = &mut self.role {
+                waiter.observe_own_entry(entry, draft.now);
             }
             self.is_admitted = false;
-            self.standing_back = None;
-            if self.claim.mode != Mode::Write || draft.now < self.queued.after(self.lease / 3) {
+            self.yielding = None;
+            if self.claim.mode != Mode::Write || draft.now < self.role.queued().after(self.lease / 3) {
                 return Decision::Keep(self.taken(draft));
             }
             draft.is_renewal = true;
         } else if !self.should_join(draft) {
             return Decision::Keep(self.taken(draft));
-        } else if let Some(until) = self.stands_back_until(draft) {
+        } else if let Some(until) = self.yields_until(draft) {
             let pause = draft.traffic.pause;
-            return Decision::Keep(Look::Taken { version: None, until, interval: Some(pause), spare_time: pause });
+            return Decision::Keep(PollOutcome::Taken {
+                version: None,
+                until,
+                interval: Some(pause),
+                spare_time: pause,
+            });
         }
         let entry = self.entry(draft);
         draft.record.enqueue(&self.claim, entry);
-        Decision::Write(Look::Queued)
+        Decision::Write(PollOutcome::Queued)
     }
 
-    /// An entry costs a write, and can make the holder lose a race. So only those start a queue that could starve: a
+    /// An entry costs a write, and can cause the holder a conflict. So only those start a queue that could starve: a
     /// writer, and a waiter that has seen another go first.
     fn should_join(&self, draft: &Draft<'_, S::Version>) -> bool {
         let record = &draft.record;
-        let could_starve = self.has_lost_a_turn && draft.now.since(self.began) >= S::TURN;
+        let could_starve = self.was_overtaken && draft.now.since(self.began) >= S::TURN;
         let starts_queue =
             self.claim.mode == Mode::Write || could_starve && !self.lock.requests.is_slow_for(self.lease);
-        let can_join = record.queue.len() < MAX_WAITERS && !record.has_foreign_hold() && self.deleted_holds.is_empty();
+        let can_join =
+            record.queue.len() < MAX_WAITERS && !record.has_foreign_hold() && self.role.deleted_holds().is_empty();
         can_join && (starts_queue || !record.queue.is_empty())
     }
 
     /// Returns `None` if the [traffic](crate::traffic) lets the attempt write.
-    fn stands_back_until(&mut self, draft: &Draft<'_, S::Version>) -> Option<Time> {
+    fn yields_until(&mut self, draft: &Draft<'_, S::Version>) -> Option<Time> {
         let traffic = draft.traffic;
         let now = draft.now;
         let Some(until) = traffic.closed_until() else {
             self.is_admitted |= draft.is_current;
             return None;
         };
-        let (round, since) = *self.standing_back.get_or_insert((traffic.round_number(), now));
-        let patience = self.patience(since).min(self.lease / 3);
-        self.is_admitted |= round != traffic.round_number() || until > since.after(patience);
+        let (round, since) = *self.yielding.get_or_insert((traffic.round_number(), now));
+        let max_yield = self.max_yield(since).min(self.lease / 3);
+        self.is_admitted |= round != traffic.round_number() || until > since.after(max_yield);
         if self.is_admitted { traffic.reserved_until() } else { Some(until) }
     }
 
-    fn taken(&self, draft: &Draft<'_, S::Version>) -> Look<S::Version> {
+    fn taken(&self, draft: &Draft<'_, S::Version>) -> PollOutcome<S::Version> {
         let record = &draft.record;
         let now = draft.now;
         let before = record.waiters_before(&self.claim);
-        let expiries = record.holds.iter().chain(before).chain(&self.deleted_holds).map(|entry| entry.expires);
-        let renewal = (self.claim.mode == Mode::Write).then(|| self.queued.after(self.lease / 3));
+        let expiries = record.holds.iter().chain(before).chain(self.role.deleted_holds()).map(|entry| entry.expires);
+        let renewal = (self.claim.mode == Mode::Write).then(|| self.role.queued().after(self.lease / 3));
         // The last bound makes up for a watch that hangs.
         let until = expiries.chain(renewal).filter(|time| *time > now).fold(now.after(self.lease / 2), Time::min);
         let turns = before.iter().filter(|waiter| waiter.mode != Mode::Read).count() as u32;
         let turns = if self.claim.mode == Mode::Permit { turns / self.claim.limit } else { turns };
         let interval = (!record.queue.is_empty()).then(|| self.poll_interval(now, turns));
-        Look::Taken { version: draft.version.cloned(), until, interval, spare_time: self.time_for(turns) }
+        PollOutcome::Taken { version: draft.version.cloned(), until, interval, spare_time: self.time_for(turns) }
     }
 
-    /// The lock is idle until the first waiter looks, so that one looks often, unless the holds are long.
+    /// The lock is idle until the first waiter polls, so that one polls often, unless the holds are long.
     fn poll_interval(&self, now: Time, turns_before: u32) -> Duration {
         let held_for = self.last_token.map_or(Duration::ZERO, |(_, since)| now.since(since));
         (self.shortest_poll() + self.time_for(turns_before)).max(held_for / 32)
@@ -314,10 +406,10 @@ impl<'a, S: Store> Contender<'a, S> {
 
 impl<S: Store> Drop for Contender<'_, S> {
     fn drop(&mut self) {
-        locked(&self.lock.claims).remove(&self.attempt.id);
+        self.lock.own_attempts.remove_claim(self.attempt.id);
     }
 }
 
-fn granted<V>(token: u64, sent: Time) -> Look<V> {
-    Look::Granted(Grant { token: Some(token), valid_from: Some(sent), ..Grant::default() })
+fn granted<V>(token: u64, sent: Time) -> PollOutcome<V> {
+    PollOutcome::Granted(Grant { token: Some(token), valid_from: Some(sent), ..Grant::default() })
 }

@@ -5,8 +5,10 @@ use pilotman_core::backend::{Finding, Severity};
 use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{Error, Name, Result};
 
+use crate::change::Decision;
 use crate::clock::Comparison;
-use crate::lock::{Decision, Lock, View};
+use crate::lock::Lock;
+use crate::view::View;
 use crate::{Family, Put, PutOutcome, Store, StoreBackend};
 
 /// The lock that the checks use.

@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, Budget, Released, Renewal};
+use pilotman_core::backend::{AttemptId, Released, Renewal};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, LossReason, Result};
 
-use crate::lock::{Change, Decision, Lock, Start};
+use crate::Store;
+use crate::change::{ChangeKind, Decision, Start};
+use crate::lock::Lock;
 use crate::lock_record::{Entry, Stamp, millis};
-use crate::{Store, locked};
+use crate::requests::allow_another_timeout;
 
 fn write_if<T>(has_changed: bool, result: T) -> Decision<T> {
     if has_changed { Decision::Write(result) } else { Decision::Keep(result) }
@@ -20,20 +22,12 @@ fn released(was_held: bool) -> Released {
 }
 
 impl<S: Store> Lock<S> {
-    /// Notes that the engine won't abandon these attempts.
-    fn settle(&self, ids: &[AttemptId]) {
-        let mut writers = locked(&self.writers);
-        for id in ids {
-            writers.remove(id);
-        }
-    }
-
     pub(crate) async fn renew(&self, ids: &[AttemptId]) -> Result<Vec<Renewal>> {
-        self.settle(ids);
-        let renewed = self.apply(Change::Renewal, Start::LastSeen, |draft| {
+        self.own_attempts.settle(ids);
+        let renewed = self.apply(ChangeKind::Renewal, Start::LastSeen, |draft| {
             let mut renew = |id: &AttemptId| {
-                // A release must not wait for the races of a renewal that nobody needs any more.
-                let hold = draft.record.hold(&id.to_string()).filter(|_| !locked(&self.releasing).contains(id))?;
+                // A release must not wait for the conflicts of a renewal that nobody needs any more.
+                let hold = draft.record.hold(&id.to_string()).filter(|_| !self.own_attempts.is_releasing(*id))?;
                 hold.write_ms = self.requests.write_ms();
                 hold.renew(draft.nonce);
                 Some(())
@@ -41,7 +35,7 @@ impl<S: Store> Lock<S> {
             let renewed: Vec<_> = ids.iter().map(|id| renew(id).is_some()).collect();
             write_if(renewed.contains(&true), (renewed, draft.now))
         });
-        // Lost races can take a good part of a lease, so the new one counts from the write that won.
+        // Conflicts can take a good part of a lease, so the new one counts from the write that won.
         let (renewed, sent) = renewed.await?;
         let renewal = |is_renewed| {
             if is_renewed { Renewal::Renewed { valid_from: Some(sent) } } else { Renewal::Gone(LossReason::Gone) }
@@ -71,13 +65,10 @@ impl<S: Store> Lock<S> {
 
     /// Overwrites the record, and never deletes it: a late write of an earlier attempt could create it again.
     pub(crate) async fn release(&self, attempts: &[AttemptId]) -> Result<Vec<Released>> {
-        let mut is_first_try = false;
-        for id in attempts {
-            is_first_try |= locked(&self.releasing).insert(*id);
-        }
+        let is_first_try = self.own_attempts.begin_release(attempts);
         // When a crowd leaves together, even the first answer takes many round trips.
         if is_first_try && self.may_have_a_crowd() {
-            Budget::current().allow_pause(Duration::ZERO);
+            allow_another_timeout();
         }
         let ids: Vec<_> = attempts.iter().map(AttemptId::to_string).collect();
         let were_held = self.update(|draft| {
@@ -92,13 +83,12 @@ impl<S: Store> Lock<S> {
         });
         let were_held = were_held.await?;
         // Only now, so that a hold without a guard never counts as a rival.
-        self.settle(attempts);
-        locked(&self.releasing).retain(|id| !attempts.contains(id));
+        self.own_attempts.end_release(attempts);
         Ok(were_held.into_iter().map(released).collect())
     }
 
     pub(crate) async fn detach(&self, old: AttemptId, new: AttemptId, lease: Duration) -> Result<bool> {
-        self.settle(&[old]);
+        self.own_attempts.settle(&[old]);
         let is_held = self.update(|draft| match draft.record.hold(&old.to_string()) {
             Some(hold) => {
                 hold.id = new.to_string();
@@ -151,10 +141,12 @@ impl<S: Store> Lock<S> {
         was_held.await.map(released)
     }
 
-    /// Writes even if the record has nothing of these attempts, so that a write that is still on its way fails. A
-    /// rival's write does that too, so there is no need to win a race while this process's other changes wait.
+    /// Removes the entries of attempts whose outcome is unknown.
+    ///
+    /// A write of theirs may still be on its way to the store. So this writes even if it finds no entry: the new version
+    /// makes the late write's condition fail. If a rival changes the version first, that is just as good.
     pub(crate) async fn abandon(&self, ids: &[AttemptId]) -> Result<Vec<()>> {
-        if ids.iter().any(|id| locked(&self.writers).contains_key(id)) {
+        if self.own_attempts.has_written(ids) {
             let mut first_nonce = None;
             let abandoned = self.update(|draft| {
                 let mut removed = 0_usize;
@@ -171,7 +163,7 @@ impl<S: Store> Lock<S> {
                 write_if(removed > 0 || !was_overwritten, ())
             });
             abandoned.await?;
-            self.settle(ids);
+            self.own_attempts.settle(ids);
         }
         Ok(vec![(); ids.len()])
     }

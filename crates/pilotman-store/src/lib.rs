@@ -64,23 +64,32 @@
 
 #![forbid(unsafe_code)]
 
-// `lock_record`, `queue` and `traffic` have the format and the rules, without I/O. `requests` talks to the store, and
-// `clock` follows its time. `lock` applies a change to a record with a conditional write. The other modules are
-// the changes.
+// The modules, from the top layer down:
+// - `backend`: what the engine calls
+// - `acquire`, `contender`, `holds`, `records`, `admin`, `doctor`: the operations, each of which changes a lock's record
+// - `change`, `retries`: the loop that reads, decides and writes, and its rule for trying again
+// - `lock`, `view`, `own_attempts`: what this process knows about one lock
+// - `lock_record`, `queue`, `traffic`: the stored format and its rules, without I/O
+// - `requests`, `clock`: talk to the store, and follow its time
+// - `store`: the trait that a store implements
 mod acquire;
 mod admin;
 mod backend;
+mod change;
 mod clock;
 mod contender;
 mod doctor;
 mod holds;
 mod lock;
 mod lock_record;
+mod own_attempts;
 mod queue;
 mod records;
 mod requests;
+mod retries;
 mod store;
 mod traffic;
+mod view;
 
 pub use backend::StoreBackend;
 #[doc(hidden)]

@@ -7,7 +7,7 @@ use pilotman_core::backend::{
 };
 use pilotman_core::{Error, Result};
 
-use crate::lock::Decision;
+use crate::change::Decision;
 use crate::lock_record::{Entry, LockRecord, Published, Stamp};
 use crate::{Family, Store, StoreBackend};
 

@@ -28,8 +28,8 @@ pub(crate) struct Requests<S> {
     pub(crate) store_clock: StoreClock,
 }
 
-/// One of the store's [`max_requests`](Store::max_requests), from its first request on. A write that uses the slot of its
-/// read doesn't wait in line again, while the read goes stale.
+/// One of the store's [`max_requests`](Store::max_requests), from its first request on. A change keeps its slot from the
+/// read to the write. If the write waited in line again, the read would go stale meanwhile.
 pub(crate) struct Slot<'a, S> {
     requests: &'a Requests<S>,
     permit: Option<SlotPermit<'a>>,
@@ -37,6 +37,12 @@ pub(crate) struct Slot<'a, S> {
     announcement: Option<Box<dyn Send + Sync>>,
     /// How long the last answer took.
     took: Duration,
+}
+
+/// Starts the call's timeout again. That is meant for the few requests of an ordinary call. This one needs more, although
+/// the store answers, and that must not look like an outage.
+pub(crate) fn allow_another_timeout() {
+    Budget::current().allow_pause(Duration::ZERO);
 }
 
 impl<S: Store> Requests<S> {
@@ -83,7 +89,7 @@ impl<S: Store> Requests<S> {
         self.write_time().as_millis().try_into().ok()
     }
 
-    /// Returns whether writes are so slow that a lost race could cost a hold with this lease.
+    /// Returns whether writes are so slow that a conflict could cost a hold with this lease.
     pub(crate) fn is_slow_for(&self, lease: Duration) -> bool {
         self.write_time() > lease / 10
     }

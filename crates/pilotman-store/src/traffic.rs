@@ -2,7 +2,7 @@
 //!
 //! A conditional write succeeds only if nobody else writes for a round trip, and a failed one leaves no trace. So near
 //! processes could shut out a distant one for ever, without knowing of it. Therefore a busy record works in *rounds*.
-//! When a round has lasted its time, new attempts *stand back* until the record has been quiet for a *pause*. Renewals,
+//! When a round has lasted its time, new attempts *yield* until the record has been quiet for a *pause*. Renewals,
 //! releases and earlier attempts go on. Each needs one write, so they all finish, the most distant one last. The first
 //! write after a pause begins the next round.
 //!
@@ -20,12 +20,13 @@ use crate::lock_record::{Entry, LockRecord, Stamp};
 /// Lets in a process that the record doesn't know yet, if its round trip is at most a third of this.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(300);
 const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// Covers a write that has just lost its race, a back-off, a read and another write.
+/// Covers a write that has just had a conflict, a back-off, a read and another write.
 const ROUND_TRIPS_PER_PAUSE: u32 = 5;
 const LONGEST_ROUND: Duration = Duration::from_secs(3);
 /// Fewer writes shut nobody out, and a clock of whole seconds can't show the pauses between them.
 const FEWEST_WRITES: u32 = 8;
-/// Gaps that replace a pause then give a distant writer two or three successful tries.
+/// A gap between two writes also lets a distant writer in, so each gap extends the round by this multiple of its length.
+/// A round that never ends then has enough gaps for two or three successful tries.
 const GAP_WEIGHT: u32 = 6;
 /// After so many writes, short gaps no longer extend a round. They may be too short for somebody.
 const MANY_WRITES: u32 = 256;
@@ -65,7 +66,7 @@ pub(crate) struct Traffic {
     pub(crate) pause: Duration,
     /// An estimate of the pause that other processes leave. They don't allow for a process that isn't in the record.
     pub(crate) pause_of_others: Duration,
-    /// The longest write time of the holders that haven't renewed for half a lease. They are dead, or keep losing races.
+    /// The longest write time of the holders that haven't renewed for half a lease. They are dead, or keep having conflicts.
     overdue: Option<Duration>,
     is_round_over: bool,
     now: Time,
@@ -125,7 +126,7 @@ impl Traffic {
         self.quiet_at(self.pause)
     }
 
-    /// The same for an attempt that doesn't stand back. It still leaves an overdue renewal time to go first.
+    /// The same for an attempt that doesn't yield. It still leaves an overdue renewal time to go first.
     pub(crate) fn reserved_until(&self) -> Option<Time> {
         self.quiet_at(self.pause.min(self.overdue? * 2))
     }

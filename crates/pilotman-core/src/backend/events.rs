@@ -108,7 +108,7 @@ impl Events {
         self.report(id, Report::Failed);
     }
 
-    /// Reports that a wait stands back or has lost a race, so that its timeout doesn't blame the server.
+    /// Reports that a wait yields or has had a conflict, so that its timeout doesn't blame the server.
     #[doc(hidden)]
     pub fn crowded(&self, id: AttemptId) {
         self.report(id, Report::Crowded);

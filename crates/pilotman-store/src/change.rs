@@ -1,0 +1,333 @@
+//! Changes the record of one lock. Every operation that writes, from an attempt to a release, is such a *change*.
+//!
+//! A change repeats these steps until it has a result:
+//!
+//! 1. **Get a view** of the record. The first one may be cached, because the write's condition fails if it is outdated.
+//! 2. **Settle the writes in doubt.** After an error or a conflict, a write may still have been applied. Each write has
+//!    a random *nonce*. If the record has the nonce of such a write, the change ends with that write's result.
+//! 3. **Decide.** The operation edits a [`Draft`], and says whether to write it.
+//! 4. **Write**, on the condition that the record still has the view's version.
+//! 5. **Choose what follows** if that fails. The rule is in [`Retries`].
+//!
+//! Others may have written after a write in doubt, and so replaced its nonce. Step 3 then gets a record that already has
+//! the operation's effect, and each operation has to recognize that.
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use pilotman_core::backend::Budget;
+use pilotman_core::clock::{Sleep, Time};
+use pilotman_core::unstable::retry::Backoff;
+use pilotman_core::{Error, Result};
+
+use crate::lock::{Lock, Turn, WriteOutcome};
+use crate::lock_record::{LockRecord, Stamp};
+use crate::requests::{Slot, allow_another_timeout};
+use crate::retries::{Basis, Next, Retries};
+use crate::traffic::Traffic;
+use crate::view::{SharedView, View};
+use crate::{Object, Store, locked};
+
+/// How a change shares the record with the others of its process.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ChangeKind {
+    /// Waits only briefly for the others, whose write may be lost.
+    Renewal,
+    /// Lets the others go first after a conflict.
+    Attempt,
+    /// An attempt that may have any number of conflicts.
+    Wait,
+    Other,
+}
+
+/// What a change starts from.
+pub(crate) enum Start<V> {
+    /// The last state seen, and then a get.
+    LastSeen,
+    /// The same, with a peek before the first get.
+    Peek,
+    /// What a watch has just delivered.
+    Pushed(Object<V>),
+}
+
+/// A copy of the record for an operation to work on.
+pub(crate) struct Draft<'a, V> {
+    pub(crate) record: LockRecord,
+    pub(crate) version: Option<&'a V>,
+    /// The nonce that the write will have.
+    pub(crate) nonce: &'a str,
+    /// Whether an earlier write of this change has failed, and may have been applied.
+    pub(crate) follows_failure: bool,
+    /// Whether the record has just come from a get or a watch. Otherwise it is the last state seen, or from a peek.
+    pub(crate) is_current: bool,
+    /// Whether the write only keeps entries alive.
+    pub(crate) is_renewal: bool,
+    pub(crate) traffic: Traffic,
+    pub(crate) now: Time,
+    pub(crate) store_time: Stamp,
+}
+
+/// What an operation has decided, with its result.
+pub(crate) enum Decision<T> {
+    Write(T),
+    /// There is nothing to write. No condition checks this decision, so it counts only if the view is current.
+    Keep(T),
+    /// It is too early to write, even if the record has changed.
+    Defer(T),
+}
+
+impl<S: Store> Lock<S> {
+    /// Like [`Self::apply`], for an ordinary change.
+    pub(crate) async fn update<T: Send>(
+        &self,
+        decide: impl FnMut(&mut Draft<'_, S::Version>) -> Decision<T> + Send,
+    ) -> Result<T> {
+        self.apply(ChangeKind::Other, Start::LastSeen, decide).await
+    }
+
+    /// Changes the record as `decide` says, and returns the result of the decision that has taken effect.
+    pub(crate) async fn apply<T: Send>(
+        &self,
+        kind: ChangeKind,
+        start: Start<S::Version>,
+        mut decide: impl FnMut(&mut Draft<'_, S::Version>) -> Decision<T> + Send,
+    ) -> Result<T> {
+        let mut change = Change::begin(self, kind, start).await?;
+        loop {
+            let seen = change.next_view().await?;
+            if let Some(result) = change.in_doubt.confirmed_by(&seen) {
+                return Ok(result);
+            }
+
+            let nonce = self.requests.nonce();
+            let mut draft = change.draft(&seen, &nonce);
+            let result = match decide(&mut draft) {
+                Decision::Keep(_) if !seen.is_current() => continue,
+                Decision::Keep(result) | Decision::Defer(result) => return Ok(result),
+                Decision::Write(result) => result,
+            };
+
+            let pause_of_others = draft.traffic.pause_of_others;
+            let ControlFlow::Continue(next) = change.write(&seen, draft).await else { return Ok(result) };
+            // The error of the last write says by itself whether that write is in doubt.
+            if !matches!(next, Next::Fail(_)) {
+                change.in_doubt.writes.push((nonce, result));
+            }
+            change.obey(next, pause_of_others).await?;
+        }
+    }
+}
+
+/// A view, and how far a change can rely on it.
+struct Seen<S: Store> {
+    view: SharedView<S>,
+    basis: Basis,
+}
+
+impl<S: Store> Seen<S> {
+    fn is_current(&self) -> bool {
+        self.basis != Basis::Cached
+    }
+}
+
+/// The writes of one change that may have been applied. That includes conflicts, because a client or a proxy may have
+/// sent the write twice.
+struct InDoubt<T> {
+    /// The nonce and the result of each.
+    writes: Vec<(String, T)>,
+    /// Whether any of them has ended in an error that leaves its outcome open.
+    follows_failure: bool,
+}
+
+impl<T> InDoubt<T> {
+    /// Returns the result of the write that has produced this view, if it is one of these.
+    fn confirmed_by<S: Store>(&mut self, seen: &Seen<S>) -> Option<T> {
+        if !seen.is_current() {
+            return None;
+        }
+        let index = self.writes.iter().position(|(nonce, _)| *nonce == seen.view.record.nonce)?;
+        Some(self.writes.swap_remove(index).1)
+    }
+
+    /// Marks the error that ends the change, so that the engine undoes an attempt that may have taken the lock.
+    fn mark(&self, error: Error) -> Error {
+        if self.writes.is_empty() { error } else { error.may_have_taken_effect() }
+    }
+}
+
+/// One change, over all its tries.
+struct Change<'a, S: Store, T> {
+    lock: &'a Lock<S>,
+    kind: ChangeKind,
+    /// `None` during a pause, and if a renewal goes out of turn.
+    turn: Option<Turn<'a>>,
+    slot: Slot<'a, S>,
+    /// A view that needs no request, until the first try takes it.
+    first_view: Option<Seen<S>>,
+    may_peek: bool,
+    /// The view of the last try, if that was current.
+    previous: Option<SharedView<S>>,
+    in_doubt: InDoubt<T>,
+    retries: Retries,
+    /// The pauses after errors.
+    pauses: Backoff,
+}
+
+impl<'a, S: Store, T: Send> Change<'a, S, T> {
+    async fn begin(lock: &'a Lock<S>, kind: ChangeKind, start: Start<S::Version>) -> Result<Self> {
+        let requests = &*lock.requests;
+        let mut slot = requests.slot();
+        slot.announce();
+        let turn = lock.take_turn(kind).await?;
+        // A lease counts from the decision to write, so that must come after the wait for a slot.
+        slot.enter().await?;
+
+        let retries = match kind {
+            ChangeKind::Wait => Retries::without_time_limit(),
+            _ => Retries::new(requests.now(), requests.environment().operation_timeout()),
+        };
+        let may_peek = matches!(start, Start::Peek);
+        let first_view = match start {
+            Start::Pushed(object) => lock.pushed_view(object)?.map(|view| Seen { view, basis: Basis::Current }),
+            Start::LastSeen | Start::Peek => lock.cached_view().map(|view| Seen { view, basis: Basis::Cached }),
+        };
+        let in_doubt = InDoubt { writes: Vec::new(), follows_failure: false };
+        let pauses = Backoff::default();
+        Ok(Self { lock, kind, turn, slot, first_view, may_peek, previous: None, in_doubt, retries, pauses })
+    }
+
+    /// Returns the view for the next try. A read that fails is repeated if its error asks for that.
+    async fn next_view(&mut self) -> Result<Seen<S>> {
+        loop {
+            match self.fetch_view().await {
+                Ok(seen) => {
+                    self.previous = seen.is_current().then(|| seen.view.clone());
+                    return Ok(seen);
+                }
+                Err(error) => self.pause(error).await.map_err(|error| self.in_doubt.mark(error))?,
+            }
+        }
+    }
+
+    async fn fetch_view(&mut self) -> Result<Seen<S>> {
+        if let Some(seen) = self.first_view.take() {
+            return Ok(seen);
+        }
+        // Only a get can settle a write that has failed.
+        if self.may_peek && !self.in_doubt.follows_failure {
+            self.may_peek = false;
+            return Ok(Seen { view: self.lock.peek(&mut self.slot).await?, basis: Basis::Cached });
+        }
+        let previous = self.previous.as_ref().map(|view| &view.record);
+        let view = self.lock.refresh(&mut self.slot, previous.map(|record| record.token)).await?;
+        let is_unchanged = previous.is_some_and(|record| record.nonce == view.record.nonce);
+        Ok(Seen { view, basis: if is_unchanged { Basis::Unchanged } else { Basis::Current } })
+    }
+
+    fn draft<'v>(&self, seen: &'v Seen<S>, nonce: &'v str) -> Draft<'v, S::Version> {
+        let requests = &self.lock.requests;
+        let View { record, version, store_time } = &*seen.view;
+        let now = requests.now();
+        let store_time = requests.store_time().filter(|_| !seen.is_current()).unwrap_or(*store_time);
+        Draft {
+            record: record.clone(),
+            version: version.as_ref(),
+            nonce,
+            follows_failure: self.in_doubt.follows_failure,
+            is_current: seen.is_current(),
+            is_renewal: self.kind == ChangeKind::Renewal,
+            traffic: Traffic::new::<S>(record, *locked(&self.lock.lease), requests.round_trip(), now, store_time),
+            now,
+            store_time,
+        }
+    }
+
+    /// Writes the draft. Returns what follows, unless that has succeeded.
+    async fn write(&mut self, seen: &Seen<S>, draft: Draft<'_, S::Version>) -> ControlFlow<(), Next> {
+        let Draft { mut record, nonce, is_renewal, traffic, now: decided, .. } = draft;
+        record.round = Some(traffic.after_write(is_renewal && self.retries.conflicts() == 0));
+        let new_token = Some(record.token).filter(|token| *token > seen.view.record.token);
+        match self.lock.write(&mut self.slot, &seen.view, record, nonce).await {
+            Ok(WriteOutcome::Written) => ControlFlow::Break(()),
+            Ok(WriteOutcome::Conflict) => ControlFlow::Continue(self.retries.after_conflict(seen.basis, decided)),
+            Err(error) => {
+                self.note_failure(&error, &seen.view.record, new_token);
+                ControlFlow::Continue(self.retries.after_error(error))
+            }
+        }
+    }
+
+    /// Notes the error of a write that was to replace `record`, and to issue `new_token`.
+    fn note_failure(&mut self, error: &Error, record: &LockRecord, new_token: Option<u64>) {
+        if !error.has_no_effect() {
+            self.in_doubt.follows_failure = true;
+            if let Some(token) = new_token {
+                self.lock.own_attempts.note_token_in_doubt(token);
+            }
+        }
+        // Some stores allow one write a second to a key. That is no outage while the record keeps changing.
+        if error.retry_after().is_some() && self.lock.is_newly_throttled(record) {
+            self.pauses = Backoff::default();
+            allow_another_timeout();
+        }
+    }
+
+    /// Waits until the next try may begin, or returns the error that ends the change.
+    async fn obey(&mut self, next: Next, pause_of_others: Duration) -> Result<()> {
+        let resumed = match next {
+            Next::Reread => {
+                allow_another_timeout();
+                Ok(())
+            }
+            Next::Retry => Ok(()),
+            Next::BackOff => self.back_off(pause_of_others).await,
+            Next::Pause(error) => self.pause(error).await,
+            Next::Fail(error) => Err(error),
+        };
+        resumed.map_err(|error| self.in_doubt.mark(error))
+    }
+
+    /// Waits as long as `error` asks, and lets other changes go meanwhile. Returns that error if no time is left.
+    async fn pause(&mut self, error: Error) -> Result<()> {
+        let requests = &*self.lock.requests;
+        self.slot = requests.slot();
+        self.turn = None;
+        self.pauses.pause(requests.environment(), error).await?;
+        self.turn = self.lock.take_turn(self.kind).await?;
+        Ok(())
+    }
+
+    /// Waits after a conflict, to spare the store. An attempt lets the other changes of its process go meanwhile.
+    async fn back_off(&mut self, pause_of_others: Duration) -> Result<()> {
+        let environment = self.lock.requests.environment();
+        self.slot = self.lock.requests.slot();
+        self.pauses = Backoff::default();
+        let is_attempt = matches!(self.kind, ChangeKind::Attempt | ChangeKind::Wait);
+        if is_attempt {
+            self.turn = None;
+        }
+
+        let time = self.back_off_time(pause_of_others);
+        for id in self.lock.own_attempts.running() {
+            environment.events.crowded(id);
+        }
+        Budget::current().allow_pause(time);
+        Sleep::new(environment.clock.clone(), time).await;
+
+        if is_attempt {
+            self.turn = self.lock.take_turn(self.kind).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns a random time that grows with the conflicts. It ends early enough to use the pause that other processes
+    /// leave after a [round](crate::traffic).
+    fn back_off_time(&self, pause_of_others: Duration) -> Duration {
+        let requests = &self.lock.requests;
+        // That pause must also cover the write that had the conflict, a read and another write.
+        let request_time = requests.round_trip() * 3;
+        let spare_time = pause_of_others.saturating_sub(request_time).min(pause_of_others / 2);
+        let longest = (requests.write_time() * self.retries.conflicts()).min(spare_time);
+        longest * (requests.environment().random.next() % 64) as u32 / 64
+    }
+}
