@@ -8,8 +8,8 @@ use std::sync::OnceLock;
 use pilotman_core::backend::{Finding, printable};
 use pilotman_core::unstable::logs;
 
-use super::dialect::{MYSQL, database_of};
-use crate::client::Rows;
+use super::dialect::MYSQL;
+use super::reply::Reply;
 
 const ADVICE: &str = "name the same database everywhere, as in table_backend_named(pool, \"shop.pilotman_lock\")";
 
@@ -32,8 +32,9 @@ impl CurrentDatabase {
     }
 
     /// Logs a warning for the first reply that comes from another database.
-    pub(super) fn check(&self, rows: &Rows) {
-        let (Some(table), Some(found)) = (&self.table, rows.first().and_then(|row| database_of(row))) else { return };
+    pub(super) fn check(&self, reply: &Reply) {
+        let found = reply.status.as_ref().and_then(|status| status.database.as_deref());
+        let (Some(table), Some(found)) = (&self.table, found) else { return };
         let expected = self.expected.get_or_init(|| found.to_owned());
         // With `lower_case_table_names`, the server's spelling can differ from the URL's.
         if !found.eq_ignore_ascii_case(expected) {

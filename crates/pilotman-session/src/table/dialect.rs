@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use pilotman_core::Error;
 use pilotman_core::backend::printable;
-use pilotman_core::{Error, Result};
 
 use crate::client::{Database, Request};
 use crate::{ObjectNames, STANDBY_ADVICE};
@@ -11,9 +11,6 @@ use crate::{ObjectNames, STANDBY_ADVICE};
 pub(super) const LOCKED: &str = "another session has locked the lock table, or the server's cluster can't commit";
 pub(super) const LOCKED_ADVICE: &str = "run mysqldump and mariadb-dump with --single-transaction; \
     in a cluster, check whether this member is cut off, or copies its data to another";
-
-/// The state of a primary on which the role is read-only.
-const READER: &str = "reader";
 
 /// What differs between PostgreSQL and MySQL.
 #[derive(Debug)]
@@ -37,7 +34,7 @@ pub struct Dialect {
     in_transaction: &'static [&'static str],
     /// The start of the statement, in microseconds since 1970.
     pub(super) now: &'static str,
-    /// An expression for [`check_state`].
+    /// An expression that says whether the server is read-only, for a [`Status`](super::reply::Status).
     pub(crate) state: &'static str,
     missing_table: &'static [&'static str],
     /// The codes for a row or table that another client has created first.
@@ -64,7 +61,7 @@ pub const POSTGRES: Dialect = Dialect {
                    version text NOT NULL, written bigint NOT NULL, body bytea NOT NULL)",
     is_postgres: true,
     setup: "",
-    // At a higher isolation level, a lost race is an error. The server doesn't notice that a blocked statement's client
+    // At a higher isolation level, a conflict is an error. The server doesn't notice that a blocked statement's client
     // has gone, so without `lock_timeout`, retries would use up its connections.
     prefix: "SET TRANSACTION ISOLATION LEVEL READ COMMITTED;SET LOCAL synchronous_commit=on;\
              SET LOCAL lock_timeout=2000",
@@ -188,34 +185,6 @@ impl Dialect {
     pub(super) fn first_request(&self) -> Request {
         self.request(Request::query(self.status()).after(self.setup), false)
     }
-}
-
-/// Returns the connection's database from a row of MySQL, if it has one.
-pub(super) fn database_of(row: &[String]) -> Option<&str> {
-    Some(row.get(1)?.split_once(' ')?.1)
-}
-
-/// Fails unless a row's second column says that the server commits writes. A replica's rows may be outdated, so even a
-/// read must not succeed there.
-pub(super) fn check_state(row: &[String], server: &str) -> Result<()> {
-    match row.get(1).and_then(|state| state.split(' ').next()) {
-        Some("off" | READER) => Ok(()),
-        Some("manual") => Err(Error::misconfigured("the connection doesn't commit its statements")
-            .with_advice("turn on autocommit for the pool's connections")),
-        _ => Err(read_only_error(server)),
-    }
-}
-
-/// Like [`check_state`], but also fails if only the role is read-only.
-pub(super) fn check_writable(row: &[String], server: &str) -> Result<()> {
-    if row.get(1).is_some_and(|state| state == READER) {
-        return Err(read_only_error(server));
-    }
-    check_state(row, server)
-}
-
-fn read_only_error(server: &str) -> Error {
-    Error::unavailable(format!("{server} is read-only or a replica")).with_advice(STANDBY_ADVICE)
 }
 
 /// Converts a server's error. `create` is the statement that creates the table.

@@ -7,7 +7,7 @@ use pilotman_core::unstable::logs;
 use pilotman_store::BLOCKED_WRITES;
 
 use super::dialect::{LOCKED, LOCKED_ADVICE, Refusal, refusal_error};
-use super::requests::{Connections, Table};
+use super::requests::{Connections, RequestError, Table};
 use super::statements::Statements;
 use crate::client::Request;
 
@@ -28,8 +28,8 @@ impl<C: Connections> Table<C> {
     /// Returns the value of an SQL expression.
     async fn value(&self, expression: &str) -> Result<String> {
         let query = Request::query(format!("{},{}", C::DIALECT.status(), C::DIALECT.text(expression)));
-        let rows = self.read(query).await.map_err(|(_, error)| error)?;
-        Ok(rows.into_iter().flatten().nth(2).unwrap_or_default())
+        let reply = self.read(query).await.map_err(RequestError::into_error)?;
+        Ok(reply.rows.into_iter().flatten().next().unwrap_or_default())
     }
 
     /// Returns whether each role may find another table under this name.
@@ -69,14 +69,14 @@ impl<C: Connections> Table<C> {
     pub(super) async fn awaits_creation(&self) -> Result<bool> {
         match self.read(self.statements.select("")).await {
             Ok(_) => return Ok(false),
-            Err((Some(Refusal::MissingTable), _)) => {}
-            Err((_, error)) => return Err(error),
+            Err(RequestError::Refused(Refusal::MissingTable, _)) => {}
+            Err(error) => return Err(error.into_error()),
         }
         let create = self.statements.create();
         if !C::DIALECT.is_postgres {
             // The server checks the privileges when it prepares a statement.
             let prepare = format!("PREPARE pilotman_check FROM '{create}';DEALLOCATE PREPARE pilotman_check");
-            self.run(Request::execute(prepare)).await.map_err(|(_, error)| error)?;
+            self.run(Request::execute(prepare)).await.map_err(RequestError::into_error)?;
         } else if self.value(&self.statements.may_create()).await? != "true" {
             return Err(refusal_error(Refusal::Denied, "42501", "it is missing, and can't be created", &create));
         }

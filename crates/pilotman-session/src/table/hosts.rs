@@ -11,8 +11,8 @@ use pilotman_core::backend::{Finding, printable, within};
 use pilotman_core::clock::Clock;
 use pilotman_core::{Error, Result};
 
-use super::dialect::check_state;
 use super::own_pool::Connect;
+use super::reply::Status;
 use crate::Host;
 use crate::client::{Client, Database, Failure, Rows};
 use crate::sql::ON_PRIMARY;
@@ -100,8 +100,8 @@ async fn ask<C: Connect>(
 
 /// Returns rows that are equal on servers that share their tables, or `None` if the server is read-only.
 async fn identity<C: Client>(connection: &mut C) -> Result<Option<Rows>, Failure> {
-    let status = C::DATABASE.dialect().first_request().commit(connection).await?;
-    if status.first().is_none_or(|row| check_state(row, "the server").is_err()) {
+    let status = Status::of(C::DATABASE.dialect().first_request().commit(connection).await?);
+    if status.check("the server").is_err() {
         return Ok(None);
     }
     let rows = match C::DATABASE {

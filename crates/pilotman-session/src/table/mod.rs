@@ -7,6 +7,14 @@
 //! A program's pool can return a connection inside a transaction, as sqlx does after a cancelled `begin`. There, a read
 //! may be outdated, a write doesn't commit, and MySQL's `CREATE TABLE` commits the program's work. So each request on
 //! such a pool starts with a check. If that fails, the store closes the connection and takes another.
+//!
+//! Three limits of the same size guard the connections. They differ in how long a permit is kept:
+//!
+//! | limit | kept | reason |
+//! |---|---|---|
+//! | the store's slots | from a change's read to its write | The read must not go stale while the write waits in line. |
+//! | the table's `permits` | until the statement has ended | A statement can outlive its caller, and still occupies a connection. |
+//! | the `shares` of a program's pool | from asking for a connection until its return | Requests in the pool's queue, and connections that are kept for the next caller, take room from the program too. |
 
 mod current_database;
 mod dialect;
@@ -14,6 +22,7 @@ mod doctor;
 mod hosts;
 mod key;
 mod own_pool;
+mod reply;
 mod requests;
 mod statements;
 mod store;

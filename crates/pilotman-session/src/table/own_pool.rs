@@ -11,8 +11,9 @@ use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use tokio::sync::Notify;
 
-use super::dialect::{Dialect, check_state, check_writable};
+use super::dialect::Dialect;
 use super::hosts::compare_hosts;
+use super::reply::Status;
 use super::requests::{Connections, MAX_CONNECTIONS};
 use super::store::backend;
 use crate::client::{Client, Failure, Request, Rows};
@@ -176,9 +177,9 @@ impl<C: Connect> Inner<C> {
 
     async fn open_primary(self: Arc<Self>, host: Host, address: Option<SocketAddr>) -> Result<C::Connection> {
         let mut connection = self.connector.open(&host, address).await?;
-        let check = if self.connector.skips_read_only() { check_writable } else { check_state };
+        let check = if self.connector.skips_read_only() { Status::check_writable } else { Status::check };
         let checked = match ConnectionPool::<C>::DIALECT.first_request().commit(&mut connection).await {
-            Ok(rows) => check(rows.first().map_or(&[][..], Vec::as_slice), &host.to_string()),
+            Ok(rows) => check(&Status::of(rows), &host.to_string()),
             Err(ref failure @ Failure::Refused { ref message, .. }) => {
                 let code = failure.code();
                 Err(Error::unavailable(format!("{host} refuses queries: {} ({code})", printable(message, 200))))
@@ -194,13 +195,10 @@ impl<C: Connect> Connections for ConnectionPool<C> {
 
     const DIALECT: &'static Dialect = C::Connection::DATABASE.dialect();
     const NEEDS_RUNTIME: bool = false;
+    const IS_USERS_POOL: bool = false;
 
     fn limit(&self) -> usize {
         self.limit
-    }
-
-    fn max_shared(&self) -> usize {
-        0
     }
 
     fn identity(&self) -> Option<String> {

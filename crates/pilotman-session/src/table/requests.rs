@@ -13,7 +13,8 @@ use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::current_database::CurrentDatabase;
-use super::dialect::{Dialect, Refusal, check_state, refusal_error};
+use super::dialect::{Dialect, Refusal, refusal_error};
+use super::reply::Reply;
 use super::statements::Statements;
 use crate::EnvironmentCell;
 use crate::client::{Failure, Request, Rows};
@@ -32,11 +33,16 @@ pub(super) trait Connections: fmt::Debug + Send + Sync + 'static {
     /// Whether the connections belong to the program's runtime.
     const NEEDS_RUNTIME: bool;
 
+    /// Whether the program uses the connections too, and so may have left one inside a transaction.
+    const IS_USERS_POOL: bool;
+
     /// Returns how many connections may be in use at once.
     fn limit(&self) -> usize;
 
-    /// Returns how many connections the program can have left inside a transaction. Zero turns the check off.
-    fn max_shared(&self) -> usize;
+    /// Returns how many connections the program can have left inside a transaction.
+    fn max_in_transaction(&self) -> usize {
+        0
+    }
 
     /// Names the database without a secret, if that is possible.
     fn identity(&self) -> Option<String> {
@@ -97,8 +103,21 @@ pub(super) struct Table<C> {
     pub(super) current_database: CurrentDatabase,
 }
 
-/// A request's error, and its meaning. `None` if there was no connection.
-pub(super) type RequestError = (Option<Refusal>, Error);
+/// Why a request has failed.
+pub(super) enum RequestError {
+    /// No connection was to be had, or the runtime of the connections has ended.
+    NoConnection(Error),
+    /// The server has refused the request. A connection that breaks counts as a transient refusal.
+    Refused(Refusal, Error),
+}
+
+impl RequestError {
+    pub(super) fn into_error(self) -> Error {
+        match self {
+            Self::NoConnection(error) | Self::Refused(_, error) => error,
+        }
+    }
+}
 
 pub(super) fn runtime_ended() -> Error {
     Error::new(ErrorKind::Closed, "the runtime of the database's connections has ended")
@@ -119,10 +138,6 @@ impl<C: Connections> Table<C> {
         }
     }
 
-    pub(super) fn is_on_users_pool(&self) -> bool {
-        self.connections.max_shared() > 0
-    }
-
     /// Waits until there is a connection.
     pub(super) async fn connect(&self) -> Result<()> {
         let (connection, _permit) = self.take().await?;
@@ -137,7 +152,7 @@ impl<C: Connections> Table<C> {
     }
 
     /// Sends a request from a task of its own, so that dropping this future never interrupts a driver.
-    async fn request(&self, sql: Request) -> Result<Result<Rows, Failure>> {
+    async fn request(&self, sql: Request) -> Result<Result<Reply, Failure>> {
         let connections = self.connections.clone();
         let environment = self.environment.get()?.clone();
         let _announcement = connections.expect_requests(environment.clock.now());
@@ -147,7 +162,7 @@ impl<C: Connections> Table<C> {
         self.connections.runtime().spawn(async move {
             let answer = tokio::select! {
                 biased;
-                answer = C::run(&mut connection, sql) => answer,
+                answer = C::run(&mut connection, sql) => answer.map(Reply::new),
                 () = async {
                     reply.closed().await;
                     Sleep::new(environment.clock.clone(), ABANDONED_TIMEOUT).await;
@@ -165,9 +180,9 @@ impl<C: Connections> Table<C> {
         receiver.await.map_err(|_| runtime_ended().may_have_taken_effect())
     }
 
-    fn leaves_connection_usable(answer: &Result<Rows, Failure>) -> bool {
+    fn leaves_connection_usable(answer: &Result<Reply, Failure>) -> bool {
         match answer {
-            Ok(rows) => rows.first().is_none_or(|row| check_state(row, "").is_ok()),
+            Ok(reply) => reply.check().is_ok(),
             Err(failure @ Failure::Refused { .. }) => !matches!(
                 C::DIALECT.classify(&failure.code()),
                 Refusal::InTransaction | Refusal::ReadOnly | Refusal::Transient
@@ -177,12 +192,11 @@ impl<C: Connections> Table<C> {
     }
 
     /// Runs a statement outside the program's transactions. At worst, that replaces every connection of the pool.
-    pub(super) async fn run(&self, sql: Request) -> Result<Rows, RequestError> {
-        let max_shared = self.connections.max_shared();
-        let request = self.statements.dialect.request(sql, max_shared > 0);
-        for _ in 0..max_shared {
+    pub(super) async fn run(&self, sql: Request) -> Result<Reply, RequestError> {
+        let request = self.statements.dialect.request(sql, C::IS_USERS_POOL);
+        for _ in 0..self.connections.max_in_transaction() {
             match self.run_once(request.clone()).await {
-                Err((Some(Refusal::InTransaction), _)) => {
+                Err(RequestError::Refused(Refusal::InTransaction, _)) => {
                     logs::warn!("the pool returned a connection inside a transaction; closing it rolls that back");
                 }
                 answer => return answer,
@@ -191,21 +205,24 @@ impl<C: Connections> Table<C> {
         self.run_once(request).await
     }
 
-    async fn run_once(&self, sql: Request) -> Result<Rows, RequestError> {
-        match self.request(sql).await.map_err(|error| (None, error))? {
-            Ok(rows) => match rows.first().map(|row| check_state(row, "the server")) {
-                Some(Err(error)) => Err((Some(Refusal::ReadOnly), error.may_have_taken_effect())),
-                _ => {
-                    self.current_database.check(&rows);
-                    Ok(rows)
-                }
-            },
-            Err(ref failure @ Failure::Refused { ref message, .. }) => {
-                let code = failure.code();
-                let refusal = self.statements.dialect.classify(&code);
-                Err((Some(refusal), refusal_error(refusal, &code, message, &self.statements.create())))
+    async fn run_once(&self, sql: Request) -> Result<Reply, RequestError> {
+        let answer = self.request(sql).await.map_err(RequestError::NoConnection)?;
+        let reply = answer.map_err(|failure| self.classify(failure))?;
+        // The state follows the write, which an administrator can make even on a read-only server.
+        reply.check().map_err(|error| RequestError::Refused(Refusal::ReadOnly, error.may_have_taken_effect()))?;
+        self.current_database.check(&reply);
+        Ok(reply)
+    }
+
+    fn classify(&self, failure: Failure) -> RequestError {
+        let code = failure.code();
+        match failure {
+            Failure::Refused { message, .. } => {
+                let refusal = C::DIALECT.classify(&code);
+                RequestError::Refused(refusal, refusal_error(refusal, &code, &message, &self.statements.create()))
             }
-            Err(Failure::Broken(error)) => Err((Some(Refusal::Transient), error.may_have_taken_effect())),
+            // The server may have committed the statement before the connection broke.
+            Failure::Broken(error) => RequestError::Refused(Refusal::Transient, error.may_have_taken_effect()),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Page, within};
 use pilotman_core::unstable::logs;
@@ -11,7 +11,9 @@ use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBack
 
 use super::dialect::Refusal;
 use super::key;
-use super::requests::{Connections, RequestError, Table};
+use super::reply::{Reply, Status, time};
+use super::requests::RequestError::{self, Refused};
+use super::requests::{Connections, Table};
 use super::statements::PAGE_SIZE;
 use crate::client::{Request, Rows};
 use crate::from_hex;
@@ -25,55 +27,53 @@ pub(super) fn backend<C: Connections>(connections: C, table: &str) -> impl Backe
 
 impl<C: Connections> Table<C> {
     /// Runs a query. An idle connection may date from before a restart or a switchover, so this also tries a new one.
-    pub(super) async fn read(&self, query: Request) -> Result<Rows, RequestError> {
+    pub(super) async fn read(&self, query: Request) -> Result<Reply, RequestError> {
         match self.run(query.clone()).await {
-            Err((Some(Refusal::Transient | Refusal::ReadOnly), _)) => self.run(query).await,
-            rows => rows,
+            Err(Refused(Refusal::Transient | Refusal::ReadOnly, _)) => self.run(query).await,
+            reply => reply,
         }
     }
 
     /// Returns the server's time and the rows. A missing table counts as empty, so that only writers create it.
     async fn select(&self, query: Request) -> Result<(SystemTime, Rows)> {
-        let mut rows = match self.read(query).await {
-            Ok(rows) if !rows.is_empty() => Ok(rows),
-            Ok(_) | Err((Some(Refusal::MissingTable), _)) => self.read(Request::query(C::DIALECT.status())).await,
-            failure => failure,
-        }
-        .map_err(|(_, error)| error.no_effect(true))?;
-        let now = rows.first().and_then(|row| time(row.first()?));
+        let reply = match self.read(query).await {
+            Ok(Reply { status: None, .. }) | Err(Refused(Refusal::MissingTable, _)) => {
+                self.read(Request::query(C::DIALECT.status())).await
+            }
+            reply => reply,
+        };
+        let Reply { status, mut rows } = reply.map_err(|error| error.into_error().no_effect(true))?;
+        let now = status.and_then(|status| status.now);
         let now = now.ok_or_else(|| Error::unavailable("the server didn't return its time").no_effect(true))?;
-        rows.retain(|row| row.get(2).is_some_and(|id| !id.is_empty()));
+        // A row without an id only carries the status.
+        rows.retain(|row| row.first().is_some_and(|id| !id.is_empty()));
         Ok((now, rows))
     }
 
-    /// Runs a conditional write. Returns its row, or `None` if the condition has failed.
-    async fn write(&self, sql: Request, may_create_table: bool) -> Result<Option<Vec<String>>> {
+    /// Runs a conditional write. Returns its status, or `None` if the condition has failed.
+    async fn write(&self, sql: Request, may_create_table: bool) -> Result<Option<Status>> {
         let mut written = self.run(sql.clone()).await;
-        if may_create_table && matches!(written, Err((Some(Refusal::MissingTable), _))) {
+        if may_create_table && matches!(written, Err(Refused(Refusal::MissingTable, _))) {
             written = match self.run(Request::execute(self.statements.create())).await {
-                Ok(_) | Err((Some(Refusal::Duplicate), _)) => self.run(sql).await,
-                Err((_, error)) => return Err(error.no_effect(true)),
+                Ok(_) | Err(Refused(Refusal::Duplicate, _)) => self.run(sql).await,
+                Err(error) => return Err(error.into_error().no_effect(true)),
             };
         }
         match written {
-            Ok(rows) => {
+            Ok(reply) => {
                 self.is_locked.store(false, Ordering::Relaxed);
-                Ok(rows.into_iter().next())
+                Ok(reply.status)
             }
-            Err((Some(Refusal::Duplicate), _)) => Ok(None),
-            Err((Some(Refusal::MissingTable), _)) if !may_create_table => Ok(None),
-            Err((_, error)) => Err(error),
+            Err(Refused(Refusal::Duplicate, _)) => Ok(None),
+            Err(Refused(Refusal::MissingTable, _)) if !may_create_table => Ok(None),
+            Err(error) => Err(error.into_error()),
         }
     }
-}
-
-fn time(micros: &str) -> Option<SystemTime> {
-    UNIX_EPOCH.checked_add(Duration::from_micros(micros.parse().ok()?))
 }
 
 /// Reads a row of a `SELECT`. Returns `None` if something else has written it.
 fn parse(row: &[String]) -> Option<(String, Object<u128>)> {
-    let [_, _, id, digits, written, body] = row else { return None };
+    let [id, digits, written, body] = row else { return None };
     // With another spelling of the version, no update would ever match.
     let version = u128::from_str_radix(digits, 16).ok().filter(|version| format!("{version:032x}") == *digits)?;
     let body = String::from_utf8(from_hex(body)?).ok().filter(|body| !body.is_empty())?;
@@ -101,7 +101,7 @@ impl<C: Connections> Store for Table<C> {
     }
 
     async fn has_connection(&self) -> Result<()> {
-        if self.is_on_users_pool() { self.connect().await } else { Ok(()) }
+        if C::IS_USERS_POOL { self.connect().await } else { Ok(()) }
     }
 
     fn identity(&self) -> Option<String> {
@@ -133,7 +133,7 @@ impl<C: Connections> Store for Table<C> {
         let version = u128::from(random.next()) << 64 | u128::from(random.next());
         let sql = self.statements.put(key::check(id)?, put.expected.copied(), version, put.body);
         Ok(match self.write(sql, put.expected.is_none()).await? {
-            Some(row) => PutOutcome::Written { version, time: row.first().and_then(|micros| time(micros)) },
+            Some(status) => PutOutcome::Written { version, time: status.now },
             None => PutOutcome::Conflict,
         })
     }
@@ -145,7 +145,7 @@ impl<C: Connections> Store for Table<C> {
     async fn list_page(&self, cursor: Option<String>) -> Result<Page<(String, Snapshot<u128>)>> {
         let (now, rows) = self.select(self.statements.select_after(key::check(&cursor.unwrap_or_default())?)).await?;
         // Another program's id may be unfit for a statement. The next page then starts with that row again.
-        let last = rows.iter().rev().find_map(|row| key::check(&row[2]).ok()).map(str::to_owned).ok_or_else(|| {
+        let last = rows.iter().rev().find_map(|row| key::check(&row[0]).ok()).map(str::to_owned).ok_or_else(|| {
             Error::misconfigured(format!("the table {} has many rows that are not locks", self.statements.table))
                 .with_advice("remove them")
         });
@@ -155,8 +155,8 @@ impl<C: Connections> Store for Table<C> {
     }
 
     async fn delete_batch(&self, rows: &[(String, u128)]) -> Result<Option<Vec<bool>>> {
-        let kept = self.run(self.statements.delete_batch(rows)).await.map_err(|(_, error)| error)?;
-        let kept: BTreeSet<_> = kept.iter().filter_map(|row| row.get(2)).collect();
+        let kept = self.run(self.statements.delete_batch(rows)).await.map_err(RequestError::into_error)?;
+        let kept: BTreeSet<_> = kept.rows.iter().filter_map(|row| row.first()).collect();
         Ok(Some(rows.iter().map(|(id, _)| !kept.contains(id)).collect()))
     }
 
@@ -171,7 +171,7 @@ impl<C: Connections> Store for Table<C> {
 
     async fn ready(&self) -> Result<()> {
         // Each caller decides how long it waits for the program's pool, so that wait can't be shared.
-        if self.is_on_users_pool() { Ok(()) } else { self.connect().await }
+        if C::IS_USERS_POOL { Ok(()) } else { self.connect().await }
     }
 
     fn ready_to_write(&self) -> Option<BoxFuture<'_, Result<()>>> {

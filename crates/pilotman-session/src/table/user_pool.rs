@@ -188,12 +188,13 @@ impl<P: Pool> Connections for UserPool<P> {
 
     const DIALECT: &'static Dialect = P::Connection::DATABASE.dialect();
     const NEEDS_RUNTIME: bool = !P::BLOCKS;
+    const IS_USERS_POOL: bool = true;
 
     fn limit(&self) -> usize {
         share_of(&self.0.pool)
     }
 
-    fn max_shared(&self) -> usize {
+    fn max_in_transaction(&self) -> usize {
         self.0.pool.max_size().max(1)
     }
 
