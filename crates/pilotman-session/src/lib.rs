@@ -1,7 +1,23 @@
-//! Shares a few database sessions among many locks, for backends whose locks belong to a session.
+//! Keeps the locks of [`pilotman`](https://docs.rs/pilotman) in an SQL database. The crate has two jobs:
 //!
-//! Use this crate to write a backend; applications should depend on [`pilotman`](https://docs.rs/pilotman) instead.
-//! A backend implements [`Driver`] and [`Session`] for its database. [`Sessions`] does the rest:
+//! - **Applications** use its module `sql` to lock through their own database client. That needs the feature `table`.
+//! - **Backends** whose locks belong to a session use its session pool.
+//!
+//! To connect with a URL, you need only `pilotman`.
+//!
+//! # Locks on your own client
+//!
+//! The *lock table* keeps each lock in one row, so a hold occupies no connection. It works on PostgreSQL and MySQL, also
+//! behind a pooler, and it is what those backends use with `scope=lease`. `sql::table_backend` runs it on your pool. The
+//! module also has advisory locks and fences for your own transactions.
+//!
+//! [`pilotman-sqlx`](https://docs.rs/pilotman-sqlx) and [`pilotman-diesel`](https://docs.rs/pilotman-diesel) do this for
+//! their clients. For any other client, implement the traits in `sql`.
+//!
+//! # The session pool
+//!
+//! The pool shares a few database sessions among many locks. A backend implements [`Driver`] and [`Session`] for its
+//! database. [`Sessions`] does the rest:
 //!
 //! - **Dedicated sessions.** `Sessions` opens its own sessions, and never uses an application's connection pool.
 //! - **Many holds on one session.** An attempt that doesn't wait runs on a session that already has holds. A wait runs
