@@ -108,6 +108,49 @@ impl QuorumRelease {
             pause = (pause * 2).min(MAX_RETRY_PAUSE);
         }
     }
+
+    /// Records replies until the release is confirmed, all nodes have replied, or the time is up.
+    async fn collect_replies(&self, pending: &mut Pending, tally: &mut ReleaseTally) -> Result<()> {
+        let quorum = &self.quorum;
+        let mut timer = pin!(Sleep::new(quorum.clock()?, request_limit(&self.attempt)));
+        while !tally.is_confirmed() {
+            if tally.is_likely_decided() {
+                let until = timer.deadline().min(quorum.now().after(SLOW_NODE_GRACE));
+                timer.set(Sleep::until(quorum.clock()?, until));
+            }
+            let next = poll_fn(|cx| match pending.poll_next_unpin(cx) {
+                Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
+                next => next,
+            });
+            let Some((index, result)) = next.await else { return Ok(()) };
+            tally.record(index, result);
+        }
+        // Take only the replies that have arrived. This poll uses a no-op waker, so later replies don't wake the caller.
+        while let Some((index, result)) = tokio::task::unconstrained(pending.next()).now_or_never().flatten() {
+            tally.record(index, result);
+        }
+        Ok(())
+    }
+
+    /// Awaits the remaining replies, and then repeats the release on the nodes that are still `unfinished`.
+    fn finish_in_background(self: &Arc<Self>, mut pending: Pending, mut unfinished: NodeSet) {
+        let exit_delay = delay_exit(&self.quorum, unfinished);
+        let release = self.clone();
+        self.quorum.background.defer(Box::pin(async move {
+            let _exit_delay = exit_delay;
+            let drain = async {
+                while let Some((index, result)) = pending.next().await {
+                    if is_final(&result) {
+                        unfinished &= !bit(index);
+                    }
+                }
+                Ok(())
+            };
+            // After a timeout, the silent nodes remain unfinished.
+            let _ = within(&release.quorum.members[0].node, request_limit(&release.attempt), drain).await;
+            join_all(release.quorum.indices(unfinished).map(|index| release.clone().send_until_done(index))).await;
+        }));
+    }
 }
 
 /// Makes the process's exit wait for a release on these nodes. A node that was never admitted has nothing to release.
@@ -127,89 +170,107 @@ pub(super) fn in_background(quorum: &Arc<Quorum>, attempt: &Attempt, nodes: Node
     }
 }
 
-/// Releases on all nodes, and returns when enough have replied. Retries continue in the background.
+/// The nodes' replies to one release.
 ///
 /// As in a renewal, only the nodes that count toward the quorum can report the hold gone. A silent node proves nothing,
 /// and neither does one that never had the hold.
+struct ReleaseTally {
+    needed: usize,
+    /// The nodes on which the hold counts toward the quorum.
+    counted: NodeSet,
+    /// The nodes that had the hold.
+    held: NodeSet,
+    /// The nodes that replied that they don't have the hold.
+    missing: NodeSet,
+    /// The nodes that may still have something to release.
+    unfinished: NodeSet,
+    votes: Vec<Vote>,
+}
+
+impl ReleaseTally {
+    /// `touched` are the nodes to which the attempt has sent a request.
+    fn new(node_count: usize, needed: usize, counted: NodeSet, touched: NodeSet) -> Self {
+        let all_nodes = NodeSet::MAX >> (NodeSet::BITS as usize - node_count);
+        let votes = vec![Vote::Open; node_count];
+        Self { needed, counted, held: 0, missing: 0, unfinished: touched & all_nodes, votes }
+    }
+
+    fn record(&mut self, index: usize, result: Result<bool>) {
+        if is_final(&result) {
+            self.unfinished &= !bit(index);
+        }
+        self.votes[index] = match result {
+            Ok(true) => {
+                self.held |= bit(index);
+                Vote::Granted
+            }
+            Ok(false) => {
+                self.missing |= bit(index);
+                Vote::Conflicted
+            }
+            Err(error) => Vote::Failed(error),
+        };
+    }
+
+    fn is_quorum(&self, nodes: NodeSet) -> bool {
+        nodes.count_ones() as usize >= self.needed
+    }
+
+    /// Returns whether a quorum has released the hold, so that no further reply matters.
+    fn is_confirmed(&self) -> bool {
+        self.is_quorum(self.held)
+    }
+
+    fn has_enough_replies(&self) -> bool {
+        self.is_quorum(self.held | self.missing)
+    }
+
+    /// Returns whether the silent nodes are unlikely to change the outcome: no counted node has lost the hold, or so many
+    /// lack it that the others are no quorum.
+    fn is_likely_decided(&self) -> bool {
+        let is_beyond_hope = self.missing.count_ones() as usize > self.votes.len() - self.needed;
+        self.has_enough_replies() && (self.counted & self.missing == 0 || is_beyond_hope)
+    }
+
+    /// Returns whether the hold has lasted until its release, as far as the replies show.
+    fn was_held(&self) -> bool {
+        self.is_confirmed() || self.has_enough_replies() && self.is_quorum(self.counted & !self.missing)
+    }
+
+    /// Returns whether every node has replied that can have anything of the attempt. One that was never admitted can't.
+    fn is_undone(&self, quorum: &Quorum) -> bool {
+        let has_replied = |index| (self.held | self.missing) & bit(index) != 0;
+        (0..self.votes.len()).all(|index| has_replied(index) || !quorum.members[index].was_ever_admitted())
+    }
+}
+
+/// The requests of a release that are under way. Each gives its node's index and result.
+type Pending = InFlight<(usize, Result<bool>)>;
+
+/// Releases on all nodes, and returns when enough have replied. Retries continue in the background.
 pub(super) async fn everywhere(quorum: &Arc<Quorum>, attempt: &Attempt, hold: Option<&QuorumHold>) -> Result<Released> {
     let (counted, touched, queued) =
         hold.map_or((0, NodeSet::MAX, NodeSet::MAX), |hold| (hold.counted(), hold.touched(), hold.end()));
     let needed = attempt.spec.prepared::<QuorumLock>().needed;
-    let limit = request_limit(attempt);
     let release = QuorumRelease::new(quorum, attempt, queued);
-    let mut pending = InFlight::default();
+    let mut pending = Pending::default();
     for index in 0..quorum.members.len() {
         let release = release.clone();
         pending.push(Box::pin(async move { (index, release.send(index).await) }));
     }
-    let mut held_count = 0;
-    let mut reply_count = 0;
-    // The nodes that replied that they don't have the hold.
-    let mut missing: NodeSet = 0;
-    let mut votes = vec![Vote::Open; quorum.members.len()];
-    let all_nodes = NodeSet::MAX >> (NodeSet::BITS as usize - votes.len());
-    let mut unfinished = touched & all_nodes;
-    let mut timer = pin!(Sleep::new(quorum.clock()?, limit));
-    loop {
-        let next = if held_count < needed {
-            poll_fn(|cx| match pending.poll_next_unpin(cx) {
-                Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
-                next => next,
-            })
-            .await
-        } else {
-            // Take only the replies that have arrived. This poll uses a no-op waker, so later replies don't wake the
-            // caller.
-            tokio::task::unconstrained(pending.next()).now_or_never().flatten()
-        };
-        let Some((index, result)) = next else { break };
-        if is_final(&result) {
-            unfinished &= !bit(index);
-        }
-        votes[index] = match result {
-            Ok(was_held) => {
-                reply_count += 1;
-                if was_held {
-                    held_count += 1;
-                }
-                missing |= if was_held { 0 } else { bit(index) };
-                if was_held { Vote::Granted } else { Vote::Conflicted }
-            }
-            Err(error) => Vote::Failed(error),
-        };
-        let is_likely_decided = counted & missing == 0 || reply_count - held_count > votes.len() - needed;
-        if held_count < needed && reply_count >= needed && is_likely_decided {
-            let until = timer.deadline().min(quorum.now().after(SLOW_NODE_GRACE));
-            timer.set(Sleep::until(quorum.clock()?, until));
-        }
+
+    let mut tally = ReleaseTally::new(quorum.members.len(), needed, counted, touched);
+    release.collect_replies(&mut pending, &mut tally).await?;
+    if tally.unfinished != 0 {
+        release.finish_in_background(pending, tally.unfinished);
     }
-    if unfinished != 0 {
-        let exit_delay = delay_exit(quorum, unfinished);
-        quorum.background.defer(Box::pin(async move {
-            let _exit_delay = exit_delay;
-            let drain = async {
-                while let Some((index, result)) = pending.next().await {
-                    if is_final(&result) {
-                        unfinished &= !bit(index);
-                    }
-                }
-                Ok(())
-            };
-            // After a timeout, the silent nodes remain unfinished.
-            let _ = within(&release.quorum.members[0].node, limit, drain).await;
-            join_all(release.quorum.indices(unfinished).map(|index| release.clone().send_until_done(index))).await;
-        }));
-    }
-    if held_count >= needed || reply_count >= needed && (counted & !missing).count_ones() as usize >= needed {
+
+    if tally.was_held() {
         // The nodes have already handed the lock to any waiter, so the engine need not give way to other processes.
         return Ok(Released::Free { others_wait: false });
     }
-    // A node that was never admitted has no request to undo.
-    let is_undone = |(index, vote): (usize, &Vote)| {
-        matches!(vote, Vote::Granted | Vote::Conflicted) || !quorum.members[index].was_ever_admitted()
-    };
-    if reply_count >= needed || hold.is_none() && votes.iter().enumerate().all(is_undone) {
+    if tally.has_enough_replies() || hold.is_none() && tally.is_undone(quorum) {
         return Ok(Released::Gone(LossReason::Gone));
     }
-    Err(not_released(no_quorum(quorum.votes(needed, votes)), lease(attempt)))
+    Err(not_released(no_quorum(quorum.votes(needed, tally.votes)), lease(attempt)))
 }
