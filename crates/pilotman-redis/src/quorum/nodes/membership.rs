@@ -13,13 +13,14 @@ use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use pilotman_core::clock::Time;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{logs, spell_duration};
 use pilotman_core::{Error, Result};
 use redis::Value;
 
 use super::Quorum;
 use crate::common::timeout::within;
 use crate::failure::unexpected_reply;
+use crate::node::Answer;
 use crate::quorum::lock::{node_micros, text};
 use crate::quorum::scripts::MEMBERSHIP;
 use crate::values::number;
@@ -28,6 +29,9 @@ use crate::values::number;
 const LIFT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a client tries to lift that quarantine.
 const LIFT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// What `membership.lua` takes and returns in place of a nonce.
+const NO_NONCE: &str = "0";
 
 /// The actions of `membership.lua`.
 #[derive(Debug, Clone, Copy)]
@@ -56,6 +60,65 @@ enum Membership {
     Absent,
     /// The node is a member, but has an unexpected nonce.
     Changed,
+}
+
+/// A reply of `membership.lua`.
+struct Reply<'a> {
+    status: &'a str,
+    /// Of the quarantine, or of another set's claim to the node.
+    time_left: Duration,
+    longest_lease: Duration,
+    /// The node's clock.
+    micros: u64,
+    nonce: Option<&'a str>,
+    deviation: Option<i128>,
+    run_id: &'a str,
+}
+
+impl<'a> Reply<'a> {
+    fn parse(value: &'a Value) -> Option<Self> {
+        let Value::Array(parts) = value else { return None };
+        let [status, time_left, longest_lease, seconds, micros, nonce, deviation, run_id] = &parts[..] else {
+            return None;
+        };
+        Some(Self {
+            status: text(status)?,
+            time_left: Duration::from_millis(number(time_left)?),
+            longest_lease: Duration::from_millis(number(longest_lease)?),
+            micros: node_micros(seconds, micros)?,
+            nonce: Some(text(nonce)?).filter(|nonce| !nonce.is_empty() && *nonce != NO_NONCE),
+            deviation: text(deviation)?.parse().ok(),
+            run_id: text(run_id)?,
+        })
+    }
+
+    /// Fails if the record conflicts with this client's settings.
+    fn membership(&self, own_longest_lease: Duration) -> Result<Membership> {
+        match self.status {
+            "ok" => Ok(Membership::Member),
+            "reset" => Ok(Membership::Reset),
+            "absent" => Ok(Membership::Absent),
+            "changed" => Ok(Membership::Changed),
+            "longer" => {
+                let [longest, own] = [self.longest_lease, own_longest_lease].map(spell_duration);
+                Err(Error::misconfigured(format!(
+                    "the recorded longest lease is {longest}, but this program sets {own}"
+                ))
+                .with_advice(format!(
+                    "set longest-lease to the recorded value, or stop all programs that use these nodes for \
+                         {longest} first"
+                )))
+            }
+            _ => Err(Error::misconfigured(
+                "it is in use by another set of nodes: clients with different lists could each have a majority",
+            )
+            .with_advice(format!(
+                "give all programs the same list, or the same quorum name if it is only written differently; a new \
+                 list can be used {} after the last use of the old one",
+                spell_duration(self.time_left)
+            ))),
+        }
+    }
 }
 
 impl Quorum {
@@ -184,113 +247,96 @@ impl Quorum {
     /// Applies an action to a node's record, and returns the record.
     pub(super) async fn update_record(&self, index: usize, action: Action<'_>) -> Result<Record> {
         let member = &self.members[index];
-        let node = &member.node;
-        let (verb, nonce, expected) = match action {
-            Action::Check if !self.options.quarantine => ("open", "0", "0"),
-            Action::Check => ("check", "0", "0"),
-            Action::Enter { nonce } => ("enter", nonce, "0"),
-            Action::Reset => ("reset", "1", "0"),
-            Action::Claim { nonce, expected } => ("claim", nonce, expected),
-            Action::Lift { nonce } => ("lift", nonce, "0"),
-        };
         let deviation = self.deviation(index);
-        // Connecting has its own timeout.
-        let live = self.connect(index).await?;
-        let work = async {
-            let key = format!("{}quorum", node.spec.key_format.internal_prefix());
-            // A node that lost its record adopts the longest lease that the other nodes recorded.
-            let longest = if matches!(action, Action::Enter { .. }) {
-                self.longest_known_lease()
-            } else {
-                self.options.longest_lease
-            };
-            let longest = crate::values::millis(longest).to_string();
-            let sent = self.now();
-            let slot = crate::slots::slot(&key);
-            // Send the connection's run id, or `-` if it is unknown. Never send the run id from the record, which might
-            // predate a restart.
-            let run_id = if live.run_id.is_empty() { "-" } else { &live.run_id };
-            let (offset, margin) = match deviation {
-                Some((offset, margin)) => (offset.to_string(), margin.to_string()),
-                None => (String::new(), String::new()),
-            };
-            let arguments = [&self.set, run_id, &longest, verb, nonce, expected, &offset, &margin];
-            Ok((node.run(&MEMBERSHIP, slot, &[&key], &arguments).await?, sent))
+        let (answer, sent) = self.send_action(index, action, deviation).await?;
+        let reply = Reply::parse(&answer.value).ok_or_else(|| unexpected_reply("a membership check", &answer.value))?;
+        member.set_record(&self.set, reply.run_id, reply.deviation);
+        member.record_clock_reading(&answer, reply.micros, sent);
+
+        let record = Record {
+            membership: reply.membership(self.options.longest_lease)?,
+            nonce: reply.nonce.map(str::to_owned),
+            is_quarantined: !reply.time_left.is_zero(),
         };
-        let (answer, sent) = within(node, node.operation_timeout(), work).await?;
-        let read = || {
-            let Value::Array(parts) = &answer.value else { return None };
-            let [status, quarantine, longest, seconds, micros, nonce, deviation, run_id] = &parts[..] else {
-                return None;
-            };
-            member.set_record(&self.set, text(run_id)?, text(deviation)?.parse().ok());
-            member.record_clock_reading(&answer, node_micros(seconds, micros)?, sent);
-            Some((
-                text(status)?,
-                Duration::from_millis(number(quarantine)?),
-                Duration::from_millis(number(longest)?),
-                text(nonce)?.to_owned(),
-            ))
-        };
-        let (status, time_left, longest, nonce) =
-            read().ok_or_else(|| unexpected_reply("a membership check", &answer.value))?;
-        let membership = match status {
-            "ok" => Membership::Member,
-            "reset" => Membership::Reset,
-            "absent" => Membership::Absent,
-            "changed" => Membership::Changed,
-            "longer" => {
-                let [longest, own] = [longest, self.options.longest_lease].map(pilotman_core::unstable::spell_duration);
-                return Err(Error::misconfigured(format!(
-                    "the recorded longest lease is {longest}, but this program sets {own}"
-                ))
-                .with_advice(format!(
-                    "set longest-lease to the recorded value, or stop all programs that use these nodes for {longest} first"
-                )));
-            }
-            _ => {
-                let time_left = pilotman_core::unstable::spell_duration(time_left);
-                return Err(Error::misconfigured(
-                    "it is in use by another set of nodes: clients with different lists could each have a majority",
-                )
-                .with_advice(format!(
-                    "give all programs the same list, or the same quorum name if it is only written differently; a new list \
-                     can be used {time_left} after the last use of the old one"
-                )));
-            }
-        };
-        if membership != Membership::Absent {
-            self.recorded_lease.fetch_max(longest.as_millis() as u64, Ordering::Relaxed);
+        let has_record = record.membership != Membership::Absent;
+        if has_record {
+            self.recorded_lease.fetch_max(reply.longest_lease.as_millis() as u64, Ordering::Relaxed);
         }
         if self.options.quarantine {
-            // Until some node is known to be in use, a missing record may only mean that the quorum is new.
-            // `join_if_needed` finds out, and warns if the quarantine stays.
-            let may_be_new =
-                matches!(action, Action::Enter { .. }) && nonce != "0" && self.voting.load(Ordering::Relaxed) == 0;
-            match membership {
-                Membership::Reset if may_be_new => self.report_status(),
-                Membership::Reset => self.report_quarantine(index),
-                _ => {}
-            }
-            match action {
-                Action::Lift { .. } if membership == Membership::Member => member.set_initial_quarantine(Time::ZERO),
-                _ if !time_left.is_zero() && nonce != "0" => member.set_initial_quarantine(sent.after(time_left)),
-                _ if !time_left.is_zero() => member.quarantine_until(sent.after(time_left)),
-                _ => member.set_initial_quarantine(Time::ZERO),
-            }
+            self.follow_quarantine(index, action, &record, sent.after(reply.time_left));
         }
         // The clock counts as checked if the script compared its deviation with the recorded one, or if there is no
         // recorded one to compare with.
-        if (deviation.is_some() || member.recorded_deviation().is_none()) && membership != Membership::Absent {
+        if has_record && (deviation.is_some() || member.recorded_deviation().is_none()) {
             member.set_clock_checked(sent);
         }
-        if membership == Membership::Member && time_left.is_zero() {
+        if record.membership == Membership::Member && !record.is_quarantined {
             self.set_voting(index);
         }
-        Ok(Record {
-            membership,
-            is_quarantined: !time_left.is_zero(),
-            nonce: Some(nonce).filter(|nonce| !nonce.is_empty() && nonce != "0"),
-        })
+        Ok(record)
+    }
+
+    /// Runs `membership.lua` on a node. Also returns when the request was sent.
+    async fn send_action(
+        &self,
+        index: usize,
+        action: Action<'_>,
+        deviation: Option<(i128, u128)>,
+    ) -> Result<(Answer, Time)> {
+        let node = &self.members[index].node;
+        let (verb, nonce, expected) = match action {
+            Action::Check if !self.options.quarantine => ("open", NO_NONCE, NO_NONCE),
+            Action::Check => ("check", NO_NONCE, NO_NONCE),
+            Action::Enter { nonce } => ("enter", nonce, NO_NONCE),
+            Action::Reset => ("reset", "1", NO_NONCE),
+            Action::Claim { nonce, expected } => ("claim", nonce, expected),
+            Action::Lift { nonce } => ("lift", nonce, NO_NONCE),
+        };
+        // Connecting has its own timeout.
+        let live = self.connect(index).await?;
+
+        // Send the connection's run id, or `-` if it is unknown. Never send the run id from the record, which might
+        // predate a restart.
+        let run_id = if live.run_id.is_empty() { "-" } else { &live.run_id };
+        // A node that lost its record adopts the longest lease that the other nodes recorded.
+        let longest = match action {
+            Action::Enter { .. } => self.longest_known_lease(),
+            _ => self.options.longest_lease,
+        };
+        let longest = crate::values::millis(longest).to_string();
+        let (offset, margin) = match deviation {
+            Some((offset, margin)) => (offset.to_string(), margin.to_string()),
+            None => (String::new(), String::new()),
+        };
+        let arguments = [&self.set, run_id, &longest, verb, nonce, expected, &offset, &margin];
+        let key = format!("{}quorum", node.spec.key_format.internal_prefix());
+        let keys = [key.as_str()];
+
+        let sent = self.now();
+        let request = node.run(&MEMBERSHIP, crate::slots::slot(&key), &keys, &arguments);
+        Ok((within(node, node.operation_timeout(), request).await?, sent))
+    }
+
+    /// Adopts the quarantine that a node's record shows after `action`, which lasts until `ends`.
+    fn follow_quarantine(&self, index: usize, action: Action<'_>, record: &Record, ends: Time) {
+        let member = &self.members[index];
+        let is_unused = record.nonce.is_some();
+        // Until some node is known to be in use, a missing record may only mean that the quorum is new.
+        // `join_if_needed` finds out, and warns if the quarantine stays.
+        let may_be_new =
+            matches!(action, Action::Enter { .. }) && is_unused && self.voting.load(Ordering::Relaxed) == 0;
+        match record.membership {
+            Membership::Reset if may_be_new => self.report_status(),
+            Membership::Reset => self.report_quarantine(index),
+            _ => {}
+        }
+        let is_lifted = matches!(action, Action::Lift { .. }) && record.membership == Membership::Member;
+        if is_lifted || !record.is_quarantined {
+            member.set_initial_quarantine(Time::ZERO);
+        } else if is_unused {
+            member.set_initial_quarantine(ends);
+        } else {
+            member.quarantine_until(ends);
+        }
     }
 }
