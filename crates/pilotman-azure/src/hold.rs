@@ -79,28 +79,10 @@ pub(crate) async fn acquire(
                     .or_else(|| store.cached_properties(&blob.name))
                     .filter(|properties: &Properties| !etag.is_empty() && properties.etag == etag);
                 let lease = BlobLease { properties: Mutex::new(properties), granted_at };
-                if !request.wants_token {
-                    match lease.record_owner(store, blob, id).await {
-                        Ok(()) => {}
-                        Err(error) if failure::is_lease_lost(&error) => return Ok(None),
-                        // Only warn: a policy might forbid writes, and the lease is valid without the holder's name.
-                        Err(error) => {
-                            let error = store.request_error("can't write the holder's name to the blob", &error);
-                            logs::warn!(%error, lock.backend = "azure", "the lock may show its previous holder");
-                        }
-                    }
-                    return Ok(Some(Acquired { token: None, lease }));
-                }
-                return match tokens::next_token(store, blob, id, &lease).await {
-                    Ok(token) => Ok(Some(Acquired { token: Some(token), lease })),
-                    // The lease was broken right after the grant, so another holder may have it.
-                    Err(error) if error.loss().is_some() => Ok(None),
-                    // No token was issued, so release the lease and fail the attempt. If the release fails too, the
-                    // engine retries it through `abandon`.
-                    Err(error) => {
-                        let is_released = undo(store, blob, id).await.is_ok();
-                        Err(error.no_effect(is_released))
-                    }
+                return if request.wants_token {
+                    grant_with_token(store, blob, id, lease).await
+                } else {
+                    Ok(grant_without_token(store, blob, id, lease).await)
                 };
             }
             Err(error) if failure::is_leased(&error) => return Ok(None),
@@ -118,6 +100,35 @@ pub(crate) async fn acquire(
                 // The caller must release what an earlier try may have acquired, and delete the created blob.
                 return Err(if is_uncertain || created.is_some() { failed.may_have_taken_effect() } else { failed });
             }
+        }
+    }
+}
+
+/// Writes the holder's name to a blob that has just been leased. Returns `None` if the lease is gone already.
+async fn grant_without_token(store: &Store, blob: &Blob, id: &str, lease: BlobLease) -> Option<Acquired> {
+    match lease.record_owner(store, blob, id).await {
+        Ok(()) => {}
+        Err(error) if failure::is_lease_lost(&error) => return None,
+        // Only warn: a policy might forbid writes, and the lease is valid without the holder's name.
+        Err(error) => {
+            let error = store.request_error("can't write the holder's name to the blob", &error);
+            logs::warn!(%error, lock.backend = "azure", "the lock may show its previous holder");
+        }
+    }
+    Some(Acquired { token: None, lease })
+}
+
+/// Issues the token for a blob that has just been leased. Returns `None` if the lease is gone already.
+async fn grant_with_token(store: &Store, blob: &Blob, id: &str, lease: BlobLease) -> Result<Option<Acquired>> {
+    match tokens::next_token(store, blob, id, &lease).await {
+        Ok(token) => Ok(Some(Acquired { token: Some(token), lease })),
+        // The lease was broken right after the grant, so another holder may have it.
+        Err(error) if error.loss().is_some() => Ok(None),
+        // No token was issued, so release the lease and fail the attempt. If the release fails too, the engine retries
+        // it through `abandon`.
+        Err(error) => {
+            let is_released = undo(store, blob, id).await.is_ok();
+            Err(error.no_effect(is_released))
         }
     }
 }
