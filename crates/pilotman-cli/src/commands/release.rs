@@ -3,6 +3,7 @@
 use std::num::NonZeroU32;
 
 use pilotman::Primitive;
+use pilotman::backend::Holder;
 use pilotman::blocking::Locks;
 
 use crate::args::{Kind, Release};
@@ -27,7 +28,6 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
              the holder may still be running when the next one starts",
         ));
     }
-    let primitive = args.kind.primitive();
     let locks = Backend::choose_and_warn(backend)?.connect()?.with_name_mode(args.kind);
     if !locks.capabilities().force_release {
         return Err(Failure::new(
@@ -35,55 +35,89 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
             format!("the {} backend can't break a lock; terminate the process that holds it", locks.backend_kind()),
         ));
     }
+    break_lock(&locks, args)
+}
+
+fn break_lock(locks: &Locks, args: &Release) -> Result<Ending, Failure> {
+    let primitive = args.kind.primitive();
     let name = printable(&args.name);
     // Some backends report the holders of every primitive that shares the name.
     let mut reported = locks.inspect(&args.name, primitive)?.holders;
     loop {
         let shown = actual_holders(primitive, &reported);
         if shown.is_empty() {
-            print(&not_held_message(&locks, &args.name, args.kind))?;
-            if let Some(hint) = &queries::physical_name_hint(&locks, &args.name, args.kind) {
+            print(&not_held_message(locks, &args.name, args.kind))?;
+            if let Some(hint) = &queries::physical_name_hint(locks, &args.name, args.kind) {
                 say(hint);
             }
             return Ok(Ending::Success);
         }
-        if !args.yes {
-            say(&format!(
-                "'{name}' is {}; a holder may keep running after its lock is broken",
-                describe_first_holders(&shown, shown.len())
-            ));
-            if locks.capabilities().force_release_ends_session {
-                say("breaking it ends the holder's database session, and all other locks of that session");
-            }
-            if !confirm("Break the lock?", "break the lock")? {
-                say("nothing was done");
-                return Ok(Code::NotAcquired.into());
-            }
+        if !args.yes && !confirm_break(locks, &name, &shown)? {
+            say("nothing was done");
+            return Ok(Code::NotAcquired.into());
         }
+
         // Look up the holders' names first: a holder may exit as soon as its lock is broken.
         let holder_names: Vec<_> = shown.iter().map(|holder| owner(holder).into_owned()).collect();
         let broken = locks.force_release_of(&args.name, primitive, &reported)?;
+        let broken_holders = shown.iter().zip(&holder_names).filter(|(holder, _)| holder.is_among(&broken));
+        let summary = summary(&name, broken_holders.map(|(_, owner)| &**owner));
+
         // A broken hold counts as ended even if it is still listed: a server may need a moment to end its session.
         let spared: Vec<_> = shown.iter().filter(|holder| !holder.is_among(&broken)).cloned().collect();
         reported = if spared.is_empty() { Vec::new() } else { locks.inspect(&args.name, primitive)?.holders };
-        let (remaining, others): (Vec<_>, Vec<_>) =
-            actual_holders(primitive, &reported).into_iter().partition(|holder| holder.is_among(&spared));
-        if !broken.is_empty() || others.is_empty() {
-            let broken_holders = shown.iter().zip(&holder_names).filter(|(holder, _)| holder.is_among(&broken));
-            if !broken.is_empty() || remaining.is_empty() {
-                print(&summary(&name, broken_holders.map(|(_, owner)| &**owner)))?;
-            }
-            if remaining.is_empty() {
+        match Outcome::judge(&broken, &spared, actual_holders(primitive, &reported)) {
+            Outcome::Broken => {
+                print(&summary)?;
                 return Ok(Ending::Success);
             }
-            let message = format!("can't break every hold: '{name}' is still {}", describe_holders(&remaining));
-            return Err(Failure::new(Code::NotAcquired, message));
+            Outcome::Survived(holders) => {
+                if !broken.is_empty() {
+                    print(&summary)?;
+                }
+                let message = format!("can't break every hold: '{name}' is still {}", describe_holders(&holders));
+                return Err(Failure::new(Code::NotAcquired, message));
+            }
+            Outcome::NewHolder if args.yes => {
+                say(&format!("'{name}' now has a different holder; nothing was done"));
+                return Ok(Code::NotAcquired.into());
+            }
+            // Ask again.
+            Outcome::NewHolder => {}
         }
-        // The lock has a new holder, whose hold the user didn't agree to break. With `--yes`, give up. Otherwise
-        // ask again.
-        if args.yes {
-            say(&format!("'{name}' now has a different holder; nothing was done"));
-            return Ok(Code::NotAcquired.into());
+    }
+}
+
+/// Shows the holders, and asks whether to break their holds.
+fn confirm_break(locks: &Locks, name: &str, holders: &[Holder]) -> Result<bool, Failure> {
+    let held = describe_first_holders(holders, holders.len());
+    say(&format!("'{name}' is {held}; a holder may keep running after its lock is broken"));
+    if locks.capabilities().force_release_ends_session {
+        say("breaking it ends the holder's database session, and all other locks of that session");
+    }
+    confirm("Break the lock?", "break the lock")
+}
+
+/// What has become of the holds that the user has agreed to break.
+enum Outcome {
+    /// They have all ended.
+    Broken,
+    /// These are still there.
+    Survived(Vec<Holder>),
+    /// None was broken, and the lock has a holder whom the user hasn't seen.
+    NewHolder,
+}
+
+impl Outcome {
+    /// `spared` are the holds that the backend was to break and hasn't, and `current` those that the lock has now.
+    fn judge(broken: &[Holder], spared: &[Holder], current: Vec<Holder>) -> Self {
+        let (survivors, newcomers): (Vec<_>, Vec<_>) = current.into_iter().partition(|holder| holder.is_among(spared));
+        if broken.is_empty() && !newcomers.is_empty() {
+            Self::NewHolder
+        } else if survivors.is_empty() {
+            Self::Broken
+        } else {
+            Self::Survived(survivors)
         }
     }
 }
