@@ -18,9 +18,10 @@ pub(crate) struct Queue<W> {
     waiting: VecDeque<Ticketed<W>>,
     /// Waiters that need no further grant, because they are about to share one. They can still leave, but no longer
     /// count as being in line.
-    set_aside: BTreeMap<u64, W>,
+    #[expect(clippy::box_collection, reason = "few queues need it, and their size shows in the time of a local lock")]
+    set_aside: Option<Box<BTreeMap<u64, W>>>,
     /// The greatest length that `waiting` has had since it was last empty.
-    longest_line: usize,
+    longest_line: u32,
     next_ticket: u64,
     /// The number of holds plus the number of reservations.
     hold_count: u32,
@@ -65,7 +66,7 @@ impl<W> Queue<W> {
     pub(crate) fn new(limit: Option<u32>, fair: bool) -> Self {
         Self {
             waiting: VecDeque::new(),
-            set_aside: BTreeMap::new(),
+            set_aside: None,
             longest_line: 0,
             next_ticket: 0,
             hold_count: 0,
@@ -125,33 +126,34 @@ impl<W> Queue<W> {
 
     /// Called after a waiter has joined the line.
     fn measure_line(&mut self) {
-        let is_new_line = self.waiting.len() == 1;
-        self.longest_line = if is_new_line { 1 } else { self.longest_line.max(self.waiting.len()) };
+        let length = u32::try_from(self.waiting.len()).unwrap_or(u32::MAX);
+        let is_new_line = length == 1;
+        self.longest_line = if is_new_line { 1 } else { self.longest_line.max(length) };
     }
 
     /// Returns the most waiters that have been in line at once, since the line began.
     pub(crate) fn longest_line(&self) -> usize {
-        self.longest_line
+        self.longest_line as usize
     }
 
     /// Sets aside the waiter that has just got a grant, and the next `others`. Returns their tickets.
     pub(crate) fn set_aside(&mut self, first: Ticketed<W>, others: usize) -> Vec<u64> {
         let waiters: Vec<_> = std::iter::once(first).chain(self.waiting.drain(..others)).collect();
         let tickets = waiters.iter().map(|(ticket, _)| *ticket).collect();
-        self.set_aside.extend(waiters);
+        self.set_aside.get_or_insert_default().extend(waiters);
         tickets
     }
 
     /// Removes and returns those of these waiters that haven't left since they were set aside.
     pub(crate) fn take_set_aside(&mut self, tickets: &[u64]) -> Vec<Ticketed<W>> {
-        tickets.iter().filter_map(|ticket| self.set_aside.remove_entry(ticket)).collect()
+        tickets.iter().filter_map(|ticket| self.set_aside.as_mut()?.remove_entry(ticket)).collect()
     }
 
     /// Removes a waiter if it is still queued.
     pub(crate) fn cancel(&mut self, ticket: u64) -> Option<W> {
         match self.waiting.binary_search_by_key(&ticket, |(ticket, _)| *ticket) {
             Ok(index) => self.waiting.remove(index).map(|(_, waiter)| waiter),
-            Err(_) => self.set_aside.remove(&ticket),
+            Err(_) => self.set_aside.as_mut()?.remove(&ticket),
         }
     }
 
@@ -258,7 +260,7 @@ impl<W> Queue<W> {
 
     /// Removes all waiters.
     pub(crate) fn drain(&mut self) -> Vec<W> {
-        let set_aside = std::mem::take(&mut self.set_aside);
+        let set_aside = self.set_aside.take().unwrap_or_default();
         set_aside.into_iter().chain(self.waiting.drain(..)).map(|(_, waiter)| waiter).collect()
     }
 
