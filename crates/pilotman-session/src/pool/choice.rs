@@ -5,7 +5,7 @@ mod tests;
 
 use pilotman_core::clock::Time;
 
-use crate::pool::limits::{EXTRA_SESSIONS_FOR_HOLDS, SMALL_POOL};
+use crate::pool::limits::{EXTRA_SESSIONS_FOR_HOLDS, SESSIONS_PER_LOCK, SMALL_POOL};
 
 /// What a caller needs a session for.
 #[derive(Debug, Clone, Copy)]
@@ -100,11 +100,13 @@ pub(crate) fn choose(need: Need, pool: &Snapshot) -> Choice {
 
 fn for_attempt(pool: &Snapshot) -> Choice {
     let suitable = pool.indexed().filter(|(_, session)| session.placement.is_some() && !session.is_tried);
+    let joined = pool.count(|session| session.placement == Some(Placement::Joined));
     let order = |session: &SessionSnapshot| {
+        let spreads_too_far = session.placement == Some(Placement::Empty) && joined >= SESSIONS_PER_LOCK;
         // Waits need the sessions without holds. If polls spread over those, none of them would ever be idle.
         let load = if session.has_holds { session.unfinished_commands } else { 0 };
         // One that has won a lock just now will probably be free for the next wait soon, unless it gets more holds.
-        (session.may_be_hung, session.placement, !session.has_holds, session.won_at, load)
+        (session.may_be_hung, spreads_too_far, session.placement, !session.has_holds, session.won_at, load)
     };
     let best = suitable.min_by_key(|(_, session)| order(session));
     match best {

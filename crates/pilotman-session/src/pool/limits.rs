@@ -19,6 +19,9 @@ pub(crate) const MAX_SILENT_SESSIONS: u32 = 2;
 pub(crate) const MAX_USELESS_LOGINS: u32 = 3;
 /// The most broken sessions that one operation tries, so that it ends even if `max_sessions` is practically unlimited.
 pub(crate) const MAX_BROKEN_SESSIONS: usize = 1024;
+/// Once a lock has holds on this many sessions, further readers or permits join those instead of taking an empty one. A
+/// busy lock would otherwise occupy every session that a wait has opened, and each new wait would open another.
+pub(crate) const SESSIONS_PER_LOCK: usize = 2;
 
 // Waits
 

@@ -42,6 +42,15 @@ fn polls_gather_on_one_session_so_that_the_others_become_free_for_waits() {
 }
 
 #[test]
+fn readers_of_one_lock_spread_over_two_sessions_and_leave_the_others_to_waits() {
+    let joined = SessionSnapshot { placement: Some(Placement::Joined), ..holding() };
+    assert_eq!(choose(Need::Attempt, &pool(&[joined, idle()])), Choice::Share(1));
+    assert_eq!(choose(Need::Attempt, &pool(&[idle(), joined, joined])), Choice::Share(1));
+    let hung = SessionSnapshot { may_be_hung: true, ..joined };
+    assert_eq!(choose(Need::Attempt, &pool(&[hung, hung, idle()])), Choice::Share(2));
+}
+
+#[test]
 fn attempt_takes_a_hung_session_last_and_a_tried_one_never() {
     let hung = SessionSnapshot { may_be_hung: true, ..holding() };
     let tried = SessionSnapshot { is_tried: true, ..holding() };
