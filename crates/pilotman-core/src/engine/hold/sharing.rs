@@ -8,7 +8,8 @@
 //! 2. A line that has never had more than [`SHORT_LINE`] readers is served one by one. So each reader of a small
 //!    program has its own hold, and its own line in `status`.
 //! 3. Each *sharer* has its own token. All wait in the lock queue until the tokens have arrived, so they can leave as
-//!    usual. Those who get no token wait for the next grant.
+//!    usual. Those who get no token wait for the next grant. If the readers would time out before the tokens arrive,
+//!    the first one gets the grant alone.
 //! 4. All get their guards at the same time, and `hold_at_most` counts from then.
 //! 5. The lease and its loss belong to the hold. The last sharer to leave releases it.
 //! 6. An awaited release reports a loss that only the server knows of. So a sharer that leaves before the last one waits
@@ -37,7 +38,9 @@ pub(super) fn send_grant(first: Ticketed<Waiter>, mut ownership: Ownership, sent
 
     let mut queue = lock_queue.queue();
     let others = queue.waiters().take(limit - 1).take_while(|waiter| waiter.since <= sent).count();
-    if others == 0 || queue.longest_line() <= SHORT_LINE {
+    let readers = std::iter::once(&first.1).chain(queue.waiters().take(others));
+    let has_time = can_await_tokens(readers, &ownership, sent);
+    if others == 0 || queue.longest_line() <= SHORT_LINE || !has_time {
         drop(queue);
         return first.1.send(Ok(Some(ownership)));
     }
@@ -64,6 +67,18 @@ fn sharer_limit(ownership: &Ownership) -> Option<usize> {
         Some(_) => shared_reads.can_mint_several().then_some(MAX_TOKENS),
         None => Some(usize::MAX),
     }
+}
+
+/// Returns whether at least two of these readers have the time to wait for their tokens. Otherwise sharing serves no
+/// more than the one reader who could have the grant at once.
+fn can_await_tokens<'a>(readers: impl Iterator<Item = &'a Waiter>, ownership: &Ownership, sent: Time) -> bool {
+    if ownership.token().is_none() {
+        return true;
+    }
+    // The tokens take as long as the grant did. On a store, they also wait behind the next attempt.
+    let now = ownership.hold().engine().clock.now();
+    let tokens_arrive = now.after(now.since(sent) * 3 / 2);
+    readers.filter(|reader| reader.ends >= tokens_arrive).nth(1).is_some()
 }
 
 /// A grant on its way to its sharers. It reaches them even if its task ends early.

@@ -27,6 +27,10 @@ struct Read {
 }
 
 async fn serve(lock: &RwLock, time: Duration, gap: fn(u32) -> Duration) -> Vec<Read> {
+    serve_with_timeout(lock, time, gap, SECOND * 2).await
+}
+
+async fn serve_with_timeout(lock: &RwLock, time: Duration, gap: fn(u32) -> Duration, timeout: Duration) -> Vec<Read> {
     let start = Instant::now();
     let mut requests = tokio::task::JoinSet::new();
     let mut due = Duration::ZERO;
@@ -37,7 +41,7 @@ async fn serve(lock: &RwLock, time: Duration, gap: fn(u32) -> Duration) -> Vec<R
         requests.spawn(async move {
             let began = start.elapsed();
             let read = async {
-                let guard = lock.read_timeout(SECOND * 2).await?;
+                let guard = lock.read_timeout(timeout).await?;
                 let wait = start.elapsed() - began;
                 sleep(READ_TIME).await;
                 guard.finish().await.map(|()| wait)
@@ -110,6 +114,26 @@ async fn writer_is_served_under_a_steady_stream_of_readers() {
     };
     let (reads, ()) = tokio::join!(serve(&lock, SECOND * 10, even_gap), writes);
     assert!(reads.iter().all(|read| read.wait.is_ok()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_timeout_gets_fewer_reads_than_without_sharing() {
+    for half_round_trips in 3..=10 {
+        let timeout = ROUND_TRIP * half_round_trips / 2;
+        let mut served = Vec::new();
+        for sharing in [Sharing::Never, Server::default().sharing] {
+            // As on a store, the tokens take longer than the grant.
+            let (locks, _) = open(Server { sharing, token_delay: ROUND_TRIP / 2, ..Server::default() });
+            let lock = locks.rw_lock("a");
+            let write = async {
+                let _writer = lock.write().await.unwrap();
+                sleep(WRITE_TIME).await;
+            };
+            let ((), reads) = tokio::join!(write, serve_with_timeout(&lock, SECOND * 4, even_gap, timeout));
+            served.push(reads.iter().filter(|read| read.wait.is_ok()).count());
+        }
+        assert!(served[0] <= served[1], "with a timeout of {timeout:?}: {served:?}");
+    }
 }
 
 /// Returns the error of the last of 50 readers that are served one by one, and wait for half that time.
