@@ -9,8 +9,8 @@
 //! 4. **Write**, on the condition that the record still has the view's version.
 //! 5. **Choose what follows** if that fails. The rule is in [`Retries`].
 //!
-//! Others may have written after a write in doubt, and so replaced its nonce. Step 3 then gets a record that already has
-//! the operation's effect, and each operation has to recognize that.
+//! Others may have written after a write in doubt, and so replaced its nonce. Step 3 may then get a record that already
+//! has the operation's effect, and each operation has to recognize that.
 
 use std::ops::ControlFlow;
 use std::time::Duration;

@@ -34,7 +34,8 @@ pub(crate) struct Contender<'a, S: Store> {
     yielding: Option<(Option<u32>, Time)>,
     /// Whether the attempt has [compared the store's clocks](crate::clock).
     pub(crate) has_compared_clocks: bool,
-    /// The nonce and the time of each write that may have taken the lock.
+    /// The nonce and the time of each write that may have taken the lock. They identify the attempt's hold, even after
+    /// others have replaced the record's nonce.
     pub(crate) writes: Vec<(String, Time)>,
 }
 

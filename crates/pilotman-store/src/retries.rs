@@ -32,7 +32,7 @@ pub(crate) enum Basis {
     Cached,
     /// A current view.
     Current,
-    /// A current view that is the same as the one before it. So an earlier conflict was *false*: nobody had written.
+    /// A current view that is the same as the one before it. Nobody has written, so a conflict in between was *false*.
     Unchanged,
 }
 
