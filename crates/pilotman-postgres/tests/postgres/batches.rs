@@ -319,14 +319,15 @@ async fn draw_and_raises_share_a_limit_in_real_time() {
 async fn attempt_after_a_batch_has_a_limit_of_its_own_in_real_time() {
     const HEARTBEAT: Duration = Duration::from_secs(5);
     let fixture = Fixture::new(HEARTBEAT).await;
-    let Fixture { name, options, locks: warm, .. } = &fixture;
-    // The warm client's batch must raise the sequence, which lags behind the clock. A new client's goes one by one.
-    tokio::time::sleep(ms(1100)).await;
-    let clients = [warm.clone(), client_on_this_thread(options.clone())];
+    let Fixture { name, options, .. } = &fixture;
+    let clients = [(); 2].map(|()| client_on_this_thread(options.clone()));
+    // A client's first batch goes one by one. Its second is one statement, and raises the sequence after the pause.
     for client in &clients {
         client.check().await.unwrap();
         tokens(client, name).await;
     }
+    tokio::time::sleep(ms(1100)).await;
+    tokens(&clients[1], name).await;
     tokio::time::sleep(HEARTBEAT / 2).await;
 
     for client in &clients {

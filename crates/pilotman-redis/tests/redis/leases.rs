@@ -1,11 +1,13 @@
 //! Tests that the server keeps a hold for as long as its holder relies on it.
 
-use pilotman_core::Primitive;
+use futures_util::future::try_join_all;
+use pilotman_core::{ErrorKind, Primitive};
 use pilotman_testkit::proxy::{Client, Flow, Proxy, Traffic, unframed};
+use pilotman_testkit::servers::redis::Node;
 
 use crate::common::gate::position;
 use crate::common::layouts::{Layout, on_layouts};
-use crate::common::{LONG, at, considers_held, eventually, granted, ms, retrying_waiter};
+use crate::common::{LONG, at, considers_held, eventually, granted, locks_at, ms, retrying_waiter};
 
 /// A hand-off grants only a part of the lease.
 #[tokio::test]
@@ -86,4 +88,21 @@ async fn hand_off_of_a_permit_with_a_short_lease_does_not_shorten_other_holds() 
         wider.assert_kept_as_promised(node, &long).await;
     })
     .await;
+}
+
+/// Unlike a force release, a flush sends the holder no message.
+#[tokio::test]
+async fn reader_that_shares_a_hold_reports_its_loss_by_a_flush() {
+    let node = Node::start(&[]).unwrap();
+    let lock = locks_at(node.port()).rw_lock("m");
+    let writer = lock.write().await.unwrap();
+    let mut line = Box::pin(try_join_all((0..16).map(|_| lock.read())));
+    assert!(tokio::time::timeout(ms(500), &mut line).await.is_err(), "the writer keeps the readers out");
+    writer.finish().await.unwrap();
+    let mut readers = line.await.unwrap();
+    let sharer = readers.pop().unwrap();
+    assert!(readers.iter().any(|reader| reader.owner_id() == sharer.owner_id()), "the readers share no hold");
+
+    node.cli(&["FLUSHALL"]).unwrap();
+    assert_eq!(sharer.finish().await.unwrap_err().kind(), ErrorKind::Lost);
 }
