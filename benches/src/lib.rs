@@ -14,6 +14,7 @@ mod figure;
 mod jobs;
 mod loads;
 mod network;
+mod new_names;
 mod postgres_loads;
 mod replicas;
 mod rows;

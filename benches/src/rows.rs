@@ -11,7 +11,9 @@ use crate::loads::{self, Load};
 use crate::network::FAR;
 use crate::replicas::{self, Leader};
 use crate::workload::Workload::{Contention, Pair, Tasks};
-use crate::{Options, Result, burst, counts, distance, jobs, postgres_loads, scale, service, sharing, turns};
+use crate::{
+    Options, Result, burst, counts, distance, jobs, new_names, postgres_loads, scale, service, sharing, turns,
+};
 
 pub(crate) struct Row {
     pub(crate) name: &'static str,
@@ -69,7 +71,9 @@ const ROWS: &[Row] = &[
     row("tasks-postgres", POSTGRES, |o| Box::pin(postgres::advisory(o, Tasks(16)))),
     row("fenced-tasks-on-postgres", POSTGRES, |o| Box::pin(postgres_loads::fenced_tasks(o))),
     row("fenced-burst-on-postgres", POSTGRES, |o| Box::pin(postgres_loads::fenced_burst(o))),
-    row("table-tasks-on-postgres", POSTGRES, |o| Box::pin(postgres_loads::table_tasks(o))),
+    row("table-tasks-on-postgres", POSTGRES, |o| Box::pin(new_names::near(o, 32))),
+    row("table-tasks-far-postgres", POSTGRES, |o| Box::pin(new_names::far(o, 32))),
+    row("table-one-task-on-postgres", POSTGRES, |o| Box::pin(new_names::near(o, 1))),
     row("readers-redis", REDIS, |o| Box::pin(sharing::readers_on_redis(o))),
     row("readers-postgres", POSTGRES, |o| Box::pin(sharing::readers_on_postgres(o))),
     row("readers-table", POSTGRES, |o| Box::pin(sharing::readers_on_table(o))),
