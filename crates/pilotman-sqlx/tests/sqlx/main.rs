@@ -6,6 +6,7 @@ mod current_database;
 mod fence;
 mod guard;
 mod lock;
+mod neighbours;
 mod open_transaction;
 #[path = "../../../../testing/compat/clients/sqlx.rs"]
 mod released;
