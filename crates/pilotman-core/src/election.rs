@@ -155,6 +155,7 @@ impl Election {
         let limit = limit.unwrap_or_default();
         Self::check_value(&value).map_err(|error| records.add_context(error))?;
         let fenced = self.mutex.fenced()?;
+        crate::records::announce(&self.mutex);
         let deadline = self.clock().now().after(limit);
         let guard = loop {
             self.check_open()?;

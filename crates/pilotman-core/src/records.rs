@@ -102,6 +102,17 @@ pub(crate) fn record_store(engine: &Engine) -> Result<&dyn RecordStore> {
     })
 }
 
+/// Tells the backend that a job or an election is about to take `mutex`.
+pub(crate) fn announce(mutex: &Lock) {
+    let engine = mutex.engine();
+    // In a forked child, a thread of the parent may have held one of the backend's mutexes.
+    if engine.check_open().is_ok()
+        && let (Some(records), Ok(target)) = (engine.backend.records(), mutex.target())
+    {
+        records.expect_job_or_election(&target.name);
+    }
+}
+
 /// Returns the holders of a mutex, without those of other primitives that have the same name.
 pub(crate) async fn mutex_holders(mutex: &Lock, kind: RecordKind) -> Result<Vec<Holder>> {
     let engine = mutex.engine().clone();

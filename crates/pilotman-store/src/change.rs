@@ -11,19 +11,24 @@
 //!
 //! Others may have written after a write in doubt, and so replaced its nonce. Step 3 may then get a record that already
 //! has the operation's effect, and each operation has to recognize that.
+//!
+//! While nobody else uses the lock, the read and the write may each be part of a [batch](crate::batch). Once that has
+//! changed, or the change has had a conflict, it goes alone until its end.
 
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use pilotman_core::backend::Budget;
+use pilotman_core::backend::{Budget, operation_limit};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::unstable::retry::Backoff;
 use pilotman_core::{Error, Result};
 
+use crate::line::{Need, Step};
 use crate::lock::{Lock, Turn, WriteOutcome};
 use crate::lock_record::{LockRecord, Stamp};
-use crate::requests::{Slot, allow_another_timeout};
+use crate::requests::allow_another_timeout;
 use crate::retries::{Basis, Next, Retries};
+use crate::slot::Slot;
 use crate::traffic::Traffic;
 use crate::view::{SharedView, View};
 use crate::{Object, Store, locked};
@@ -38,6 +43,12 @@ pub(crate) enum ChangeKind {
     /// An attempt that may have any number of conflicts.
     Wait,
     Other,
+}
+
+impl ChangeKind {
+    pub(crate) fn is_attempt(self) -> bool {
+        matches!(self, Self::Attempt | Self::Wait)
+    }
 }
 
 /// What a change starts from.
@@ -99,11 +110,14 @@ impl<S: Store> Lock<S> {
                 return Ok(result);
             }
 
+            change.line_up_for_write(&seen).await?;
             let nonce = self.requests.nonce();
             let mut draft = change.draft(&seen, &nonce);
             let result = match decide(&mut draft) {
                 Decision::Keep(_) if !seen.is_current() => continue,
                 Decision::Keep(result) | Decision::Defer(result) => return Ok(result),
+                // A batch has read a lock that others use. The change reads it again, on a slot of its own.
+                Decision::Write(_) if !change.slot.is_entered() => continue,
                 Decision::Write(result) => result,
             };
 
@@ -162,6 +176,8 @@ struct Change<'a, S: Store, T> {
     /// `None` during a pause, and if a renewal goes out of turn.
     turn: Option<Turn<'a>>,
     slot: Slot<'a, S>,
+    /// Whether the next request may be part of a batch.
+    may_share: bool,
     /// A view that needs no request, until the first try takes it.
     first_view: Option<Seen<S>>,
     may_peek: bool,
@@ -175,12 +191,15 @@ struct Change<'a, S: Store, T> {
 
 impl<'a, S: Store, T: Send> Change<'a, S, T> {
     async fn begin(lock: &'a Lock<S>, kind: ChangeKind, start: Start<S::Version>) -> Result<Self> {
-        let requests = &*lock.requests;
+        let requests = &lock.requests;
         let mut slot = requests.slot();
         slot.announce();
         let turn = lock.take_turn(kind).await?;
-        // A lease counts from the decision to write, so that must come after the wait for a slot.
-        slot.enter().await?;
+        let may_share = lock.may_share_requests(kind);
+        if !may_share {
+            // A lease counts from the decision to write, so that must come after the wait for a slot.
+            slot.enter().await?;
+        }
 
         let retries = match kind {
             ChangeKind::Wait => Retries::without_time_limit(),
@@ -193,7 +212,7 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
         };
         let in_doubt = InDoubt { writes: Vec::new(), follows_failure: false };
         let pauses = Backoff::default();
-        Ok(Self { lock, kind, turn, slot, first_view, may_peek, previous: None, in_doubt, retries, pauses })
+        Ok(Self { lock, kind, turn, slot, may_share, first_view, may_peek, previous: None, in_doubt, retries, pauses })
     }
 
     /// Returns the view for the next try. A read that fails is repeated if its error asks for that.
@@ -218,10 +237,29 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
             self.may_peek = false;
             return Ok(Seen { view: self.lock.peek(&mut self.slot).await?, basis: Basis::Cached });
         }
+        self.slot.enter_for(self.need(Step::Read)).await.map_err(|error| error.no_effect(true))?;
         let previous = self.previous.as_ref().map(|view| &view.record);
         let view = self.lock.refresh(&mut self.slot, previous.map(|record| record.token)).await?;
         let is_unchanged = previous.is_some_and(|record| record.nonce == view.record.nonce);
         Ok(Seen { view, basis: if is_unchanged { Basis::Unchanged } else { Basis::Current } })
+    }
+
+    fn need(&self, step: Step) -> Need {
+        Need { step, may_share: self.may_share }
+    }
+
+    /// Waits for a batch, or for the permission to insert. That too must come before the decision, so this assumes that
+    /// the change will write. On a lock that nobody else is using, it nearly always does.
+    async fn line_up_for_write(&mut self, seen: &Seen<S>) -> Result<()> {
+        if self.lock.requests.store.batches().is_none() {
+            return Ok(());
+        }
+        self.may_share &= self.lock.may_share_requests(self.kind);
+        let step = if seen.view.version.is_none() { Step::Insert } else { Step::Update };
+        if self.may_share || step == Step::Insert {
+            self.slot.enter_for(self.need(step)).await.map_err(|error| self.in_doubt.mark(error))?;
+        }
+        Ok(())
     }
 
     fn draft<'v>(&self, seen: &'v Seen<S>, nonce: &'v str) -> Draft<'v, S::Version> {
@@ -249,7 +287,20 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
         let new_token = Some(record.token).filter(|token| *token > seen.view.record.token);
         match self.lock.write(&mut self.slot, &seen.view, record, nonce).await {
             Ok(WriteOutcome::Written) => ControlFlow::Break(()),
-            Ok(WriteOutcome::Conflict) => ControlFlow::Continue(self.retries.after_conflict(seen.basis, decided)),
+            Ok(WriteOutcome::Conflict) => {
+                self.may_share = false;
+                ControlFlow::Continue(self.retries.after_conflict(seen.basis, decided))
+            }
+            Ok(WriteOutcome::Unsent) => {
+                self.may_share = false;
+                ControlFlow::Continue(Next::Reread)
+            }
+            Ok(WriteOutcome::Locked) => {
+                // The other renewals of the engine's call wait for this one, so the limit must follow the lease.
+                let limit = operation_limit(Some(*locked(&self.lock.lease)));
+                let write_time = self.lock.requests.write_time();
+                ControlFlow::Continue(self.retries.after_locked_row(seen.basis, decided, write_time, limit))
+            }
             Err(error) => {
                 self.note_failure(&error, &seen.view.record, new_token);
                 ControlFlow::Continue(self.retries.after_error(error))
@@ -281,6 +332,10 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
             }
             Next::Retry => Ok(()),
             Next::BackOff => self.back_off(pause_of_others).await,
+            Next::AwaitRow(time) => {
+                self.step_aside();
+                self.return_after(time).await
+            }
             Next::Pause(error) => self.pause(error).await,
             Next::Fail(error) => Err(error),
         };
@@ -289,7 +344,7 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
 
     /// Waits as long as `error` asks, and lets other changes go meanwhile. Returns that error if no time is left.
     async fn pause(&mut self, error: Error) -> Result<()> {
-        let requests = &*self.lock.requests;
+        let requests = &self.lock.requests;
         self.slot = requests.slot();
         self.turn = None;
         self.pauses.pause(requests.environment(), error).await?;
@@ -297,24 +352,30 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
         Ok(())
     }
 
-    /// Waits after a conflict, to spare the store. An attempt lets the other changes of its process go meanwhile.
+    /// Waits after a conflict, to spare the store.
     async fn back_off(&mut self, pause_of_others: Duration) -> Result<()> {
-        let environment = self.lock.requests.environment();
-        self.slot = self.lock.requests.slot();
+        self.step_aside();
         self.pauses = Backoff::default();
-        let is_attempt = matches!(self.kind, ChangeKind::Attempt | ChangeKind::Wait);
-        if is_attempt {
-            self.turn = None;
-        }
-
         let time = self.back_off_time(pause_of_others);
         for id in self.lock.own_attempts.running() {
-            environment.events.crowded(id);
+            self.lock.requests.environment().events.crowded(id);
         }
-        Budget::current().allow_pause(time);
-        Sleep::new(environment.clock.clone(), time).await;
+        self.return_after(time).await
+    }
 
-        if is_attempt {
+    /// Gives the slot back for a pause. An attempt also lets the other changes of its lock go meanwhile.
+    fn step_aside(&mut self) {
+        self.slot = self.lock.requests.slot();
+        if self.kind.is_attempt() {
+            self.turn = None;
+        }
+    }
+
+    /// Pauses after [`Self::step_aside`]. The store is answering, so the call's timeout stands still.
+    async fn return_after(&mut self, time: Duration) -> Result<()> {
+        Budget::current().allow_pause(time);
+        Sleep::new(self.lock.requests.environment().clock.clone(), time).await;
+        if self.kind.is_attempt() {
             self.turn = self.lock.take_turn(self.kind).await?;
         }
         Ok(())

@@ -9,7 +9,7 @@ use crate::change::Decision;
 use crate::clock::Comparison;
 use crate::lock::Lock;
 use crate::view::View;
-use crate::{Family, Put, PutOutcome, Store, StoreBackend};
+use crate::{BatchOutcome, Family, Put, PutOutcome, Store, StoreBackend};
 
 /// The lock that the checks use.
 const PROBE: &str = "pilotman-doctor";
@@ -112,6 +112,7 @@ impl<S: Store> StoreBackend<S> {
             holder: None,
             keeps_foreign: view.record.has_foreign_hold(),
         };
-        Ok(matches!(self.requests.slot().put(&lock.key, put).await?, PutOutcome::Written { .. }))
+        let outcome = self.requests.slot().put(&lock.key, put, true).await?;
+        Ok(matches!(outcome, BatchOutcome::Answered(PutOutcome::Written { .. })))
     }
 }

@@ -70,16 +70,19 @@
 // - `change`, `retries`: the loop that reads, decides and writes, and its rule for trying again
 // - `lock`, `view`, `own_attempts`: what this process knows about one lock
 // - `lock_record`, `queue`, `traffic`: the stored format and its rules, without I/O
-// - `requests`, `clock`: talk to the store, and follow its time
+// - `slot`, `requests`, `clock`: talk to the store, and follow its time
+// - `line`, `batch`: who sends the next request, and which changes share it
 // - `store`: the trait that a store implements
 mod acquire;
 mod admin;
 mod backend;
+mod batch;
 mod change;
 mod clock;
 mod contender;
 mod doctor;
 mod holds;
+mod line;
 mod lock;
 mod lock_record;
 mod own_attempts;
@@ -87,13 +90,18 @@ mod queue;
 mod records;
 mod requests;
 mod retries;
+mod slot;
 mod store;
 mod traffic;
 mod view;
 
 pub use backend::StoreBackend;
 #[doc(hidden)]
+pub use batch::{BatchOutcome, BatchPut, Batches};
+#[doc(hidden)]
 pub use doctor::BLOCKED_WRITES;
+#[doc(hidden)]
+pub use line::RowWait;
 pub use store::{Family, ForeignHold, Object, Put, PutOutcome, ShownHold, Snapshot, Store};
 
 /// Locks a mutex. No critical section leaves its data inconsistent, so poisoning is ignored.

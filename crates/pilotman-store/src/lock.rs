@@ -1,7 +1,7 @@
 //! What this process knows about one lock, and the requests that read and write its record. A
 //! [change](crate::change) puts those together.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -14,9 +14,10 @@ use crate::change::ChangeKind;
 use crate::clock::{micros, stamp};
 use crate::lock_record::{LockRecord, MAX_BYTES, Mode};
 use crate::own_attempts::OwnAttempts;
-use crate::requests::{Requests, Slot};
+use crate::requests::Requests;
+use crate::slot::Slot;
 use crate::view::{SharedView, View};
-use crate::{Object, Put, PutOutcome, Snapshot, Store, locked};
+use crate::{BatchOutcome, Object, Put, PutOutcome, Snapshot, Store, locked};
 
 /// How much longer than two writes a renewal waits for another change of its process.
 const RENEWAL_PATIENCE: Duration = Duration::from_millis(50);
@@ -37,6 +38,10 @@ pub(crate) struct Lock<S: Store> {
     pub(crate) has_asked_for_stamp: AtomicBool,
     /// The nonce of the last version that the store wouldn't replace yet.
     throttled: Mutex<Option<String>>,
+    /// Whether the engine has announced a job or an election, which the record may not show yet.
+    pub(crate) is_job_or_election: AtomicBool,
+    /// Whether the last write has found the row locked, or got no answer. The next one then doesn't wait for the row.
+    may_be_locked: AtomicBool,
 }
 
 /// Keeps this process's changes of one lock from conflicting with each other. Exclusion doesn't depend on it.
@@ -45,6 +50,10 @@ pub(crate) type Turn<'a> = MutexGuard<'a, ()>;
 pub(crate) enum WriteOutcome {
     Written,
     Conflict,
+    /// Another session has locked the row.
+    Locked,
+    /// The write can't be part of a batch.
+    Unsent,
 }
 
 impl<S: Store> Lock<S> {
@@ -61,6 +70,8 @@ impl<S: Store> Lock<S> {
             attempt_began: Notify::new(),
             has_asked_for_stamp: AtomicBool::new(false),
             throttled: Mutex::default(),
+            is_job_or_election: AtomicBool::new(false),
+            may_be_locked: AtomicBool::new(false),
         }
     }
 
@@ -115,6 +126,21 @@ impl<S: Store> Lock<S> {
         })
     }
 
+    /// Returns whether a change may share its requests with those of other locks, as far as the last state seen shows.
+    ///
+    /// If others use the lock, a write that waits in line after its read loses every race against them. And in a batch,
+    /// one replica would take all the jobs that are due at once.
+    pub(crate) fn may_share_requests(&self, kind: ChangeKind) -> bool {
+        if self.requests.store.batches().is_none() || self.is_job_or_election.load(Ordering::Relaxed) {
+            return false;
+        }
+        let own_holds = if kind.is_attempt() { 0 } else { 1 };
+        locked(&self.last_view).as_ref().is_none_or(|(view, _)| {
+            let LockRecord { holds, queue, election, job, .. } = &view.record;
+            holds.len() <= own_holds && queue.is_empty() && election.is_none() && job.is_none()
+        })
+    }
+
     /// Makes the next change begin with a read.
     pub(crate) fn forget_view(&self) {
         *locked(&self.last_view) = None;
@@ -164,9 +190,14 @@ impl<S: Store> Lock<S> {
         let keeps_foreign = record.has_foreign_hold();
         let put = Put { body: &body, expected: view.version.as_ref(), holder, keeps_foreign };
         *locked(&self.last_write) = self.requests.now();
-        let PutOutcome::Written { version, time } = slot.put(&self.key, put).await? else {
-            return Ok(WriteOutcome::Conflict);
+        let may_wait = !self.may_be_locked.swap(true, Ordering::Relaxed);
+        let outcome = match slot.put(&self.key, put, may_wait).await? {
+            BatchOutcome::Answered(outcome) => outcome,
+            BatchOutcome::Locked => return Ok(WriteOutcome::Locked),
+            BatchOutcome::Unsent => return Ok(WriteOutcome::Unsent),
         };
+        self.may_be_locked.store(false, Ordering::Relaxed);
+        let PutOutcome::Written { version, time } = outcome else { return Ok(WriteOutcome::Conflict) };
         if let Some(round) = &mut record.round {
             round.observe(view.record.round, Duration::ZERO, self.requests.now());
         }

@@ -1,11 +1,12 @@
 //! The records of elections and jobs. They are part of the mutex's record.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pilotman_core::backend::{
     BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
 };
-use pilotman_core::{Error, Result};
+use pilotman_core::{Error, Name, Result};
 
 use crate::change::Decision;
 use crate::lock_record::{Entry, LockRecord, Published, Stamp};
@@ -49,6 +50,13 @@ impl<S: Store> RecordStore for StoreBackend<S> {
 
     fn read_limit(&self) -> Option<usize> {
         Some(self.store().max_requests()).filter(|requests| *requests <= FEW_REQUESTS)
+    }
+
+    fn expect_job_or_election(&self, name: &Name) {
+        // The attempt reports an invalid name.
+        if let Ok(lock) = self.lock(name, Family::Mutex) {
+            lock.is_job_or_election.store(true, Ordering::Relaxed);
+        }
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, new: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {

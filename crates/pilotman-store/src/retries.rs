@@ -10,6 +10,8 @@ const MAX_FALSE_CONFLICTS: u32 = 64;
 /// A crowd can keep a call from writing. Unless it is a wait, the call then fails after this many operation timeouts.
 /// The engine would end it after 16, with an error that blames the store instead of the crowd.
 pub(crate) const CONFLICT_TIMEOUTS: u32 = 12;
+/// Keeps a change from spinning on a locked row of a fast store.
+const SHORTEST_ROW_PAUSE: Duration = Duration::from_millis(2);
 
 /// What follows a write that hasn't succeeded. Each new try begins with a read.
 #[derive(Debug)]
@@ -20,6 +22,8 @@ pub(crate) enum Next {
     BackOff,
     /// Try again at once, as the connection may only have been too old.
     Retry,
+    /// Another session has locked the row, so try again after this time.
+    AwaitRow(Duration),
     /// Try again after the pause that this error asks for.
     Pause(Error),
     Fail(Error),
@@ -43,13 +47,15 @@ pub(crate) struct Retries {
     /// How many of the latest ones were false.
     false_conflicts: u32,
     has_retried: bool,
+    /// Since when the row has been locked without changing.
+    locked_since: Option<Time>,
     gives_up: Time,
 }
 
 impl Retries {
     /// For a change that may have any number of conflicts.
     pub(crate) fn without_time_limit() -> Self {
-        Self { conflicts: 0, false_conflicts: 0, has_retried: false, gives_up: Time::NEVER }
+        Self { conflicts: 0, false_conflicts: 0, has_retried: false, locked_since: None, gives_up: Time::NEVER }
     }
 
     pub(crate) fn new(now: Time, operation_timeout: Duration) -> Self {
@@ -78,6 +84,29 @@ impl Retries {
         Next::BackOff
     }
 
+    /// For a write that was left out because another session has locked its row. That is usually another write, so the
+    /// first pause is half a `write_time`. The pauses then double, until the row has stayed the same for `limit`.
+    pub(crate) fn after_locked_row(
+        &mut self,
+        basis: Basis,
+        decided: Time,
+        write_time: Duration,
+        limit: Duration,
+    ) -> Next {
+        if basis != Basis::Unchanged {
+            self.locked_since = None;
+        }
+        let waited = decided.since(*self.locked_since.get_or_insert(decided));
+        if waited >= limit {
+            return Next::Fail(locked_row());
+        }
+        if decided > self.gives_up {
+            return Next::Fail(Error::crowded());
+        }
+        let pause = waited.max(write_time / 2).max(SHORTEST_ROW_PAUSE);
+        Next::AwaitRow(pause.min(limit / 4))
+    }
+
     /// For a write that has failed. The pauses have a time limit of their own.
     pub(crate) fn after_error(&mut self, error: Error) -> Next {
         if error.retry_after().is_some() {
@@ -94,6 +123,11 @@ impl Retries {
 fn always_conflicts() -> Error {
     Error::unavailable(format!("the store refused {MAX_FALSE_CONFLICTS} writes in a row, but the lock didn't change"))
         .with_advice("check its conditional writes with `pilotman doctor`")
+}
+
+fn locked_row() -> Error {
+    Error::unavailable("another session keeps the lock's row locked")
+        .with_advice("look for a transaction on the lock table that stays open, or for commits that hang")
 }
 
 #[cfg(test)]
@@ -140,6 +174,19 @@ mod tests {
             assert!(matches!(retries.after_conflict(basis, at(3600)), Next::BackOff));
         }
         assert!(fails_with(retries.after_conflict(Basis::Unchanged, at(3600)), "refused 64 writes"));
+    }
+
+    #[test]
+    fn pauses_for_a_locked_row_double_until_the_limit_unless_the_row_changes() {
+        let mut retries = Retries::new(at(0), SECOND * 3);
+        let mut after = |basis, second| retries.after_locked_row(basis, at(second), SECOND * 2, SECOND * 16);
+        for (second, pause) in [(0, 1), (1, 1), (2, 2), (4, 4), (8, 4)] {
+            assert!(matches!(after(Basis::Unchanged, second), Next::AwaitRow(time) if time == SECOND * pause));
+        }
+        assert!(matches!(after(Basis::Current, 12), Next::AwaitRow(SECOND)));
+        assert!(matches!(after(Basis::Unchanged, 27), Next::AwaitRow(_)));
+        assert!(fails_with(after(Basis::Unchanged, 28), "row locked"));
+        assert!(fails_with(after(Basis::Current, 37), "too many processes"));
     }
 
     #[test]

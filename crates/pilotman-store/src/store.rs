@@ -6,6 +6,8 @@ use std::time::{Duration, SystemTime};
 use pilotman_core::backend::{BoxFuture, Environment, Finding, Page};
 use pilotman_core::{Error, Name, Result};
 
+use crate::Batches;
+
 type KeyPage<V> = Page<(String, Snapshot<V>)>;
 
 /// A place that keeps small texts under keys, and replaces one only if it is unchanged.
@@ -100,6 +102,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         key: &str,
         put: Put<'_, Self::Version>,
     ) -> impl Future<Output = Result<PutOutcome<Self::Version>>> + Send;
+
+    /// Returns the store's requests for several keys, if it has them.
+    #[doc(hidden)]
+    fn batches(&self) -> Option<&dyn Batches<Self::Version>> {
+        None
+    }
 
     /// Reads all keys that may be locks.
     fn list(&self) -> impl Future<Output = Result<Vec<(String, Snapshot<Self::Version>)>>> + Send;

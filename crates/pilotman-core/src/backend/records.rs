@@ -153,6 +153,12 @@ pub trait RecordStore: Sync {
         None
     }
 
+    /// Announces that a job or an election is about to take the mutex of this name. Does no I/O.
+    #[doc(hidden)]
+    fn expect_job_or_election(&self, name: &Name) {
+        let _ = name;
+    }
+
     /// Inspects the mutex of a job or an election, if the backend has a cheaper way than `Backend::inspect`. Only the
     /// holders matter, and for an election only their primitives and tokens.
     #[doc(hidden)]

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
+use std::ops::Deref;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
@@ -130,7 +131,25 @@ impl Slots {
     /// # Errors
     ///
     /// Those of [`Budget::wait_in_line`].
-    pub async fn acquire(&self, now: Time) -> Result<SlotPermit<'_>> {
+    pub async fn acquire(&self, now: Time) -> Result<SlotPermit<&Self>> {
+        self.take(now).await.map(|()| SlotPermit { slots: self, answered: None })
+    }
+
+    /// Like [`Self::acquire`], for a permit that can outlive the call.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Budget::wait_in_line`].
+    pub async fn acquire_owned(self: &Arc<Self>, now: Time) -> Result<SlotPermit<Arc<Self>>> {
+        self.take(now).await.map(|()| SlotPermit { slots: self.clone(), answered: None })
+    }
+
+    /// Takes a slot if one is free, and nobody waits for it.
+    pub fn try_acquire_owned(self: &Arc<Self>) -> Option<SlotPermit<Arc<Self>>> {
+        self.try_take().then(|| SlotPermit { slots: self.clone(), answered: None })
+    }
+
+    async fn take(&self, now: Time) -> Result<()> {
         if !self.try_take() {
             let budget = Budget::current();
             let place = self.place(budget.is_urgent(), budget.waiting_since().unwrap_or(now), now);
@@ -138,7 +157,7 @@ impl Slots {
                 return Err(budget.queue_error());
             }
         }
-        Ok(SlotPermit { slots: self, answered: None })
+        Ok(())
     }
 
     pub(crate) fn try_take(&self) -> bool {
@@ -254,13 +273,13 @@ impl fmt::Debug for Slots {
 
 /// One of some [`Slots`], until it is dropped.
 #[derive(Debug)]
-pub struct SlotPermit<'a> {
-    slots: &'a Slots,
+pub struct SlotPermit<S: Deref<Target = Slots>> {
+    slots: S,
     /// When the slot's latest request was answered.
     answered: Option<Time>,
 }
 
-impl SlotPermit<'_> {
+impl<S: Deref<Target = Slots>> SlotPermit<S> {
     /// Records when a request was answered, or that it wasn't.
     pub fn record(&mut self, answered: Option<Time>) {
         self.answered = answered;
@@ -270,7 +289,7 @@ impl SlotPermit<'_> {
     }
 }
 
-impl Drop for SlotPermit<'_> {
+impl<S: Deref<Target = Slots>> Drop for SlotPermit<S> {
     fn drop(&mut self) {
         self.slots.release(self.answered, None);
     }

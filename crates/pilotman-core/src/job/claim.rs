@@ -10,7 +10,7 @@ use super::status::read_history;
 use super::{Decision, Job, JobNotice, JobRun, JobState, LastRun, MissCause, NoRun, Ticks};
 use crate::backend::{Record, RecordKind, RecordVersion};
 use crate::clock::{Sleep, Time};
-use crate::records::{Records, newer_record_error};
+use crate::records::{Records, announce, newer_record_error};
 use crate::{Error, ErrorKind, Guard, LossReason, Result};
 
 mod interval;
@@ -89,6 +89,7 @@ struct Reading {
 impl JobClaim {
     /// Begins a run. Sends nothing.
     pub fn new(job: Job) -> Self {
+        announce(&job.mutex);
         let retries = StartRetries::new(&job);
         let arrival = job.mutex.engine().clock.now();
         let interval = IntervalCheck::new(&job);

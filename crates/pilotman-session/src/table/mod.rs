@@ -1,8 +1,8 @@
 //! Leases in a table: the store that PostgreSQL, MySQL and the users' pools share. Not a stable interface; that is
 //! [`sql`](crate::sql).
 //!
-//! Each operation is one request, which commits by itself. The next one relies on no state in the session, so the table
-//! works behind a pooler in transaction mode.
+//! Each request commits by itself. The next one relies on no state in the session, so the table works behind a pooler in
+//! transaction mode. On PostgreSQL, one request can serve many locks.
 //!
 //! A program's pool can return a connection inside a transaction, as sqlx does after a cancelled `begin`. There, a read
 //! may be outdated, a write doesn't commit, and MySQL's `CREATE TABLE` commits the program's work. So each request on
@@ -12,10 +12,11 @@
 //!
 //! | limit | kept | reason |
 //! |---|---|---|
-//! | the store's slots | from a change's read to its write | The read must not go stale while the write waits in line. |
+//! | the store's slots | from a change's read to its write, or for one batch | The read must not go stale while the write waits in line. |
 //! | the table's `permits` | until the statement has ended | A statement can outlive its caller, and still occupies a connection. |
 //! | the `shares` of a program's pool | from asking for a connection until its return | Requests in the pool's queue, and connections that are kept for the next caller, take room from the program too. |
 
+mod batches;
 mod current_database;
 mod dialect;
 mod doctor;

@@ -9,6 +9,7 @@ use pilotman_core::backend::{Budget, Environment, Finding};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_store::RowWait;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 
@@ -117,6 +118,14 @@ impl RequestError {
             Self::NoConnection(error) | Self::Refused(_, error) => error,
         }
     }
+
+    /// Marks the failure of a request that changes no lock.
+    pub(super) fn without_effect(self) -> Self {
+        match self {
+            Self::NoConnection(error) => Self::NoConnection(error.no_effect(true)),
+            Self::Refused(refusal, error) => Self::Refused(refusal, error.no_effect(true)),
+        }
+    }
 }
 
 pub(super) fn runtime_ended() -> Error {
@@ -152,7 +161,7 @@ impl<C: Connections> Table<C> {
     }
 
     /// Sends a request from a task of its own, so that dropping this future never interrupts a driver.
-    async fn request(&self, sql: Request) -> Result<Result<Reply, Failure>> {
+    async fn request(&self, sql: Request, row_wait: Option<RowWait>) -> Result<Result<Reply, Failure>> {
         let connections = self.connections.clone();
         let environment = self.environment.get()?.clone();
         let _announcement = connections.expect_requests(environment.clock.now());
@@ -173,7 +182,7 @@ impl<C: Connections> Table<C> {
                 is_locked.store(true, Ordering::Relaxed);
             }
             connections.put_back(&environment, connection, Self::leaves_connection_usable(&answer));
-            drop(permit);
+            drop((permit, row_wait));
             // If the caller has gone, the protocol finds out what became of its write.
             let _ = reply.send(answer);
         });
@@ -193,20 +202,25 @@ impl<C: Connections> Table<C> {
 
     /// Runs a statement outside the program's transactions. At worst, that replaces every connection of the pool.
     pub(super) async fn run(&self, sql: Request) -> Result<Reply, RequestError> {
+        self.run_keeping(sql, None).await
+    }
+
+    /// Like [`Self::run`], and keeps `row_wait` for as long as the statement occupies its connection.
+    pub(super) async fn run_keeping(&self, sql: Request, row_wait: Option<RowWait>) -> Result<Reply, RequestError> {
         let request = self.statements.dialect.request(sql, C::IS_USERS_POOL);
         for _ in 0..self.connections.max_in_transaction() {
-            match self.run_once(request.clone()).await {
+            match self.run_once(request.clone(), row_wait.clone()).await {
                 Err(RequestError::Refused(Refusal::InTransaction, _)) => {
                     logs::warn!("the pool returned a connection inside a transaction; closing it rolls that back");
                 }
                 answer => return answer,
             }
         }
-        self.run_once(request).await
+        self.run_once(request, row_wait).await
     }
 
-    async fn run_once(&self, sql: Request) -> Result<Reply, RequestError> {
-        let answer = self.request(sql).await.map_err(RequestError::NoConnection)?;
+    async fn run_once(&self, sql: Request, row_wait: Option<RowWait>) -> Result<Reply, RequestError> {
+        let answer = self.request(sql, row_wait).await.map_err(RequestError::NoConnection)?;
         let reply = answer.map_err(|failure| self.classify(failure))?;
         // The state follows the write, which an administrator can make even on a read-only server.
         reply.check().map_err(|error| RequestError::Refused(Refusal::ReadOnly, error.may_have_taken_effect()))?;

@@ -1,11 +1,31 @@
 //! The statements of the lock table.
 
+use std::borrow::Borrow;
+
 use super::Dialect;
 use crate::client::Request;
 use crate::hex;
 
-/// The rows of a page, and so of a batch. MariaDB turns a longer `IN` list into a subquery.
+/// The rows of a page, which are also deleted together. MariaDB turns a longer `IN` list into a subquery.
 pub(super) const PAGE_SIZE: usize = 999;
+
+/// After a prune, the statistics describe an almost empty table. The planner would then read all rows for each batch,
+/// until the next `ANALYZE`.
+const USE_INDEX: &str = "SET LOCAL enable_seqscan=off";
+
+/// A conditional write of a row.
+pub(super) struct NewRow<'a> {
+    pub(super) id: &'a str,
+    /// `None` for an insert.
+    pub(super) expected: Option<u128>,
+    pub(super) version: u128,
+    pub(super) body: &'a str,
+}
+
+/// Returns a version as the table stores it.
+pub(super) fn digits(version: u128) -> String {
+    format!("{version:032x}")
+}
 
 /// The statements for one table. Each `id` must have passed [`check`](super::key::check).
 #[derive(Debug)]
@@ -43,7 +63,8 @@ impl Statements {
         Request::query(format!("{columns} FROM {table} t WHERE t.id>'{id}' ORDER BY t.id LIMIT {PAGE_SIZE}"))
     }
 
-    pub(super) fn put(&self, id: &str, expected: Option<u128>, version: u128, body: &str) -> Request {
+    pub(super) fn put(&self, row: &NewRow<'_>) -> Request {
+        let NewRow { id, expected, version, body } = row;
         let Self { dialect: Dialect { is_postgres, now, .. }, table } = self;
         // A hexadecimal literal doesn't depend on the connection's encoding and escaping.
         let body = hex(body.as_bytes());
@@ -58,6 +79,52 @@ impl Statements {
                 if *is_postgres { " ON CONFLICT (id) DO NOTHING" } else { "" }
             ),
         })
+    }
+
+    /// Reads several rows on PostgreSQL, as [`Self::select`] reads one.
+    pub(super) fn select_batch(&self, ids: &[&str]) -> Request {
+        let (columns, ids) = (self.select_columns(), array(ids.iter().copied()));
+        Request::query(format!("{columns} FROM (SELECT 1) one LEFT JOIN {} ON id=ANY({ids})", self.table))
+            .after(USE_INDEX)
+    }
+
+    /// Inserts several rows on PostgreSQL. Returns the status, the id and the version of each that was inserted.
+    pub(super) fn insert_batch(&self, rows: &[NewRow<'_>]) -> Request {
+        let Self { dialect: Dialect { now, .. }, table } = self;
+        // All processes insert in the same order, so they can't deadlock.
+        let mut rows = Vec::from_iter(rows);
+        rows.sort_by_key(|row| row.id);
+        let columns = new_columns(&rows);
+        Request::query(format!(
+            "INSERT INTO {table} (id,version,written,body) \
+             SELECT id,version,{now},pg_catalog.decode(hex,'hex') FROM unnest({columns}) v(id,version,hex) \
+             ON CONFLICT (id) DO NOTHING RETURNING written::text,'off'::text,id::text,version::text"
+        ))
+    }
+
+    /// Updates several rows on PostgreSQL, and leaves out those that another session has locked. Returns the status, the
+    /// id and the version of each row as it was before, and again of each that was updated.
+    pub(super) fn update_batch(&self, rows: &[NewRow<'_>]) -> Request {
+        let Self { dialect: Dialect { now, .. }, table } = self;
+        let columns = new_columns(&Vec::from_iter(rows));
+        let expected = array(rows.iter().map(|row| digits(row.expected.unwrap_or_default())));
+        // With outdated statistics, a plain join may read the whole index for each row. The arrays bound the work.
+        let is_in_batch = "id=ANY(ARRAY(SELECT id FROM pilotman_new))";
+        let lockable = format!(
+            "SELECT id FROM {table} WHERE {is_in_batch} AND version=ANY(ARRAY(SELECT expected FROM pilotman_new)) \
+             FOR NO KEY UPDATE SKIP LOCKED"
+        );
+        let update = format!(
+            "UPDATE {table} t SET version=v.version,written={now},body=pg_catalog.decode(v.hex,'hex') \
+             FROM pilotman_new v WHERE t.id=v.id AND t.version=v.expected AND t.id=ANY(ARRAY({lockable})) \
+             RETURNING t.id,t.version"
+        );
+        Request::query(format!(
+            "WITH pilotman_new AS (SELECT * FROM unnest({columns},{expected}) v(id,version,hex,expected)),\
+             pilotman_updated AS ({update}) SELECT ({now})::text,'off'::text,id::text,version::text \
+             FROM (SELECT id,version FROM {table} WHERE {is_in_batch} UNION ALL TABLE pilotman_updated) r"
+        ))
+        .after(USE_INDEX)
     }
 
     pub(super) fn delete(&self, id: &str, expected: u128) -> Request {
@@ -116,6 +183,20 @@ impl Statements {
             "SELECT pg_catalog.has_schema_privilege(oid,'CREATE') FROM pg_catalog.pg_namespace WHERE nspname={schema}"
         )
     }
+}
+
+/// Returns PostgreSQL's arrays of the ids, the new versions, and the bodies in hexadecimal.
+fn new_columns(rows: &[&NewRow<'_>]) -> String {
+    let ids = array(rows.iter().map(|row| row.id));
+    let versions = array(rows.iter().map(|row| digits(row.version)));
+    let bodies = array(rows.iter().map(|row| hex(row.body.as_bytes())));
+    format!("{ids},{versions},{bodies}")
+}
+
+/// Returns PostgreSQL's array of words that need no escaping. It is one literal, so that batches of all sizes share an
+/// entry in `pg_stat_statements`.
+fn array<W: Borrow<str>>(words: impl Iterator<Item = W>) -> String {
+    format!("pg_catalog.string_to_array('{}',' ')", Vec::from_iter(words).join(" "))
 }
 
 /// Converts a quoted identifier of PostgreSQL to a string literal.

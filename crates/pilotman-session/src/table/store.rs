@@ -7,14 +7,14 @@ use std::time::{Duration, SystemTime};
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Page, within};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Name, Result};
-use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
+use pilotman_store::{Batches, Family, Object, Put, PutOutcome, RowWait, Snapshot, Store, StoreBackend};
 
 use super::dialect::Refusal;
 use super::key;
 use super::reply::{Reply, Status, time};
 use super::requests::RequestError::{self, Refused};
 use super::requests::{Connections, Table};
-use super::statements::PAGE_SIZE;
+use super::statements::{NewRow, PAGE_SIZE, digits};
 use crate::client::{Request, Rows};
 use crate::from_hex;
 
@@ -35,7 +35,7 @@ impl<C: Connections> Table<C> {
     }
 
     /// Returns the server's time and the rows. A missing table counts as empty, so that only writers create it.
-    async fn select(&self, query: Request) -> Result<(SystemTime, Rows)> {
+    pub(super) async fn select(&self, query: Request) -> Result<(SystemTime, Rows)> {
         let reply = match self.read(query).await {
             Ok(Reply { status: None, .. }) | Err(Refused(Refusal::MissingTable, _)) => {
                 self.read(Request::query(C::DIALECT.status())).await
@@ -50,32 +50,73 @@ impl<C: Connections> Table<C> {
         Ok((now, rows))
     }
 
-    /// Runs a conditional write. Returns its status, or `None` if the condition has failed.
-    async fn write(&self, sql: Request, may_create_table: bool) -> Result<Option<Status>> {
-        let mut written = self.run(sql.clone()).await;
-        if may_create_table && matches!(written, Err(Refused(Refusal::MissingTable, _))) {
-            written = match self.run(Request::execute(self.statements.create())).await {
-                Ok(_) | Err(Refused(Refusal::Duplicate, _)) => self.run(sql).await,
-                Err(error) => return Err(error.into_error().no_effect(true)),
-            };
-        }
-        match written {
-            Ok(reply) => {
-                self.is_locked.store(false, Ordering::Relaxed);
-                Ok(reply.status)
+    /// Reads the `rows` that have this id.
+    pub(super) fn snapshot(&self, id: &str, rows: &[Vec<String>], now: SystemTime) -> Result<Snapshot<u128>> {
+        let unusable = |why: &str, advice: &'static str| {
+            Error::misconfigured(format!("the table {} {why} {id}", self.statements.table)).with_advice(advice)
+        };
+        let object = match rows {
+            [] => None,
+            [row] => {
+                let foreign = || unusable("has something else than a lock in the row", "remove the row");
+                Some(parse(row).ok_or_else(foreign)?.1)
             }
+            _ => return Err(unusable("has several rows", "delete them, and make id the primary key")),
+        };
+        Ok(Snapshot { object, now })
+    }
+
+    pub(super) fn new_version(&self) -> Result<u128> {
+        let random = &self.environment.get()?.random;
+        Ok(u128::from(random.next()) << 64 | u128::from(random.next()))
+    }
+
+    pub(super) async fn write_row(
+        &self,
+        id: &str,
+        put: Put<'_, u128>,
+        row_wait: Option<RowWait>,
+    ) -> Result<PutOutcome<u128>> {
+        let version = self.new_version()?;
+        let row = NewRow { id: key::check(id)?, expected: put.expected.copied(), version, body: put.body };
+        Ok(match self.write(self.statements.put(&row), row.expected.is_none(), row_wait).await? {
+            Some(status) => PutOutcome::Written { version, time: status.now },
+            None => PutOutcome::Conflict,
+        })
+    }
+
+    /// Runs a conditional write of one row. Returns its status, or `None` if the condition has failed.
+    async fn write(&self, sql: Request, may_create_table: bool, row_wait: Option<RowWait>) -> Result<Option<Status>> {
+        match self.run_write(sql, may_create_table, row_wait).await {
+            Ok(reply) => Ok(reply.status),
             Err(Refused(Refusal::Duplicate, _)) => Ok(None),
             Err(Refused(Refusal::MissingTable, _)) if !may_create_table => Ok(None),
             Err(error) => Err(error.into_error()),
         }
     }
+
+    pub(super) async fn run_write(
+        &self,
+        sql: Request,
+        may_create_table: bool,
+        row_wait: Option<RowWait>,
+    ) -> Result<Reply, RequestError> {
+        let mut written = self.run_keeping(sql.clone(), row_wait.clone()).await;
+        if may_create_table && matches!(written, Err(Refused(Refusal::MissingTable, _))) {
+            written = match self.run(Request::execute(self.statements.create())).await {
+                Ok(_) | Err(Refused(Refusal::Duplicate, _)) => self.run_keeping(sql, row_wait).await,
+                Err(error) => return Err(error.without_effect()),
+            };
+        }
+        written.inspect(|_| self.is_locked.store(false, Ordering::Relaxed))
+    }
 }
 
 /// Reads a row of a `SELECT`. Returns `None` if something else has written it.
 fn parse(row: &[String]) -> Option<(String, Object<u128>)> {
-    let [id, digits, written, body] = row else { return None };
+    let [id, spelling, written, body] = row else { return None };
     // With another spelling of the version, no update would ever match.
-    let version = u128::from_str_radix(digits, 16).ok().filter(|version| format!("{version:032x}") == *digits)?;
+    let version = u128::from_str_radix(spelling, 16).ok().filter(|version| digits(*version) == *spelling)?;
     let body = String::from_utf8(from_hex(body)?).ok().filter(|body| !body.is_empty())?;
     Some((key::check(id).ok()?.to_owned(), Object::new(body, version, Some(time(written)?))))
 }
@@ -114,28 +155,15 @@ impl<C: Connections> Store for Table<C> {
 
     async fn get(&self, id: &str) -> Result<Snapshot<u128>> {
         let (now, rows) = self.select(self.statements.select(key::check(id)?)).await?;
-        let unusable = |why: &str, advice: &'static str| {
-            Error::misconfigured(format!("the table {} {why} {id}", self.statements.table)).with_advice(advice)
-        };
-        let object = match &rows[..] {
-            [] => None,
-            [row] => {
-                let foreign = || unusable("has something else than a lock in the row", "remove the row");
-                Some(parse(row).ok_or_else(foreign)?.1)
-            }
-            _ => return Err(unusable("has several rows", "delete them, and make id the primary key")),
-        };
-        Ok(Snapshot { object, now })
+        self.snapshot(id, &rows, now)
     }
 
     async fn put(&self, id: &str, put: Put<'_, u128>) -> Result<PutOutcome<u128>> {
-        let random = &self.environment.get()?.random;
-        let version = u128::from(random.next()) << 64 | u128::from(random.next());
-        let sql = self.statements.put(key::check(id)?, put.expected.copied(), version, put.body);
-        Ok(match self.write(sql, put.expected.is_none()).await? {
-            Some(status) => PutOutcome::Written { version, time: status.now },
-            None => PutOutcome::Conflict,
-        })
+        self.write_row(id, put, None).await
+    }
+
+    fn batches(&self) -> Option<&dyn Batches<u128>> {
+        C::DIALECT.is_postgres.then_some(self)
     }
 
     async fn list(&self) -> Result<Vec<(String, Snapshot<u128>)>> {
@@ -161,7 +189,7 @@ impl<C: Connections> Store for Table<C> {
     }
 
     async fn delete(&self, id: &str, expected: &u128) -> Result<bool> {
-        Ok(self.write(self.statements.delete(key::check(id)?, *expected), false).await?.is_some())
+        Ok(self.write(self.statements.delete(key::check(id)?, *expected), false, None).await?.is_some())
     }
 
     fn start(&self, environment: &Environment) {

@@ -19,12 +19,17 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use super::Dialect;
 use super::requests::{Connections, MAX_CONNECTIONS, runtime_ended};
 use super::store::backend;
+use crate::EnvironmentCell;
 use crate::client::{Client, Connection, Failure, Loan, Pool, Request, Rows};
 
 /// The time that a pool gets at least, because it may have to connect.
 const GET_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much sooner than the caller a pool gives up, because its own error says more.
 const REPORT_TIME: Duration = Duration::from_millis(750);
+/// After a longer wait than this, the pool counts as busy.
+const LONG_WAIT: Duration = Duration::from_millis(100);
+/// A connection of a busy pool stays for a fiftieth of its caller's wait, after that caller has gone.
+const LINGER_DIVISOR: u32 = 50;
 
 /// Returns a backend that keeps leases in the table `pilotman_lock`, as `scope=lease` does. **These locks don't exclude
 /// advisory locks of the same name.** On PostgreSQL, the table is in the schema `public`. On MySQL, it is in each
@@ -59,6 +64,7 @@ struct Lender<P: Pool> {
     has_kept: Notify,
     has_connected: AtomicBool,
     is_closed: watch::Sender<bool>,
+    environment: EnvironmentCell,
 }
 
 struct State<C: Connection> {
@@ -81,27 +87,43 @@ struct Caller<P: Pool>(Arc<Lender<P>>, (Time, u64));
 
 impl<P: Pool> Drop for Caller<P> {
     fn drop(&mut self) {
-        let is_keeping = {
-            let mut state = self.0.state();
-            state.callers.remove(&self.1);
-            !state.kept.is_empty()
-        };
-        if is_keeping {
-            // The current task may go straight on to the next caller of the same lock.
-            let returner = Returner(self.0.clone());
-            if let Ok(runtime) = Handle::try_current() {
-                runtime.spawn(async { drop(returner) });
-            }
+        let Self(lender, caller) = self;
+        let mut state = lender.state();
+        let waited = state.kept.iter().map(|kept| kept.arrived.since(caller.0)).max();
+        // The callers of a batch leave together, before the engine has admitted those that were in line behind them.
+        // Each such group would otherwise wait for a busy pool again.
+        let linger = waited.filter(|waited| *waited >= LONG_WAIT).map(|waited| waited / LINGER_DIVISOR);
+        if linger.is_none() {
+            state.callers.remove(caller);
+        }
+        drop(state);
+        if waited.is_none() {
+            return;
+        }
+
+        // The current task may go straight on to the next caller of the same lock.
+        let returner = Returner(lender.clone(), *caller);
+        let pause = linger.and_then(|linger| lender.environment.sleep(linger).ok());
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(async move {
+                if let Some(pause) = pause {
+                    pause.await;
+                }
+                drop(returner);
+            });
         }
     }
 }
 
-/// Returns the connections that nobody needs when it is dropped, even if its task never runs.
-struct Returner<P: Pool>(Arc<Lender<P>>);
+/// Forgets a caller, and returns the connections that nobody needs. It does that when it is dropped, even if its task
+/// never runs.
+struct Returner<P: Pool>(Arc<Lender<P>>, (Time, u64));
 
 impl<P: Pool> Drop for Returner<P> {
     fn drop(&mut self) {
-        self.0.return_unneeded(self.0.state());
+        let mut state = self.0.state();
+        state.callers.remove(&self.1);
+        self.0.return_unneeded(state);
     }
 }
 
@@ -120,6 +142,7 @@ impl<P: Pool> UserPool<P> {
             has_kept: Notify::new(),
             has_connected: AtomicBool::new(false),
             is_closed: watch::Sender::new(false),
+            environment: EnvironmentCell::default(),
         }))
     }
 
@@ -196,6 +219,10 @@ impl<P: Pool> Connections for UserPool<P> {
 
     fn max_in_transaction(&self) -> usize {
         self.0.pool.max_size().max(1)
+    }
+
+    fn start(&self, environment: &Environment) {
+        self.0.environment.set(environment.clone());
     }
 
     fn runtime(&self) -> Handle {

@@ -1,6 +1,7 @@
 //! Tests locks and fences in sqlx transactions, against those of the backends.
 
 mod advisory;
+mod batches;
 mod busy_pool;
 mod current_database;
 mod fence;

@@ -1,5 +1,6 @@
 //! What the conformance suite and the simulator don't check: request counts, fairness, and a store's oddities.
 
+mod batches;
 mod clocks;
 mod holds;
 mod memory;

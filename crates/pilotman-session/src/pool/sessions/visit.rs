@@ -1,7 +1,7 @@
 //! Runs a backend's own queries on the pool's sessions.
 
 use pilotman_core::backend::{BoxFuture, Budget, NewRecord};
-use pilotman_core::unstable::SlotPermit;
+use pilotman_core::unstable::{SlotPermit, Slots};
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
@@ -180,7 +180,7 @@ impl<D: Driver> Sessions<D> {
 
 impl<D: Driver> Pool<D> {
     /// Waits behind the other visits. That is no outage as long as they get answers.
-    async fn turns_to_visit(&self, kind: VisitKind) -> Result<Vec<SlotPermit<'_>>> {
+    async fn turns_to_visit(&self, kind: VisitKind) -> Result<Vec<SlotPermit<&Slots>>> {
         let arrival = self.environment.now();
         let pass_queues = async {
             let mut turns = Vec::new();

@@ -1,0 +1,91 @@
+//! Reads and writes the rows of several locks in one statement, on PostgreSQL. The store decides which locks.
+//!
+//! MySQL has no batches: there, one that waits for a row also blocks other rows, and the gaps between them.
+
+use std::collections::{HashMap, HashSet};
+
+use pilotman_core::Result;
+use pilotman_core::backend::BoxFuture;
+use pilotman_store::{BatchOutcome, BatchPut, Batches, Put, PutOutcome, RowWait, Snapshot};
+
+use super::dialect::Refusal;
+use super::key;
+use super::reply::Reply;
+use super::requests::RequestError::Refused;
+use super::requests::{Connections, Table};
+use super::statements::{NewRow, digits};
+
+impl<C: Connections> Batches<u128> for Table<C> {
+    fn get_batch<'a>(&'a self, ids: &'a [String]) -> BoxFuture<'a, Result<Vec<Result<Snapshot<u128>>>>> {
+        Box::pin(self.read_rows(ids))
+    }
+
+    fn put_batch<'a>(
+        &'a self,
+        puts: &'a [BatchPut<u128>],
+        row_wait: Option<RowWait>,
+    ) -> BoxFuture<'a, Result<Vec<BatchOutcome<u128>>>> {
+        Box::pin(self.write_rows(puts, row_wait))
+    }
+
+    fn put_alone<'a>(
+        &'a self,
+        id: &'a str,
+        put: Put<'a, u128>,
+        row_wait: RowWait,
+    ) -> BoxFuture<'a, Result<PutOutcome<u128>>> {
+        Box::pin(self.write_row(id, put, Some(row_wait)))
+    }
+}
+
+impl<C: Connections> Table<C> {
+    async fn read_rows(&self, ids: &[String]) -> Result<Vec<Result<Snapshot<u128>>>> {
+        let ids = ids.iter().map(|id| key::check(id)).collect::<Result<Vec<_>>>()?;
+        let (now, rows) = self.select(self.statements.select_batch(&ids)).await?;
+        let mut rows_by_id: HashMap<_, Vec<_>> = HashMap::new();
+        for row in rows {
+            rows_by_id.entry(row[0].clone()).or_default().push(row);
+        }
+        Ok(ids.into_iter().map(|id| self.snapshot(id, rows_by_id.get(id).map_or(&[], Vec::as_slice), now)).collect())
+    }
+
+    async fn write_rows(&self, puts: &[BatchPut<u128>], row_wait: Option<RowWait>) -> Result<Vec<BatchOutcome<u128>>> {
+        let mut rows = Vec::new();
+        for BatchPut { key, body, expected } in puts {
+            rows.push(NewRow { id: key::check(key)?, expected: *expected, version: self.new_version()?, body });
+        }
+        let is_insert = rows.iter().all(|row| row.expected.is_none());
+        let sql = if is_insert { self.statements.insert_batch(&rows) } else { self.statements.update_batch(&rows) };
+
+        let for_all = |outcome| vec![outcome; rows.len()];
+        match self.run_write(sql, is_insert, row_wait).await {
+            Ok(reply) => Ok(outcomes(&rows, &reply)),
+            Err(Refused(Refusal::MissingTable, _)) if !is_insert => {
+                Ok(for_all(BatchOutcome::Answered(PutOutcome::Conflict)))
+            }
+            // A constraint or a policy may have refused just one row.
+            Err(Refused(Refusal::Permanent | Refusal::Denied | Refusal::Duplicate, _)) if rows.len() > 1 => {
+                Ok(for_all(BatchOutcome::Unsent))
+            }
+            Err(error) => Err(error.into_error()),
+        }
+    }
+}
+
+/// Finds each write's outcome in the ids and versions of a reply. Two writes can have the same id, so only the version
+/// shows which has won.
+fn outcomes(rows: &[NewRow<'_>], reply: &Reply) -> Vec<BatchOutcome<u128>> {
+    let found: HashSet<_> = reply.rows.iter().filter_map(|row| Some((&**row.first()?, &**row.get(1)?))).collect();
+    let time = reply.status.as_ref().and_then(|status| status.now);
+    let outcome = |row: &NewRow<'_>| {
+        let has = |version| found.contains(&(row.id, &*digits(version)));
+        if has(row.version) {
+            BatchOutcome::Answered(PutOutcome::Written { version: row.version, time })
+        } else if row.expected.is_some_and(has) {
+            BatchOutcome::Locked
+        } else {
+            BatchOutcome::Answered(PutOutcome::Conflict)
+        }
+    };
+    rows.iter().map(outcome).collect()
+}

@@ -1,0 +1,177 @@
+//! Sends the requests of several changes as one. The [line](crate::line) decides who gets a seat in such a *batch*.
+//!
+//! A batch has its slot before its members decide what to write. Each then hands in its part or leaves, without waiting
+//! for anything. So no lease counts while its write stands in line.
+//!
+//! The request runs for as long as any member waits for it. If it fails, each member gets the error, and its change goes
+//! on as it does after the failure of a request of its own.
+
+use std::sync::{Arc, Mutex};
+
+use futures_util::FutureExt;
+use futures_util::future::Shared;
+use pilotman_core::backend::{BoxFuture, Budget};
+use pilotman_core::{Error, ErrorKind, Result};
+use tokio::sync::oneshot;
+
+use crate::line::{Permit, RowWait};
+use crate::requests::Requests;
+use crate::{Put, PutOutcome, Snapshot, Store, locked};
+
+/// A longer text goes alone, which bounds the size of a batch.
+pub(crate) const MAX_BODY: usize = 8000;
+
+/// A database that can read or write the rows of several keys in one statement.
+pub trait Batches<V>: Sync {
+    /// Reads the keys. Returns one result for each, in their order.
+    fn get_batch<'a>(&'a self, keys: &'a [String]) -> BoxFuture<'a, Result<Vec<Result<Snapshot<V>>>>>;
+
+    /// Makes the writes in one transaction. Returns one outcome for each, in their order. Either all are inserts, which
+    /// may wait for a row, or all are updates, which must not. A key can appear twice.
+    fn put_batch<'a>(
+        &'a self,
+        puts: &'a [BatchPut<V>],
+        row_wait: Option<RowWait>,
+    ) -> BoxFuture<'a, Result<Vec<BatchOutcome<V>>>>;
+
+    /// Like [`Store::put`], which may wait for its row.
+    fn put_alone<'a>(
+        &'a self,
+        key: &'a str,
+        put: Put<'a, V>,
+        row_wait: RowWait,
+    ) -> BoxFuture<'a, Result<PutOutcome<V>>>;
+}
+
+/// One write of a batch.
+#[derive(Debug)]
+pub struct BatchPut<V> {
+    /// The key.
+    pub key: String,
+    /// The new text.
+    pub body: String,
+    /// The version that the key must have, or `None` for an insert.
+    pub expected: Option<V>,
+}
+
+impl<V: Clone> BatchPut<V> {
+    pub(crate) fn new(key: &str, put: &Put<'_, V>) -> Self {
+        Self { key: key.to_owned(), body: put.body.to_owned(), expected: put.expected.cloned() }
+    }
+}
+
+/// What has become of one write of a batch.
+#[derive(Debug, Clone)]
+pub enum BatchOutcome<V> {
+    /// The same as for a write by itself.
+    Answered(PutOutcome<V>),
+    /// The row still has the expected version, but another session has locked it.
+    Locked,
+    /// Nothing was written, and the write has to go alone: the store has refused one of several, and doesn't say which.
+    Unsent,
+}
+
+/// A request of one member, and where its answer goes.
+type Part<Request, Answer> = (Request, oneshot::Sender<Result<Answer>>);
+
+/// Only one of the lists has parts.
+struct Parts<V> {
+    gets: Vec<Part<String, Snapshot<V>>>,
+    puts: Vec<Part<BatchPut<V>, BatchOutcome<V>>>,
+}
+
+impl<V> Default for Parts<V> {
+    fn default() -> Self {
+        Self { gets: Vec::new(), puts: Vec::new() }
+    }
+}
+
+/// Collects the parts, and passes them on once the last seat has been used or dropped.
+struct Gathering<V> {
+    parts: Mutex<Parts<V>>,
+    complete: Option<oneshot::Sender<Parts<V>>>,
+}
+
+impl<V> Drop for Gathering<V> {
+    fn drop(&mut self) {
+        if let Some(complete) = self.complete.take() {
+            // The batch is gone if all its members are.
+            let _ = complete.send(std::mem::take(&mut *locked(&self.parts)));
+        }
+    }
+}
+
+/// The right to add one part to a batch. The batch waits for it, so use or drop it before the next `await`.
+#[derive(Clone)]
+pub(crate) struct Seat<V> {
+    gathering: Arc<Gathering<V>>,
+    batch: Shared<BoxFuture<'static, ()>>,
+}
+
+impl<V: Clone + Send + Sync + 'static> Seat<V> {
+    /// Opens a batch on a slot. Its request counts as one of the current call.
+    pub(crate) fn open<S: Store<Version = V>>(requests: Arc<Requests<S>>, permit: Permit) -> Self {
+        let (complete, parts) = oneshot::channel();
+        let batch = Budget::current().scope(async move {
+            if let Ok(parts) = parts.await {
+                send(&requests, permit, parts).await;
+            }
+        });
+        let gathering = Arc::new(Gathering { parts: Mutex::default(), complete: Some(complete) });
+        Self { gathering, batch: batch.boxed().shared() }
+    }
+
+    pub(crate) async fn get(self, key: &str) -> Result<Snapshot<V>> {
+        let (reply, answer) = oneshot::channel();
+        locked(&self.gathering.parts).gets.push((key.to_owned(), reply));
+        self.wait_for(answer).await
+    }
+
+    pub(crate) async fn put(self, put: BatchPut<V>) -> Result<BatchOutcome<V>> {
+        let (reply, answer) = oneshot::channel();
+        locked(&self.gathering.parts).puts.push((put, reply));
+        self.wait_for(answer).await
+    }
+
+    async fn wait_for<T>(self, mut answer: oneshot::Receiver<Result<T>>) -> Result<T> {
+        drop(self.gathering);
+        self.batch.await;
+        answer.try_recv().unwrap_or_else(|_| Err(missing_answer()))
+    }
+}
+
+pub(crate) fn missing_answer() -> Error {
+    Error::new(ErrorKind::Internal, "the store left out an answer of a batch").may_have_taken_effect()
+}
+
+async fn send<S: Store>(requests: &Requests<S>, mut permit: Permit, parts: Parts<S::Version>) {
+    let store = requests.store.batches().expect("only a store with batches has seats");
+    let (keys, get_replies) = still_wanted(parts.gets);
+    let (puts, put_replies) = still_wanted(parts.puts);
+    let is_answered = if !keys.is_empty() {
+        reply(get_replies, store.get_batch(&keys).await)
+    } else if !puts.is_empty() {
+        let outcomes = store.put_batch(&puts, permit.row_wait.take()).await;
+        reply(put_replies, outcomes.map(|outcomes| outcomes.into_iter().map(Ok).collect()))
+    } else {
+        false
+    };
+    permit.slot.record(is_answered.then(|| requests.now()));
+}
+
+/// Leaves out the parts whose callers have gone.
+fn still_wanted<R, A>(parts: Vec<Part<R, A>>) -> (Vec<R>, Vec<oneshot::Sender<Result<A>>>) {
+    parts.into_iter().filter(|(_, reply)| !reply.is_closed()).unzip()
+}
+
+/// Gives each member its answer, or the batch's error. Returns whether the store has answered.
+fn reply<A>(replies: Vec<oneshot::Sender<Result<A>>>, answers: Result<Vec<Result<A>>>) -> bool {
+    let is_answered = answers.is_ok();
+    // If the batch may have been committed, that holds for every member.
+    let answers = answers.unwrap_or_else(|error| replies.iter().map(|_| Err(error.clone())).collect());
+    for (reply, answer) in replies.into_iter().zip(answers) {
+        // If the caller has gone, the protocol finds out what became of its write.
+        let _ = reply.send(answer);
+    }
+    is_answered
+}

@@ -1,0 +1,187 @@
+//! Sends the requests of one change, and limits their time.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use pilotman_core::Result;
+use pilotman_core::backend::Budget;
+
+use crate::batch::{MAX_BODY, Seat, missing_answer};
+use crate::line::{Need, Permit, Place, RowWait, Step};
+use crate::requests::Requests;
+use crate::{BatchOutcome, BatchPut, Batches, Put, PutOutcome, Snapshot, Store};
+
+/// One of the store's [`max_requests`](Store::max_requests), from its first request on. A change keeps its slot from the
+/// read to the write. If the write waited in line again, the read would go stale meanwhile.
+///
+/// That doesn't matter on a row that nobody else is using. There, a change may have a seat in a [batch](crate::batch)
+/// instead, which lasts for one request.
+pub(crate) struct Slot<'a, S: Store> {
+    requests: &'a Arc<Requests<S>>,
+    place: Option<Place<Seat<S::Version>>>,
+    /// What [`Store::expect_requests`] has returned.
+    announcement: Option<Box<dyn Send + Sync>>,
+    /// How long the last answer took.
+    took: Duration,
+}
+
+impl<'a, S: Store> Slot<'a, S> {
+    pub(crate) fn new(requests: &'a Arc<Requests<S>>) -> Self {
+        Self { requests, place: None, announcement: None, took: Duration::ZERO }
+    }
+
+    /// Tells the store that requests will follow.
+    pub(crate) fn announce(&mut self) {
+        self.announcement = self.announcement.take().or_else(|| self.requests.store.expect_requests());
+    }
+
+    pub(crate) fn is_entered(&self) -> bool {
+        self.place.is_some()
+    }
+
+    /// Waits until a request can be sent at once, by itself.
+    pub(crate) async fn enter(&mut self) -> Result<()> {
+        if self.permit().is_some() { Ok(()) } else { self.enter_for(Need { step: Step::Read, may_share: false }).await }
+    }
+
+    /// Waits until a request with this need can be sent at once.
+    pub(crate) async fn enter_for(&mut self, need: Need) -> Result<()> {
+        let requests = self.requests;
+        let place = match self.place.take().and_then(|place| self.reuse(place, need)) {
+            Some(place) => place,
+            None => {
+                requests.ready().await?;
+                self.announce();
+                requests.line.enter(need, requests.now(), requests.store.has_connection()).await?
+            }
+        };
+        self.place = Some(match place {
+            Place::Own(permit) if need.may_share => {
+                requests.line.invite(need.step, permit, |permit| Seat::open(requests.clone(), permit))
+            }
+            place => place,
+        });
+        Ok(())
+    }
+
+    /// Returns the place if it suits the next request too.
+    fn reuse(&self, place: Place<Seat<S::Version>>, need: Need) -> Option<Place<Seat<S::Version>>> {
+        let Place::Own(Permit { slot, row_wait }) = place else { return None };
+        let row_wait = match need.step {
+            Step::Insert => Some(row_wait.or_else(|| self.requests.line.try_row_wait())?),
+            Step::Read | Step::Update => None,
+        };
+        Some(Place::Own(Permit { slot, row_wait }))
+    }
+
+    fn take_seat(&mut self) -> Option<Seat<S::Version>> {
+        match self.place.take() {
+            Some(Place::Shared(seat)) => Some(seat),
+            place => {
+                self.place = place;
+                None
+            }
+        }
+    }
+
+    fn permit(&mut self) -> Option<&mut Permit> {
+        match &mut self.place {
+            Some(Place::Own(permit)) => Some(permit),
+            _ => None,
+        }
+    }
+
+    pub(crate) async fn send<T: Send>(&mut self, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        self.enter().await?;
+        self.await_answer(request).await
+    }
+
+    async fn await_answer<T: Send>(&mut self, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        let requests = self.requests;
+        let sent = requests.now();
+        let mut has_returned = false;
+        let request = pin!(request);
+        let watched = async {
+            let answer = request.await;
+            has_returned = true;
+            answer
+        };
+        let mut answer = Budget::current().request(watched).await;
+        if !has_returned && let Some(advice) = requests.store.advice_on_silence() {
+            answer = answer.map_err(|error| error.with_advice(advice));
+        }
+        let now = requests.now();
+        let timeout = requests.environment().operation_timeout();
+        self.took = now.since(sent);
+        if let Some(permit) = self.permit() {
+            permit.slot.record(answer.is_ok().then_some(now));
+        }
+        if answer.as_ref().is_err_and(|error| !error.has_no_effect()) && self.took >= timeout / 2 {
+            // A store may answer reads while its writes hang, and each of those reads looks like progress.
+            requests.line.turn_away(now, timeout);
+        }
+        answer.inspect(|_| requests.note_answer(self.took))
+    }
+
+    pub(crate) async fn get(&mut self, key: &str) -> Result<Snapshot<S::Version>> {
+        let snapshot = match self.take_seat() {
+            Some(seat) => self.await_answer(seat.get(key)).await,
+            None => self.send(self.requests.store.get(key)).await,
+        };
+        self.after_read(snapshot)
+    }
+
+    pub(crate) async fn peek(&mut self, key: &str) -> Result<Snapshot<S::Version>> {
+        let snapshot = self.send(self.requests.store.peek(key)).await;
+        self.after_read(snapshot)
+    }
+
+    fn after_read(&self, snapshot: Result<Snapshot<S::Version>>) -> Result<Snapshot<S::Version>> {
+        let snapshot = snapshot.map_err(|error| error.no_effect(true))?;
+        self.requests.store_clock.note(snapshot.now, self.requests.now());
+        Ok(snapshot)
+    }
+
+    /// Writes a key. On a store with batches, an update waits for a locked row only with `may_wait`, and if the
+    /// [line](crate::line) allows it.
+    pub(crate) async fn put(
+        &mut self,
+        key: &str,
+        put: Put<'_, S::Version>,
+        may_wait: bool,
+    ) -> Result<BatchOutcome<S::Version>> {
+        let requests = self.requests;
+        let outcome = match (self.take_seat(), requests.store.batches()) {
+            (Some(_), _) if put.body.len() > MAX_BODY => BatchOutcome::Unsent,
+            (Some(seat), _) => self.await_answer(seat.put(BatchPut::new(key, &put))).await?,
+            (None, Some(store)) => {
+                self.enter().await?;
+                let granted = self.permit().and_then(|permit| permit.row_wait.take());
+                let row_wait = granted.or_else(|| may_wait.then(|| requests.line.try_row_wait()).flatten());
+                self.await_answer(put_by_itself(store, key, put, row_wait)).await?
+            }
+            (None, None) => BatchOutcome::Answered(self.send(requests.store.put(key, put)).await?),
+        };
+        if let BatchOutcome::Answered(outcome) = &outcome {
+            requests.note_write(self.took);
+            if let PutOutcome::Written { time: Some(time), .. } = outcome {
+                requests.store_clock.note(*time, requests.now());
+            }
+        }
+        Ok(outcome)
+    }
+}
+
+/// A write that must not wait for its row goes as a batch of one.
+async fn put_by_itself<V: Clone + Send + Sync>(
+    store: &dyn Batches<V>,
+    key: &str,
+    put: Put<'_, V>,
+    row_wait: Option<RowWait>,
+) -> Result<BatchOutcome<V>> {
+    match row_wait {
+        Some(row_wait) => store.put_alone(key, put, row_wait).await.map(BatchOutcome::Answered),
+        None => store.put_batch(&[BatchPut::new(key, &put)], None).await?.pop().ok_or_else(missing_answer),
+    }
+}

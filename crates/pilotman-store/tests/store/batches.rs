@@ -1,0 +1,418 @@
+//! Changes that share their requests, on simulated time.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use pilotman_core::backend::BoxFuture;
+use pilotman_core::clock::{Clock, ManualClock, Sleep, Time};
+use pilotman_core::{Error, Guard, HoldState, LockOptions, Locks, Name, Release, Result};
+use pilotman_store::{
+    BatchOutcome, BatchPut, Batches, Family, Put, PutOutcome, RowWait, Snapshot, Store, StoreBackend,
+};
+
+use crate::memory::Memory;
+use crate::simulated::{Simulation, ms};
+
+const COMMIT: Duration = ms(100);
+const LEASE: Duration = ms(9000);
+
+#[derive(Debug, Default)]
+struct Faults {
+    /// The keys whose rows another session has locked, or is inserting.
+    locked: BTreeSet<String>,
+    /// Whether the next batch of writes is committed, but its connection breaks.
+    breaks_after_commit: bool,
+    /// The same before the commit.
+    breaks_before_commit: bool,
+}
+
+/// A lock table with slow commits.
+#[derive(Debug, Clone)]
+struct Table {
+    memory: Memory,
+    clock: Arc<ManualClock>,
+    connections: usize,
+    faults: Arc<Mutex<Faults>>,
+    /// The keys of each statement that this process has sent, and whether it has written.
+    statements: Arc<Mutex<Vec<(bool, Vec<String>)>>>,
+}
+
+impl Table {
+    fn start(simulation: &Simulation, connections: usize) -> (Self, Locks) {
+        let (memory, clock) = (simulation.memory.clone(), simulation.clock.clone());
+        let table = Self { memory, clock, connections, faults: Arc::default(), statements: Arc::default() };
+        let locks = Locks::builder(StoreBackend::new(table.clone())).clock(simulation.clock.clone());
+        let locks = locks.random(Arc::new(simulation.random())).runtime(simulation.runtime.handle().clone());
+        let mut options = LockOptions::default();
+        options.lease = Some(LEASE);
+        (table, locks.options(options).build())
+    }
+
+    fn faults(&self) -> MutexGuard<'_, Faults> {
+        self.faults.lock().unwrap()
+    }
+
+    async fn sleep(&self, time: Duration) {
+        Sleep::new(self.clock.clone(), time).await;
+        self.memory.server().time = self.clock.now().since(Time::ZERO);
+    }
+
+    /// Returns the number of keys in each write since the last call.
+    fn writes(&self) -> Vec<usize> {
+        let statements = std::mem::take(&mut *self.statements.lock().unwrap());
+        statements.into_iter().filter(|(is_write, _)| *is_write).map(|(_, keys)| keys.len()).collect()
+    }
+
+    async fn read(&self, keys: &[String]) -> Vec<Snapshot<u64>> {
+        self.statements.lock().unwrap().push((false, keys.to_vec()));
+        self.sleep(ms(1)).await;
+        let server = self.memory.server();
+        keys.iter().map(|key| Snapshot { object: server.objects.get(key).cloned(), now: server.now() }).collect()
+    }
+
+    async fn write(&self, puts: &[BatchPut<u64>], waits: bool) -> Result<Vec<BatchOutcome<u64>>> {
+        self.statements.lock().unwrap().push((true, puts.iter().map(|put| put.key.clone()).collect()));
+        let is_locked = |put: &BatchPut<u64>| self.faults().locked.contains(&put.key);
+        while waits && puts.iter().any(is_locked) {
+            self.sleep(ms(10)).await;
+        }
+        self.sleep(if puts.iter().all(is_locked) { ms(1) } else { COMMIT }).await;
+        if std::mem::take(&mut self.faults().breaks_before_commit) {
+            return Err(Error::unavailable("the connection was reset"));
+        }
+        let mut server = self.memory.server();
+        let outcome = |put: &BatchPut<u64>| {
+            if server.objects.get(&put.key).map(|object| object.version) != put.expected {
+                return BatchOutcome::Answered(PutOutcome::Conflict);
+            }
+            if is_locked(put) {
+                return BatchOutcome::Locked;
+            }
+            let version = server.write(&put.key, &put.body, None);
+            BatchOutcome::Answered(PutOutcome::Written { version, time: Some(server.now()) })
+        };
+        let outcomes = puts.iter().map(outcome).collect();
+        if puts.len() > 1 && std::mem::take(&mut self.faults().breaks_after_commit) {
+            // Other processes write too, so no nonce shows what has become of these writes.
+            for BatchPut { key, body, .. } in puts {
+                server.write(key, &body.replace(r#""nonce":""#, r#""nonce":"after-"#), None);
+            }
+            return Err(Error::unavailable("the connection was reset"));
+        }
+        Ok(outcomes)
+    }
+}
+
+impl Batches<u64> for Table {
+    fn get_batch<'a>(&'a self, keys: &'a [String]) -> BoxFuture<'a, Result<Vec<Result<Snapshot<u64>>>>> {
+        Box::pin(async { Ok(self.read(keys).await.into_iter().map(Ok).collect()) })
+    }
+
+    fn put_batch<'a>(
+        &'a self,
+        puts: &'a [BatchPut<u64>],
+        row_wait: Option<RowWait>,
+    ) -> BoxFuture<'a, Result<Vec<BatchOutcome<u64>>>> {
+        let is_insert = puts[0].expected.is_none();
+        assert!(puts.iter().all(|put| put.expected.is_none() == is_insert), "a batch has inserts and updates");
+        assert_eq!(row_wait.is_some(), is_insert);
+        Box::pin(async move { (self.write(puts, is_insert).await, row_wait).0 })
+    }
+
+    fn put_alone<'a>(
+        &'a self,
+        key: &'a str,
+        put: Put<'a, u64>,
+        row_wait: RowWait,
+    ) -> BoxFuture<'a, Result<PutOutcome<u64>>> {
+        Box::pin(async move { (self.put(key, put).await, row_wait).0 })
+    }
+}
+
+impl Store for Table {
+    type Version = u64;
+    const KIND: &'static str = "test";
+    const CLOCK_RESOLUTION: Duration = ms(1);
+    const HAS_ONE_CLOCK: bool = true;
+
+    fn max_requests(&self) -> usize {
+        self.connections
+    }
+
+    fn batches(&self) -> Option<&dyn Batches<u64>> {
+        Some(self)
+    }
+
+    fn key(&self, name: &Name, _: Family) -> Result<String> {
+        Ok(name.as_str().to_owned())
+    }
+
+    async fn get(&self, key: &str) -> Result<Snapshot<u64>> {
+        Ok(self.read(&[key.to_owned()]).await.remove(0))
+    }
+
+    async fn put(&self, key: &str, put: Put<'_, u64>) -> Result<PutOutcome<u64>> {
+        let put = BatchPut { key: key.to_owned(), body: put.body.to_owned(), expected: put.expected.copied() };
+        match self.write(&[put], true).await?.remove(0) {
+            BatchOutcome::Answered(outcome) => Ok(outcome),
+            _ => Err(Error::unavailable("the row was locked during the commit")),
+        }
+    }
+
+    async fn list(&self) -> Result<Vec<(String, Snapshot<u64>)>> {
+        self.memory.list().await
+    }
+}
+
+/// Runs a test with a process that has this many connections.
+fn with_table<F>(connections: usize, test: impl FnOnce(Table, Locks) -> F)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    let simulation = Simulation::new(1);
+    let (table, locks) = Table::start(&simulation, connections);
+    simulation.run(test(table, locks));
+}
+
+async fn take_many(locks: &Locks, prefix: &str, count: usize) -> Vec<Guard> {
+    let acquire = |number| {
+        let mutex = locks.mutex(format!("{prefix}{number}"));
+        async move { mutex.acquire().await.unwrap() }
+    };
+    join_all((0..count).map(acquire)).await
+}
+
+async fn release_all(guards: Vec<Guard>) {
+    for release in join_all(guards.into_iter().map(Guard::release)).await {
+        assert_eq!(release.unwrap(), Release::Released);
+    }
+}
+
+/// Starts tasks that take and release new names for ever.
+fn take_new_names(locks: &Locks, tasks: usize) {
+    for task in 0..tasks {
+        let locks = locks.clone();
+        tokio::spawn(async move {
+            for turn in 0.. {
+                drop(locks.mutex(format!("new{task}:{turn}")).acquire().await);
+            }
+        });
+    }
+}
+
+fn held(guards: &[Guard]) -> usize {
+    guards.iter().filter(|guard| guard.state() == HoldState::Held).count()
+}
+
+#[test]
+fn acquires_renewals_and_releases_each_share_one_commit() {
+    with_table(4, async |table, locks| {
+        let guards = take_many(&locks, "x", 50).await;
+        assert_eq!(table.writes(), [50]);
+        table.sleep(LEASE / 2).await;
+        assert_eq!(table.writes(), [50]);
+        release_all(guards).await;
+        assert_eq!(table.writes(), [50]);
+    });
+}
+
+#[test]
+fn a_lone_request_waits_for_no_company() {
+    with_table(4, async |table, locks| {
+        let start = table.clock.now();
+        release_all(take_many(&locks, "x", 1).await).await;
+        assert_eq!(table.clock.now().since(start), ms(1) + COMMIT * 2);
+    });
+}
+
+#[test]
+fn no_lease_counts_while_its_write_stands_in_line() {
+    with_table(1, async |table, locks| {
+        take_new_names(&locks, 200);
+        for number in 0..10 {
+            let guard = locks.mutex(number.to_string()).acquire().await.unwrap();
+            let lone = LEASE - pilotman_core::backend::drift(LEASE) - COMMIT;
+            assert!(guard.remaining().unwrap() >= lone, "{:?}", guard.remaining());
+            table.sleep(ms(33)).await;
+        }
+    });
+}
+
+#[test]
+fn a_short_lease_is_renewed_beside_a_crowd_on_one_connection() {
+    with_table(1, async |table, locks| {
+        let guard = locks.mutex("short").lease(ms(1000)).acquire().await.unwrap();
+        take_new_names(&locks, 300);
+        table.sleep(ms(5000)).await;
+        guard.ensure_held().unwrap();
+    });
+}
+
+#[test]
+fn members_of_a_failed_batch_decide_anew_and_share_again() {
+    with_table(1, async |table, locks| {
+        let fresh = take_many(&locks, "fresh", 20).await[0].remaining();
+        table.sleep(COMMIT * 2).await;
+        table.writes();
+        table.faults().breaks_before_commit = true;
+        let guards = take_many(&locks, "x", 20).await;
+        assert_eq!(table.writes(), [20, 20]);
+        assert!(guards.iter().all(|guard| guard.remaining() == fresh));
+    });
+}
+
+#[test]
+fn a_batch_that_may_have_been_committed_is_in_doubt_for_every_member() {
+    with_table(1, async |table, locks| {
+        table.faults().breaks_after_commit = true;
+        let guards = take_many(&locks, "x", 20).await;
+        table.faults().breaks_after_commit = true;
+        release_all(guards).await;
+        assert_eq!(table.writes(), [20, 20]);
+    });
+}
+
+#[test]
+fn a_caller_that_gives_up_does_not_end_its_batch() {
+    with_table(1, async |table, locks| {
+        let (first, last) = (locks.mutex("first"), locks.mutex("last"));
+        let (_, guards, _) = tokio::join!(
+            first.try_acquire_for(COMMIT / 2),
+            take_many(&locks, "x", 20),
+            last.try_acquire_for(COMMIT / 2)
+        );
+        assert_eq!((table.writes()[0], held(&guards)), (22, 20));
+    });
+}
+
+#[test]
+fn a_write_whose_caller_has_gone_is_not_sent() {
+    with_table(1, async |table, locks| {
+        release_all(take_many(&locks, "gone", 1).await).await;
+        let gone = locks.mutex("gone0");
+        let gives_up = async {
+            table.sleep(ms(10)).await;
+            assert!(gone.try_acquire_for(ms(10)).await.is_err());
+        };
+        table.writes();
+        let _guards = tokio::join!(take_many(&locks, "x", 2), gives_up);
+        table.sleep(COMMIT * 3).await;
+        assert_eq!(table.writes(), [2]);
+    });
+}
+
+#[test]
+fn jobs_and_elections_go_alone_from_their_first_attempt() {
+    with_table(4, async |table, locks| {
+        let jobs: Vec<_> = (0..8).map(|number| locks.mutex(format!("job{number}")).job().tick("today")).collect();
+        join_all(jobs.iter().map(async |job| job.run(|_| async {}).await.unwrap())).await;
+        let elections: Vec<_> = (0..8).map(|number| locks.election(format!("election{number}"))).collect();
+        let _terms = join_all(elections.iter().map(async |election| election.campaign("me").await.unwrap())).await;
+        table.sleep(LEASE / 2).await;
+        let writes = table.writes();
+        assert!(writes.len() >= 48 && writes.iter().all(|keys| *keys == 1), "{writes:?}");
+    });
+}
+
+#[test]
+fn a_lock_with_another_holder_is_read_and_written_on_one_slot() {
+    let simulation = Simulation::new(1);
+    let ((_, rival), (table, locks)) = (Table::start(&simulation, 1), Table::start(&simulation, 1));
+    simulation.run(async move {
+        let _other = rival.semaphore("shared", 2).acquire().await.unwrap();
+        take_new_names(&locks, 50);
+        let permit = locks.semaphore("shared", 2).acquire().await.unwrap();
+        table.sleep(LEASE).await;
+        permit.ensure_held().unwrap();
+
+        let statements = table.statements.lock().unwrap();
+        let is_shared_write =
+            |(is_write, keys): &&(bool, Vec<String>)| *is_write && keys.contains(&"shared".to_owned());
+        let writes: Vec<_> = statements.iter().filter(is_shared_write).collect();
+        assert!(writes.len() >= 3 && writes.iter().all(|(_, keys)| keys.len() == 1), "{writes:?}");
+        // The first read was part of a batch, so the attempt has read again.
+        let first_write = statements.iter().position(|statement| statement == writes[0]).unwrap();
+        assert_eq!(statements[first_write - 1], (false, vec!["shared".to_owned()]));
+    });
+}
+
+#[test]
+fn a_change_goes_alone_after_a_conflict() {
+    let simulation = Simulation::new(1);
+    let ((_, rival), (table, locks)) = (Table::start(&simulation, 1), Table::start(&simulation, 1));
+    simulation.run(async move {
+        for locks in [&locks, &rival] {
+            release_all(take_many(locks, "x", 3).await).await;
+        }
+        table.writes();
+        let _guards = take_many(&locks, "x", 3).await;
+        assert_eq!(table.writes(), [3, 1, 1, 1]);
+    });
+}
+
+#[test]
+fn locked_rows_cost_only_their_own_holds() {
+    for connections in [1, 4] {
+        with_table(connections, async |table, locks| {
+            let (locked, others) = tokio::join!(take_many(&locks, "locked", 8), take_many(&locks, "x", 50));
+            table.faults().locked.extend(locked.iter().map(|guard| guard.name().to_owned()));
+            table.sleep(LEASE * 2).await;
+            assert_eq!((held(&locked), held(&others)), (0, 50));
+        });
+    }
+}
+
+/// The engine renews them in one call, and gets its results when the last renewal has ended.
+#[test]
+fn a_locked_row_does_not_delay_the_renewal_of_a_short_lease() {
+    with_table(4, async |table, locks| {
+        let mutexes = ["locked", "other"].map(|name| locks.mutex(name).lease(ms(1500)));
+        let guards = join_all(mutexes.iter().map(async |mutex| mutex.acquire().await.unwrap())).await;
+        table.faults().locked.insert("locked".to_owned());
+        table.sleep(LEASE).await;
+        assert_eq!([guards[0].state(), guards[1].state()], [HoldState::Lost, HoldState::Held]);
+    });
+}
+
+#[test]
+fn a_row_that_is_locked_briefly_costs_no_hold_and_no_warning() {
+    with_table(4, async |table, locks| {
+        let guards = take_many(&locks, "x", 2).await;
+        table.sleep(LEASE / 3 - COMMIT * 2).await;
+        table.faults().locked.insert("x0".to_owned());
+        table.sleep(ms(800)).await;
+        assert_eq!(held(&guards), 2);
+        table.faults().locked.clear();
+        table.sleep(ms(600)).await;
+        assert_eq!([guards[0].renewals(), guards[1].renewals()], [1, 1]);
+    });
+}
+
+/// These writes go alone, so the first of each waits for its row.
+#[test]
+fn locked_rows_of_leaders_leave_a_connection_for_renewals() {
+    with_table(4, async |table, locks| {
+        let elections: Vec<_> = (0..4).map(|number| locks.election(format!("election{number}"))).collect();
+        let _terms = join_all(elections.iter().map(async |election| election.campaign("me").await.unwrap())).await;
+        let guard = locks.mutex("short").lease(ms(1000)).acquire().await.unwrap();
+        table.faults().locked.extend(elections.iter().map(|election| election.name().to_owned()));
+        table.sleep(LEASE).await;
+        guard.ensure_held().unwrap();
+    });
+}
+
+#[test]
+fn inserts_that_wait_for_rows_leave_a_connection_for_renewals() {
+    with_table(4, async |table, locks| {
+        let guard = locks.mutex("short").lease(ms(1000)).acquire().await.unwrap();
+        for number in 0..40 {
+            let mutex = locks.mutex(format!("locked{number}"));
+            table.faults().locked.insert(mutex.name().to_owned());
+            tokio::spawn(async move { mutex.try_acquire().await });
+            table.sleep(COMMIT).await;
+        }
+        guard.ensure_held().unwrap();
+    });
+}
