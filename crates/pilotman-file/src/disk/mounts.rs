@@ -5,6 +5,8 @@ use std::path::Path;
 use pilotman_core::backend::Finding;
 
 pub(crate) const ADVICE: &str = "use a local disk, or between machines a backend with a server";
+/// Linux resolves no longer path. Trying each ancestor of a huge one would take quadratic time.
+const MAX_PATH_BYTES: usize = 4096;
 
 /// What is wrong with the locks of a mount.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +29,8 @@ impl Danger {
     /// Returns the danger of the mount that has `path`, which need not exist.
     pub(crate) fn at(path: &Path) -> Option<Self> {
         let table = std::fs::read("/proc/self/mounts").ok()?;
-        let real_path = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok())?;
+        let mut ancestors = path.ancestors().filter(|ancestor| ancestor.as_os_str().len() <= MAX_PATH_BYTES);
+        let real_path = ancestors.find_map(|ancestor| ancestor.canonicalize().ok())?;
         Self::in_table(&real_path, &String::from_utf8_lossy(&table))
     }
 
@@ -46,7 +49,8 @@ impl Danger {
 
     fn of_mount(kind: &str, options: &str) -> Option<Self> {
         // The option `nolock` shows as `local_lock=all`.
-        let has_local_locks = options.split(',').any(|option| matches!(option, "local_lock=all" | "local_lock=flock"));
+        let has = |wanted: &str| options.split(',').any(|option| option == wanted);
+        let has_local_locks = has("local_lock=all") || has("local_lock=flock");
         match kind {
             "fakeowner" | "fuse.grpcfuse" => Some(Self::DockerDesktop),
             "cifs" | "smb3" => Some(Self::Smb),
@@ -58,6 +62,10 @@ impl Danger {
             // Also the volumes of gVisor.
             "9p" => Some(Self::Unknown("9p")),
             "virtiofs" => Some(Self::Unknown("virtiofs")),
+            "gpfs" => Some(Self::Unknown("GPFS")),
+            "beegfs" => Some(Self::Unknown("BeeGFS")),
+            "lustre" if has("localflock") => Some(Self::Unknown("Lustre with localflock")),
+            "gfs2" if has("localflocks") => Some(Self::Unknown("GFS2 with localflocks")),
             _ if kind == "fuse" || kind.starts_with("fuse.") => Some(Self::Unknown("FUSE")),
             _ => None,
         }
@@ -94,5 +102,25 @@ mod tests {
             ["/my app/locks", "/my app/volume/locks", "/my apps", "/", "/share/locks"].map(danger),
             [Some(Danger::DockerDesktop), None, None, None, Some(Danger::Smb)]
         );
+    }
+
+    #[test]
+    fn cluster_file_systems_count_unless_their_locks_are_known_to_be_shared() {
+        for (kind, options, is_dangerous) in [
+            ("gpfs", "rw", true),
+            ("beegfs", "rw", true),
+            ("lustre", "rw,localflock", true),
+            ("lustre", "rw,flock", false),
+            ("gfs2", "rw,localflocks", true),
+            ("gfs2", "rw", false),
+        ] {
+            assert_eq!(matches!(Danger::of_mount(kind, options), Some(Danger::Unknown(_))), is_dangerous, "{kind}");
+        }
+    }
+
+    #[test]
+    fn huge_path_has_the_danger_of_its_root() {
+        let huge = "/missing".repeat(100_000);
+        assert_eq!(Danger::at(Path::new(&huge)), Danger::at(Path::new("/")));
     }
 }
