@@ -54,7 +54,8 @@ pub struct AzureBlob {
     pub(crate) lease: Option<Duration>,
     pub(crate) create_container: bool,
     pub(crate) keep_blobs: Option<bool>,
-    pub(crate) connect_timeout: Duration,
+    /// `None` unless the user has set it.
+    pub(crate) connect_timeout: Option<Duration>,
     pub(crate) ca: Option<Source<Vec<u8>>>,
 }
 
@@ -218,7 +219,7 @@ impl AzureBlob {
             lease: Some(DEFAULT_LEASE),
             create_container: false,
             keep_blobs: None,
-            connect_timeout: Duration::from_secs(5),
+            connect_timeout: None,
             ca: None,
         }
     }
@@ -366,9 +367,10 @@ impl AzureBlob {
     }
 
     /// Sets the timeout for connecting and for the initial setup: creating the container and fetching an Entra ID
-    /// token. Default: 5 s. An attempt or a renewal still times out after 2 s, including any new connection.
+    /// token. Default: 5 s, and 20 s until the first token has arrived. An attempt or a renewal still times out after
+    /// 2 s, including any new connection.
     pub fn connect_timeout(mut self, limit: Duration) -> Self {
-        self.connect_timeout = limit;
+        self.connect_timeout = Some(limit);
         self
     }
 

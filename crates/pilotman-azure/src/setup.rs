@@ -12,7 +12,7 @@ use crate::store::{Store, within};
 
 /// Creates the container if `create-container` is set, and gets the first Entra ID token if necessary.
 pub(crate) async fn prepare(store: &Store) -> Result<()> {
-    let limit = store.options.connect_timeout;
+    let limit = store.setup_timeout();
     let prepared = within(store.environment(), limit, prepare_without_timeout(store)).await;
     prepared.unwrap_or_else(|| {
         let error = if store.lacks_token() {

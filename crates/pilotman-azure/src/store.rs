@@ -28,6 +28,12 @@ use crate::sync::lock;
 use crate::unsettled::Unsettled;
 use crate::{failure, http, rejection};
 
+/// The default of `connect-timeout`.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Replaces that until there is an Entra ID token. Outside Azure, the managed identity uses up 3 s, and `az` then needs
+/// up to 15 s (Azure/azure-cli#29871).
+const FIRST_TOKEN_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// The maximum number of blobs whose properties are cached.
 const MAX_CACHED: usize = 1000;
 /// How long to suspend deletions after one is denied. An administrator may grant the permission while the program runs.
@@ -279,6 +285,11 @@ impl Store {
     pub(crate) fn lacks_token(&self) -> bool {
         self.bearer.as_ref().is_some_and(|bearer| !bearer.has_token())
     }
+
+    /// Returns the time limit for a request that may have to connect and to log in.
+    pub(crate) fn setup_timeout(&self) -> Duration {
+        self.options.connect_timeout.unwrap_or(if self.lacks_token() { FIRST_TOKEN_TIMEOUT } else { CONNECT_TIMEOUT })
+    }
 }
 
 impl fmt::Debug for Store {
@@ -311,7 +322,7 @@ pub(crate) async fn with_timeout<T>(
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let Some(environment) = store.environment() else { return work.await };
-    environment.within(limit.max(store.options.connect_timeout).max(environment.operation_timeout()), work).await
+    environment.within(limit.max(store.setup_timeout()).max(environment.operation_timeout()), work).await
 }
 
 /// Creates the SDK clients, and returns them with the container URL.
@@ -324,7 +335,11 @@ fn create_clients(
 ) -> Result<(Clients, String)> {
     let mut client_options = ClientOptions {
         retry: RetryOptions::none(),
-        transport: Some(Transport::new(http::client(endpoint, options.ca.clone(), options.connect_timeout)?)),
+        transport: Some(Transport::new(http::client(
+            endpoint,
+            options.ca.clone(),
+            options.connect_timeout.unwrap_or(CONNECT_TIMEOUT),
+        )?)),
         ..ClientOptions::default()
     };
     let mut credential: Option<Arc<dyn TokenCredential>> = None;

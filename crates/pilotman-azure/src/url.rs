@@ -43,7 +43,8 @@ pilotman_core::url_options! {
     SAS = "sas" | "sas-env" | "sas-file";
     /// The file with the trusted certificate authorities. It is read for each connection.
     CA_FILE = "ca-file", default "the system's";
-    /// The time limit for connecting, creating the container and getting an Entra token.
+    /// The time limit for connecting, creating the container and getting an Entra token. Unless it is set, the first
+    /// token gets 20 s.
     CONNECT_TIMEOUT = "connect-timeout", default "5 s";
     /// `lease`: a lock is a blob lease. `etag`: a lock is the content of a blob, which adds reader-writer locks,
     /// semaphores and holds across steps. The two don't exclude each other.

@@ -131,3 +131,27 @@ async fn timeout_error_mentions_the_missing_token() {
     let error = locks_with(azure.connect_timeout(Duration::from_millis(50))).mutex("a").acquire().await.unwrap_err();
     assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("Entra ID token"), "{error}");
 }
+
+/// A credential that takes as long as `az` can after the managed identity has timed out.
+#[derive(Debug)]
+struct SlowCredential;
+
+#[async_trait::async_trait]
+impl TokenCredential for SlowCredential {
+    async fn get_token(&self, _: &[&str], _: Option<TokenRequestOptions<'_>>) -> Result<AccessToken> {
+        tokio::time::sleep(Duration::from_secs(7)).await;
+        Ok(AccessToken::new("token", azure_core::time::OffsetDateTime::now_utc() + Duration::from_secs(3600)))
+    }
+}
+
+#[tokio::test]
+async fn first_token_may_take_longer_unless_the_connect_timeout_is_set_in_real_time() {
+    let azure = || tls_options(&azurite(), &some_ca()).credential(Arc::new(SlowCredential));
+    let error_of = async |azure| {
+        let locks = pilotman_core::Locks::new(pilotman_azure::AzureBackend::new(azure).unwrap());
+        locks.mutex("a").acquire().await.unwrap_err().to_string()
+    };
+    let (default, set) = tokio::join!(error_of(azure()), error_of(azure().connect_timeout(Duration::from_secs(5))));
+    assert!(default.contains("doesn't use TLS"), "{default}");
+    assert!(set.contains("no Entra ID token arrived within 5s"), "{set}");
+}
