@@ -198,6 +198,10 @@ pub(crate) fn connect_error(host: &str, failure: Failure, had_session: bool) -> 
                 .with_source(ConnectionLimit(failure.to_string()))
                 .with_advice("allow more sessions on the server, or lower max-sessions")
         }
+        40613 => Error::unavailable(text("accepts no sessions at the moment")).with_advice(
+            "a paused serverless database needs about a minute to wake; to wait for that, pass --retry-unreachable \
+             (retry_unreachable in the library)",
+        ),
         // The remaining errors are temporary: the server is starting, stopping, paused or being upgraded; a database is
         // being recovered, restored or moved; Azure asks for a retry; or a trigger failed. Unknown errors count as
         // temporary too.
@@ -307,6 +311,7 @@ mod tests {
             assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
             assert!(error.has_no_effect() && error.to_string().contains("db:1433"), "{error}");
             assert_eq!(ConnectionLimit::is_cause_of(&error), matches!(number, 10928 | 10936), "{error}");
+            assert_eq!(error.to_string().contains("--retry-unreachable"), number == 40613, "{error}");
         }
         // An earlier session proves that the database exists, so error 4060 is temporary.
         assert_eq!(connect_error("db:1433", server_error(4060), true).kind(), ErrorKind::Unavailable);

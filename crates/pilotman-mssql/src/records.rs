@@ -192,8 +192,8 @@ pub(crate) async fn finding(session: &mut MsSqlSession) -> Result<Finding> {
     let sql = format!(
         "SELECT CASE WHEN OBJECT_ID(@P1) <> 0 THEN 1 ELSE 0 END, {}, {} * {}",
         may("@P1, 'OBJECT'", &["SELECT", "INSERT", "UPDATE"]),
-        may("DB_NAME(), 'DATABASE'", &["CREATE TABLE"]),
-        may("ISNULL(@P2, SCHEMA_NAME()), 'SCHEMA'", &["ALTER", "SELECT", "INSERT", "UPDATE"])
+        may("QUOTENAME(DB_NAME()), 'DATABASE'", &["CREATE TABLE"]),
+        may("QUOTENAME(ISNULL(@P2, SCHEMA_NAME())), 'SCHEMA'", &["ALTER", "SELECT", "INSERT", "UPDATE"])
     );
     let schema = session.mssql().record_table.split_once('.').map_or(Value::Null, |(schema, _)| schema.into());
     let rights = flags(&session.rows(&sql, &[table.as_str().into(), schema]).await.map_err(failure::statement_error)?);

@@ -118,16 +118,16 @@ pub(crate) const SEQUENCE: &str = "SELECT CAST(increment AS bigint), CAST(minimu
 /// Returns the server's settings, and the permissions of the login.
 pub(crate) const SETTINGS: &str = "SELECT CAST(HAS_PERMS_BY_NAME('sys.sp_getapplock', 'OBJECT', 'EXECUTE') AS int), \
      CAST(HAS_PERMS_BY_NAME('sys.sp_releaseapplock', 'OBJECT', 'EXECUTE') AS int), CAST(HAS_PERMS_BY_NAME(NULL, NULL, \
-     'ALTER ANY CONNECTION') AS int), CAST(HAS_PERMS_BY_NAME(DB_NAME(), 'DATABASE', 'KILL DATABASE CONNECTION') AS int), \
+     'ALTER ANY CONNECTION') AS int), CAST(HAS_PERMS_BY_NAME(QUOTENAME(DB_NAME()), 'DATABASE', 'KILL DATABASE CONNECTION') AS int), \
      CAST(SERVERPROPERTY('IsHadrEnabled') AS \
      int), CAST(DATABASEPROPERTYEX(DB_NAME(), 'Updateability') AS nvarchar(30)), CAST(@@MAX_CONNECTIONS AS int), \
      SUSER_SNAME()";
 
 /// Returns whether the login may create a sequence in the schema `@P1` (its default schema if that is NULL),
 /// whether it may use the sequence `@P2`, and whether it may use all sequences of that schema.
-pub(crate) const SEQUENCE_RIGHTS: &str = "SELECT CAST(HAS_PERMS_BY_NAME(ISNULL(@P1, SCHEMA_NAME()), 'SCHEMA', 'CREATE SEQUENCE') AS \
+pub(crate) const SEQUENCE_RIGHTS: &str = "SELECT CAST(HAS_PERMS_BY_NAME(QUOTENAME(ISNULL(@P1, SCHEMA_NAME())), 'SCHEMA', 'CREATE SEQUENCE') AS \
      int), CAST(HAS_PERMS_BY_NAME(@P2, 'OBJECT', 'UPDATE') AS int), \
-     CAST(HAS_PERMS_BY_NAME(ISNULL(@P1, SCHEMA_NAME()), 'SCHEMA', 'UPDATE') AS int)";
+     CAST(HAS_PERMS_BY_NAME(QUOTENAME(ISNULL(@P1, SCHEMA_NAME())), 'SCHEMA', 'UPDATE') AS int)";
 
 /// Advances a sequence so that its next number exceeds a target. This needs only the `UPDATE` permission, and
 /// never repeats a number. A lock lets only one session do this at a time: if two sessions each added the distance to

@@ -98,6 +98,15 @@ async fn findings_appear_and_vanish() {
     assert_no_locks(&server).await;
 }
 
+#[tokio::test]
+async fn database_with_a_dot_in_its_name_gets_no_false_note() {
+    let server = StandIn::builder().engine_edition(5).database("Shop.Orders").start().unwrap();
+    let findings = locks_with(options(&server).database("Shop.Orders")).diagnose().await.unwrap();
+    for about in ["records", "rights"] {
+        assert_eq!(finding_about(&findings, about).severity, Severity::Fine, "{findings:?}");
+    }
+}
+
 /// The owner of a database has `KILL DATABASE CONNECTION`, but only Azure SQL Database honours that permission.
 #[tokio::test]
 async fn doctor_requires_the_kill_permission_of_the_edition() {

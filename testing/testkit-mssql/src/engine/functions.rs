@@ -145,6 +145,7 @@ fn scalar_function(name: &str, values: &[Value]) -> Option<Value> {
             let start = chars.len().saturating_sub(usize::try_from(length.to_integer()).unwrap_or(0));
             Some(Value::Text(chars[start..].iter().collect()))
         }
+        ("QUOTENAME", [Value::Text(name)]) => Some(Value::Text(format!("[{}]", name.replace(']', "]]")))),
         ("RTRIM", [Value::Text(text)]) => Some(Value::Text(text.trim_end_matches(' ').to_owned())),
         ("LEN", [value]) => value.text().trim_end_matches(' ').encode_utf16().count().try_into().ok().map(Value::Int),
         _ => None,

@@ -20,6 +20,12 @@ impl Run<'_> {
                 _ => Value::Null,
             }),
             ("DATABASEPROPERTYEX", [database, property]) => Some(self.database_property(&database.text(), property)),
+            // Without brackets, the dot separates two parts of a name, and a database's has only one.
+            ("HAS_PERMS_BY_NAME", [Value::Text(name), class, ..])
+                if class.text() == "DATABASE" && name.contains('.') && !name.starts_with('[') =>
+            {
+                Some(Value::Null)
+            }
             ("HAS_PERMS_BY_NAME", [object, _, permission, ..]) => Some(self.has_permission(object, &permission.text())),
             _ => None,
         }
