@@ -153,8 +153,9 @@ pub(crate) fn map_connect_error(oracle: &Oracle, failure: Failure) -> Error {
         // The cause may be temporary, such as a host resource limit, a logon trigger or a switchover.
         Some(_) if failure.is_session_usable() => Error::unavailable("the database rejected the session")
             .with_advice("see the database's error; the cause may be temporary"),
-        _ => Error::unavailable("can't open a session")
-            .with_advice("check that the host is reachable, and that the listener knows the service"),
+        _ => Error::unavailable("can't open a session").with_advice(
+            failure.advice.unwrap_or("check that the host is reachable, and that the listener knows the service"),
+        ),
     };
     error.with_source(failure).no_effect(true)
 }

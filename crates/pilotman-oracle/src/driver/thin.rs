@@ -254,6 +254,11 @@ fn map_driver_error(error: oracledb::Error) -> Failure {
         ErrorKind::ListenerRefusedConnection(.., number) => {
             return Failure { code: u32::try_from(*number).ok(), ..Failure::session_lost(error.to_string()) };
         }
+        // The driver (26.0.0-beta.5) parses only a bare `(ADDRESS=…)` there.
+        ErrorKind::InvalidRedirect(_) => {
+            let advice = "the thin driver can't follow this listener's redirect; set driver=odpi";
+            return Failure { advice: Some(advice), ..Failure::session_lost(error.to_string()) };
+        }
         ErrorKind::CallTimeoutExceeded => return Failure::timed_out(),
         ErrorKind::TlsOperation
         | ErrorKind::PemFileOperation

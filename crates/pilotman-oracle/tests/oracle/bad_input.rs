@@ -281,3 +281,26 @@ async fn listener_of_a_full_database_is_recognized_with_thin_driver() {
         server.join().unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redirect_that_the_thin_driver_rejects_advises_the_other_driver() {
+    const REDIRECT: u8 = 5;
+    const DATA: u8 = 6;
+    let text = "(DESCRIPTION=(ADDRESS=(PROTOCOL=tcp)(HOST=127.0.0.1)(PORT=1)))\0(DESCRIPTION=)";
+    let length = text.len() as u8;
+    let announcement = [0, 10, 0, 0, REDIRECT, 0, 0, 0, 0, length];
+    let redirect = [&announcement[..], &[0, 10 + length, 0, 0, DATA, 0, 0, 0, 0, 0], text.as_bytes()].concat();
+    let listener = TcpListener::bind(free_address()).unwrap();
+    let oracle = Oracle::new(format!("{}/S", listener.local_addr().unwrap())).unwrap().user("APP").password("x");
+    let server = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        stream.read_exact(&mut [0; 8]).unwrap();
+        stream.write_all(&redirect).unwrap();
+        // Closing it with unread bytes would reset the connection.
+        stream
+    });
+
+    let error = with_timeout("the login ends", locks_with(oracle).check()).await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("driver=odpi"), "{error:?}");
+    server.join().unwrap();
+}
