@@ -133,14 +133,14 @@ fn run_scripts(directory: &Path, target: &Path) -> Result<()> {
     shell::run(tests.env("PILOTMAN_COMMAND", target.join("debug/pilotman")))
 }
 
-/// Ensures that the tests start with the default actions for SIGINT and SIGQUIT.
+/// Ensures that the tests start with the default actions for SIGINT, SIGQUIT and SIGHUP.
 ///
-/// When a script runs this process in the background, both signals are ignored, and children would inherit that.
-/// A handler prevents the inheritance, because `exec` resets a handled signal to its default action.
+/// A script that runs this process in the background ignores the first two, and `nohup` the third. Children would
+/// inherit that. A handler prevents the inheritance, because `exec` resets a handled signal to its default action.
 #[cfg(unix)]
 fn restore_signals() -> Result<()> {
     use anyhow::Context;
-    for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGQUIT] {
+    for signal in [signal_hook::consts::SIGINT, signal_hook::consts::SIGQUIT, signal_hook::consts::SIGHUP] {
         signal_hook::flag::register_conditional_default(signal, std::sync::Arc::new(true.into()))
             .context("cannot install the signal handlers")?;
     }
