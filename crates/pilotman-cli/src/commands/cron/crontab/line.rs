@@ -154,6 +154,13 @@ pub(super) fn unescape(written: &str) -> Command {
     command
 }
 
+/// Returns whether a command looks as if the next line continued it. That line can pass for a variable, as `--keep=30`
+/// does.
+pub(super) fn ends_with_backslash(command: &str) -> bool {
+    let backslashes = command.trim_end_matches(BLANKS).chars().rev().take_while(|character| *character == '\\');
+    backslashes.count() % 2 == 1
+}
+
 /// Returns whether a command ends with the shell's operator `&`, apart from a comment.
 pub(super) fn ends_in_background(command: &str) -> bool {
     let mut quoting = Quoting::default();

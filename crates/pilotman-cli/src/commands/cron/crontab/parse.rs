@@ -299,6 +299,11 @@ impl<C: Context> Parser<C> {
         if line::ends_in_background(&command.text) {
             self.warn("the & ends the run at once, and the command goes on without the lock; remove it");
         }
+        if line::ends_with_backslash(&command.text) {
+            self.warn(
+                "the command ends with \\, but cron doesn't join lines, so only this part runs; put it on one line",
+            );
+        }
         Ok(command.text)
     }
 
