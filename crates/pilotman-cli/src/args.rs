@@ -545,6 +545,10 @@ pub(crate) struct Prune {
     #[arg(short, long)]
     pub(crate) yes: bool,
 
+    /// Print only the total
+    #[arg(short, long, conflicts_with = "json")]
+    pub(crate) quiet: bool,
+
     /// Print JSON
     #[arg(long)]
     pub(crate) json: bool,

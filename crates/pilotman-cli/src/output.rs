@@ -4,6 +4,7 @@ use std::io::{ErrorKind, IsTerminal, Write, stderr, stdin, stdout};
 
 use crate::exit::{Ending, Failure};
 
+pub(crate) mod columns;
 pub(crate) mod events;
 pub(crate) mod holder;
 pub(crate) mod layout;
@@ -50,6 +51,20 @@ pub(crate) fn print_parts(mut parts: impl Iterator<Item = String>) -> Result<(),
             return Ok(());
         }
     }
+}
+
+/// Returns the parts of an indented array that is `depth` levels deep in its document. As one value, it would take a
+/// kilobyte for each item.
+pub(crate) fn json_array(
+    items: impl ExactSizeIterator<Item = serde_json::Value>,
+    depth: usize,
+) -> impl Iterator<Item = String> {
+    let new_line = format!("\n{}", "  ".repeat(depth));
+    let end = if items.len() == 0 { "]".to_owned() } else { format!("{new_line}]") };
+    let inner_line = new_line + "  ";
+    let item =
+        move |(index, item)| format!("{}\n{item:#}", if index == 0 { "" } else { "," }).replace('\n', &inner_line);
+    ["[".to_owned()].into_iter().chain(items.enumerate().map(item)).chain([end])
 }
 
 /// Prints `value` as indented JSON.

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
@@ -387,6 +388,13 @@ impl Locks {
         self.engine.call_backend(async move { backend.list_page(cursor).await }).await
     }
 
+    /// Returns [`Backend::list_page_in_use`], for the `pilotman` command.
+    #[doc(hidden)]
+    pub async fn list_page_in_use(&self, cursor: Option<String>) -> Result<Page<Inspection>> {
+        let backend = self.engine.backend.clone();
+        self.engine.call_backend(async move { backend.list_page_in_use(cursor).await }).await
+    }
+
     /// Breaks the lock and returns its former holders. They don't notice until their guards report the loss; each
     /// backend's page says when that happens. Fencing tokens keep increasing.
     ///
@@ -459,7 +467,14 @@ impl Locks {
     pub async fn prune_page(&self, age: Duration, is_dry_run: bool, cursor: Option<String>) -> Result<Page<Leftover>> {
         self.engine.check_open()?;
         let backend = self.engine.backend.clone();
+        self.engine.prune_progress.store(0, Ordering::Relaxed);
         self.engine.call_backend(async move { backend.prune_page(age, is_dry_run, cursor).await }).await
+    }
+
+    /// Returns how many leftovers the backend has [reported](crate::backend::Events::pruned) for the latest page.
+    #[doc(hidden)]
+    pub fn prune_progress(&self) -> usize {
+        self.engine.prune_progress.load(Ordering::Relaxed)
     }
 
     async fn leftovers(&self, older_than: Duration, is_dry_run: bool) -> Result<Vec<Leftover>> {

@@ -115,6 +115,12 @@ impl Shared {
         }
     }
 
+    pub(crate) fn report_pruned(&self, leftovers: usize) {
+        if let Some(environment) = self.environment.get() {
+            environment.events.pruned(leftovers);
+        }
+    }
+
     /// Reports a hold as lost when its file is no longer at its path.
     pub(crate) fn observe(&self, id: AttemptId, file: &Arc<LockFile>, lock_path: &LockPath) -> Option<Subscription> {
         let events = self.environment.get()?.events.clone();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use pilotman_core::backend::{Holder, Inspection, Leftover, ListedJob, Page};
 use pilotman_core::unstable::retry::repeat;
 use pilotman_core::unstable::{is_job_record_needed, logs};
@@ -10,9 +10,9 @@ use pilotman_core::{Name, Result, Target};
 
 use crate::change::Decision;
 use crate::clock::{Comparison, stamp};
-use crate::lock_record::{Entry, Stamp};
+use crate::lock_record::{Entry, MAY_BE_JOB, Stamp};
 use crate::view::View;
-use crate::{Family, Store, StoreBackend};
+use crate::{Family, Store, StoreBackend, TextFilter};
 
 /// A page may need a request for each key.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -43,14 +43,20 @@ impl<S: Store> StoreBackend<S> {
     }
 
     /// Reads a page, and passes the keys that are locks to `select`. A store may hold other things too.
+    ///
+    /// The `filter` only spares the transfer of keys that `select` or its caller would drop.
     async fn page<T>(
         &self,
         cursor: Option<String>,
+        filter: Option<TextFilter>,
         select: impl Fn(Listed<S::Version>) -> Option<T> + Send,
     ) -> Result<Page<T>> {
         self.requests.ready().await?;
         let environment = self.requests.environment();
-        let read = repeat(environment, || self.store().list_page(cursor.clone()));
+        let read = repeat(environment, || match filter {
+            Some(filter) => self.store().list_page_filtered(cursor.clone(), filter).left_future(),
+            None => self.store().list_page(cursor.clone()).right_future(),
+        });
         let Page { items, next, .. } = environment.within(PAGE_TIMEOUT, read).await?;
         let locks = items.into_iter().filter_map(|(key, snapshot)| {
             let object = snapshot.object?;
@@ -61,8 +67,13 @@ impl<S: Store> StoreBackend<S> {
         Ok(Page::new(locks.collect(), next))
     }
 
-    pub(crate) async fn list_locks(&self, cursor: Option<String>) -> Result<Page<Inspection>> {
-        self.page(cursor, |Listed { key, view, .. }| Some(self.inspection(key, view.record.name.clone(), view))).await
+    pub(crate) async fn list_locks(
+        &self,
+        cursor: Option<String>,
+        filter: Option<TextFilter>,
+    ) -> Result<Page<Inspection>> {
+        self.page(cursor, filter, |Listed { key, view, .. }| Some(self.inspection(key, view.record.name.clone(), view)))
+            .await
     }
 
     pub(crate) async fn jobs(&self) -> Result<Vec<ListedJob>> {
@@ -75,7 +86,7 @@ impl<S: Store> StoreBackend<S> {
                 None => ListedJob::Unnamed(key, job),
             })
         };
-        Page::collect(|cursor| self.page(cursor, job)).await
+        Page::collect(|cursor| self.page(cursor, Some(MAY_BE_JOB), job)).await
     }
 
     /// Ends the holds of `only`, or all, in one write.
@@ -123,7 +134,7 @@ impl<S: Store> StoreBackend<S> {
             (is_unused && !is_needed && age >= older_than && record.token < store_time)
                 .then(|| (holds, ((key.clone(), version), Leftover::new(record.name, key, age))))
         };
-        let Page { mut items, next, .. } = self.page(cursor, leftover).await?;
+        let Page { mut items, next, .. } = self.page(cursor, None, leftover).await?;
         if !S::HAS_ONE_CLOCK && !is_dry_run && items.iter().any(|(holds, _)| !holds.is_empty()) {
             let proven = self.proven_time().await?;
             items.retain(|(holds, _)| holds.iter().all(|hold| hold.lasts(proven, S::CLOCK_RESOLUTION).is_zero()));

@@ -13,6 +13,7 @@ use pilotman_core::backend::{
 use pilotman_core::{Capabilities, Fencing, LeaseBounds, LockOptions, Name, Primitive, Result, Target, Waiting};
 
 use crate::lock::Lock;
+use crate::lock_record::MAY_BE_HELD;
 use crate::requests::Requests;
 use crate::{Family, Store, locked};
 
@@ -230,7 +231,12 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn list_page(&self, cursor: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
-        Box::pin(self.list_locks(cursor))
+        Box::pin(self.list_locks(cursor, None))
+    }
+
+    fn list_page_in_use(&self, cursor: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        // An inspection of a store shows no waiters.
+        Box::pin(self.list_locks(cursor, Some(MAY_BE_HELD)))
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

@@ -102,6 +102,8 @@ pub use batch::{BatchOutcome, BatchPut, Batches};
 pub use doctor::BLOCKED_WRITES;
 #[doc(hidden)]
 pub use line::RowWait;
+#[doc(hidden)]
+pub use store::TextFilter;
 pub use store::{Family, ForeignHold, Object, Put, PutOutcome, ShownHold, Snapshot, Store};
 
 /// Locks a mutex. No critical section leaves its data inconsistent, so poisoning is ignored.

@@ -8,13 +8,18 @@ use pilotman_core::{Error, Primitive, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::traffic::Round;
-use crate::{ForeignHold, ShownHold};
+use crate::{ForeignHold, ShownHold, TextFilter};
 
 const FORMAT: u32 = 1;
 /// A record of this size takes no more holders. The rest of the 256 kB is for the queue, an election and a job.
 pub(crate) const MAX_BYTES: usize = 200_000;
 /// The margins for clocks stop growing at this lease. A tenth of a week would be 17 hours.
 pub(crate) const LONG_LEASE: Duration = Duration::from_secs(300);
+
+/// Passes every record that has a hold. JSON escapes the quotes within a name, so only the field itself looks like this.
+pub(crate) const MAY_BE_HELD: TextFilter = TextFilter::Lacks(r#""holds":[]"#);
+/// Passes every record that has a job.
+pub(crate) const MAY_BE_JOB: TextFilter = TextFilter::Contains(r#""job""#);
 
 /// A time on the store's clock, in microseconds since 1970.
 pub(crate) type Stamp = u64;

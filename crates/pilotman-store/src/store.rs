@@ -118,6 +118,16 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         async { Ok(Page::new(self.list().await?, None)) }
     }
 
+    /// Like [`list_page`](Self::list_page), but may leave out the keys whose texts fail the filter.
+    #[doc(hidden)]
+    fn list_page_filtered(
+        &self,
+        cursor: Option<String>,
+        _: TextFilter,
+    ) -> impl Future<Output = Result<KeyPage<Self::Version>>> + Send {
+        self.list_page(cursor)
+    }
+
     /// Waits until a key no longer has the version `seen`, and returns its next state or a later one. It may also
     /// return early, with `None`; the protocol then reads the key.
     fn changed(
@@ -238,6 +248,15 @@ impl Family {
             Self::Semaphore => "semaphore",
         }
     }
+}
+
+/// A condition on a key's text that a server can check.
+#[derive(Debug, Clone, Copy)]
+pub enum TextFilter {
+    /// The text has this part.
+    Contains(&'static str),
+    /// The text doesn't have this part.
+    Lacks(&'static str),
 }
 
 /// The answer to a get.

@@ -13,6 +13,19 @@ pub(crate) enum OnLost {
     Ignore,
 }
 
+impl OnLost {
+    /// Returns a warning if the signal may not reach the command. Resetting it would defeat the purpose of `nohup`.
+    pub(crate) fn warning(self) -> Option<&'static str> {
+        match self {
+            Self::Signal(signal) if crate::platform::is_ignored_by_job(signal) => Some(
+                "the signal of --on-lost is ignored here, as under nohup, and the command inherits that; unless it \
+                 handles the signal, it runs on beside the next holder, so choose another one",
+            ),
+            _ => None,
+        }
+    }
+}
+
 impl FromStr for OnLost {
     type Err = &'static str;
 

@@ -22,11 +22,31 @@ pub(crate) fn physical_name_hint(locks: &Locks, name: &str, kind: Kind) -> Optio
         .then(|| format!("'{name}' is also the physical name of a lock {held}; for that, add --physical"))
 }
 
-/// Lists the locks that `keep` accepts. The others take up memory for only one page.
-pub(crate) fn list_filtered(locks: &Locks, keep: impl Fn(&Inspection) -> bool) -> pilotman::Result<Vec<Inspection>> {
+/// Which locks to list.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Listing {
+    All,
+    /// Those with a holder or a waiter.
+    InUse,
+    Held,
+}
+
+/// Lists locks, and calls `on_page` as each page arrives. The other locks take up memory for only one page.
+pub(crate) fn list(locks: &Locks, listing: Listing, on_page: impl Fn()) -> pilotman::Result<Vec<Inspection>> {
+    let locks = locks.as_async();
+    let is_listed = |lock: &Inspection| match listing {
+        Listing::All => true,
+        Listing::InUse => !lock.holders.is_empty() || lock.waiters.is_some_and(|count| count > 0),
+        Listing::Held => !lock.holders.is_empty(),
+    };
     pollster::block_on(Page::collect(|cursor| async {
-        let mut page = locks.as_async().list_page(cursor).await?;
-        page.items.retain(&keep);
+        let mut page = if listing == Listing::All {
+            locks.list_page(cursor).await?
+        } else {
+            locks.list_page_in_use(cursor).await?
+        };
+        on_page();
+        page.items.retain(is_listed);
         Ok(page)
     }))
 }

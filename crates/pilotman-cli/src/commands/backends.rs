@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use crate::args::Backends;
 use crate::exit::{Ending, Failure};
+use crate::output::columns::render;
 use crate::output::layout::wrap;
-use crate::output::table::{render, with_header};
 use crate::output::{print, print_json};
 use crate::text::{format_duration, millis};
 
@@ -23,23 +23,25 @@ pub(crate) fn backends(args: &Backends) -> Result<Ending, Failure> {
 
 /// Two tables, so that the page fits 80 columns.
 fn as_text(all: &[BackendInfo]) -> String {
-    let mut urls = with_header(&["BACKEND", "URL", "DEAD HOLDER FREED"]);
-    let mut locks = with_header(&["BACKEND", "LOCKS", "TOKENS", "LEASE", "WAITING"]);
+    let (mut urls, mut locks) = (Vec::new(), Vec::new());
     let mut notes = String::new();
     for info in all {
         let freed = info.capabilities.as_ref().map_or("-".into(), dead_holder_recovery);
-        urls.add_row([info.kind, info.example_url, &freed]);
+        urls.push([info.kind, info.example_url, &freed].map(str::to_owned));
         let note = match &info.capabilities {
             Some(caps) => {
                 let lease = caps.lease.and_then(|bounds| bounds.default).map_or("-".into(), format_duration);
-                locks.add_row([info.kind, &primitives(caps).join(" "), fencing(caps), &lease, waiting(caps)]);
+                let kinds = primitives(caps).join(" ");
+                locks.push([info.kind, &kinds, fencing(caps), &lease, waiting(caps)].map(str::to_owned));
                 caps.unverified.map(|unverified| format!("not verified: {unverified}"))
             }
             None => Some(format!("not in this build; cargo feature '{}'", info.feature)),
         };
         notes.extend(note.map(|note| wrap(&format!("{}: ", info.kind), &note, 2, 80)));
     }
-    [render(&urls), render(&locks), notes].join("\n")
+    let urls = render(["BACKEND", "URL", "DEAD HOLDER FREED"], &urls);
+    let locks = render(["BACKEND", "LOCKS", "TOKENS", "LEASE", "WAITING"], &locks);
+    [urls, locks, notes].join("\n")
 }
 
 fn primitives(caps: &Capabilities) -> Vec<&'static str> {

@@ -5,7 +5,7 @@ mod problems;
 mod prometheus;
 mod text;
 
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use pilotman::backend::Holder;
 use pilotman::blocking::Locks;
@@ -50,14 +50,17 @@ pub(crate) fn jobs(args: &Jobs, backend: Option<String>) -> Result<Ending, Failu
         return history::show(&locks, name, args.json);
     }
 
-    // A due time that passes during the reads must not count.
+    let began = Instant::now();
+    let statuses = read(&locks, &args.names)?;
+    // A run that has started during the reads isn't in the future, and a due time that has passed then must not count.
     let now = SystemTime::now();
-    let rule = Rule::of(args);
+    let grace = args.grace.unwrap_or(DEFAULT_GRACE).saturating_add(began.elapsed());
+    let rule = Rule::of(args, grace);
     let judges_all = rule.is_some() && args.names.is_empty();
     let outer = OuterHolds::from_env();
     let async_locks = pilotman::Locks::from(locks.as_async().clone());
     let mut jobs = Vec::new();
-    for job in read(&locks, &args.names)? {
+    for job in statuses {
         let problem = rule.and_then(|rule| rule.problem(&job, now));
         let is_exempt = judges_all && outer.has_job(&job.name, &async_locks, &backend)?;
         jobs.push(Checked { job, problem, is_exempt });
@@ -74,7 +77,7 @@ pub(crate) fn jobs(args: &Jobs, backend: Option<String>) -> Result<Ending, Failu
         print_json(&shown.map(|checked| as_json(checked, rule.is_some())).collect())?;
     } else if !args.quiet && !jobs.is_empty() {
         let shown: Vec<_> = jobs.iter().map(|checked| &checked.job).collect();
-        print(&text::render_jobs(&shown, args.grace.unwrap_or(DEFAULT_GRACE), now))?;
+        print(&text::render_jobs(&shown, grace, now))?;
     }
 
     let lacks_jobs = jobs.iter().all(|checked| checked.is_exempt);

@@ -2,21 +2,21 @@
 
 use crate::args::List;
 use crate::backend::Backend;
-use crate::backend::queries;
+use crate::backend::queries::{self, Listing};
 use crate::exit::{Ending, Failure};
 use crate::output::table::{self, Names};
-use crate::output::{print, print_json};
+use crate::output::{json_array, print_parts};
 
 pub(crate) fn list(args: &List, backend: Option<String>) -> Result<Ending, Failure> {
     let mut locks = Backend::choose_and_warn(backend)?.connect()?;
-    let mut all = queries::list_filtered(&locks, |lock| !args.held || !lock.holders.is_empty())?;
+    let mut all = queries::list(&locks, if args.held { Listing::Held } else { Listing::All }, || {})?;
     locks.report_warnings();
     let names = if args.physical && !args.json { Names::Physical } else { Names::Logical };
     all.sort_by(|a, b| names.of(a).cmp(names.of(b)));
     if args.json {
-        print_json(&all.iter().map(table::json).collect())?;
+        print_parts(json_array(all.iter().map(table::json), 0).chain(["\n".to_owned()]))?;
     } else if !all.is_empty() {
-        print(&table::render_locks(&Vec::from_iter(all.iter().map(|lock| (lock, Vec::new()))), names))?;
+        table::print_locks(all.iter().map(|lock| (lock, &[][..])), names)?;
     }
     Ok(Ending::Success)
 }

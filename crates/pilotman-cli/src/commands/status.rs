@@ -24,7 +24,7 @@ pub(crate) fn status(args: &Status, backend: Option<String>) -> Result<Ending, F
         records.add_to(&mut lock);
         print_json(&lock)?;
     } else {
-        print(&table::render_locks(&[(&inspection, records.lines())], table::Names::Logical))?;
+        table::print_locks([(&inspection, &*records.lines())].into_iter(), table::Names::Logical)?;
         print(&format!("physical name: {}\n", escape(&inspection.physical)))?;
     }
     if inspection.holders.is_empty()

@@ -11,10 +11,11 @@ use pilotman::{Error, ErrorKind, Primitive};
 use serde_json::{Value, json};
 
 use crate::args::{Kind, Top};
-use crate::backend::{Backend, queries};
+use crate::backend::Backend;
+use crate::backend::queries::{self, Listing};
 use crate::exit::{Code, Ending, Failure};
 use crate::output::records::Records;
-use crate::output::{print, say, table, try_print};
+use crate::output::{say, table, try_print};
 use crate::text::millis;
 
 mod history;
@@ -65,11 +66,11 @@ pub(crate) fn top(args: &Top, backend: Option<String>) -> Result<Ending, Failure
         print_json_snapshots(args, &locks, &query)
     } else {
         let mut history = LockHistory::default();
-        history.add_snapshot(query.fetch(&locks)?, Instant::now());
+        history.add_snapshot(query.fetch(&locks, || {})?, Instant::now());
         let shown = history.rows(Order::Waiting, args.all || query.has_names());
         let rows: Vec<_> = shown.iter().map(|lock| (&lock.inspection, lock.record_lines())).collect();
         if !rows.is_empty() {
-            print(&table::render_locks(&rows, table::Names::Logical))?;
+            table::print_locks(rows.iter().map(|(lock, lines)| (*lock, &lines[..])), table::Names::Logical)?;
         }
         let free = shown.iter().filter(|lock| query.has_names() && !lock.is_held());
         let hint = |name| queries::physical_name_hint(&locks, name, args.kind);
@@ -119,8 +120,9 @@ impl Query {
         Ok(())
     }
 
-    fn fetch(&self, locks: &Locks) -> Result<Snapshot, Error> {
-        let found = self.inspect(locks)?;
+    /// Calls `on_answer` after each of the query's many requests.
+    fn fetch(&self, locks: &Locks, on_answer: impl Fn()) -> Result<Snapshot, Error> {
+        let found = self.inspect(locks, &on_answer)?;
         let mutexes: Vec<(&str, &Inspection)> = if !self.has_names() {
             let is_mutex = |holder: &Holder| holder.primitive.is_none_or(|primitive| primitive == "mutex");
             let held = found.iter().filter(|lock| lock.holders.iter().any(is_mutex));
@@ -141,17 +143,18 @@ impl Query {
             if is_outage {
                 break;
             }
+            on_answer();
         }
         Ok(Snapshot { locks: found, records })
     }
 
-    fn inspect(&self, locks: &Locks) -> Result<Vec<Inspection>, Error> {
+    fn inspect(&self, locks: &Locks, on_answer: impl Fn()) -> Result<Vec<Inspection>, Error> {
         if !self.has_names() {
-            let is_in_use = |lock: &Inspection| !lock.holders.is_empty() || lock.waiters.is_some_and(|count| count > 0);
-            return queries::list_filtered(locks, |lock| self.shows_free || is_in_use(lock));
+            return queries::list(locks, if self.shows_free { Listing::All } else { Listing::InUse }, on_answer);
         }
         let inspect = |name: &String| {
             let mut inspection = locks.inspect(name, self.kind.primitive())?;
+            on_answer();
             if !self.kind.physical {
                 inspection.name.get_or_insert_with(|| name.clone());
             }
@@ -172,7 +175,7 @@ fn print_json_snapshots(args: &Top, locks: &Locks, query: &Query) -> Result<Endi
     loop {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let mut line = json!({ "time_unix": now.as_millis() as f64 / 1_000.0, "backend": locks.backend_kind() });
-        match query.fetch(locks) {
+        match query.fetch(locks, || {}) {
             Ok(snapshot) => {
                 history.add_snapshot(snapshot, Instant::now());
                 let rows = history.rows(Order::Waiting, args.all || query.has_names());
@@ -215,7 +218,7 @@ mod tests {
         let _guard = locks.mutex("held").acquire().unwrap();
         let count = |shows_free| {
             let query = Query { names: Vec::new(), kind: Kind::default(), shows_free };
-            query.fetch(&locks).unwrap().locks.len()
+            query.fetch(&locks, || {}).unwrap().locks.len()
         };
         assert_eq!([count(false), count(true)], [1, 2]);
     }

@@ -1,26 +1,18 @@
 //! Formats locks and their holders as text tables or JSON.
 
-use comfy_table::{Table, presets};
+use std::time::SystemTime;
+
 use pilotman::backend::{Holder, Inspection};
 use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr;
 
-use super::events::{age, holders};
+use super::columns::Columns;
+use super::events::holders;
 use super::holder::owner;
 use super::layout::{self, wrap};
+use super::print_parts;
+use crate::exit::Failure;
 use crate::text::{escape, format_duration, printable};
-
-/// Creates a table without borders, which suits both a terminal and a mail from cron.
-pub(crate) fn with_header(header: &[&str]) -> Table {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING).set_header(header.iter().copied());
-    table
-}
-
-/// Renders the table without outer padding.
-pub(crate) fn render(table: &Table) -> String {
-    table.lines().map(|line| line.trim().to_owned() + "\n").collect()
-}
 
 /// Which name of a lock to show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,45 +35,64 @@ impl Names {
 }
 
 /// A lock, and further lines about it.
-pub(crate) type Shown<'a> = (&'a Inspection, Vec<String>);
+pub(crate) type Shown<'a> = (&'a Inspection, &'a [String]);
 
-/// Renders the locks as a table. If the terminal is too narrow, leaves out the empty columns, and if that is not
-/// enough, renders a paragraph for each lock.
-pub(crate) fn render_locks(locks: &[Shown<'_>], names: Names) -> String {
-    let columns = layout::columns();
+/// Prints the locks as a table. If the terminal is too narrow, leaves out the empty columns, and if that is not enough,
+/// prints a paragraph for each lock.
+///
+/// There may be millions, so this measures their rows and then makes them again, instead of keeping them.
+pub(crate) fn print_locks<'a>(
+    locks: impl ExactSizeIterator<Item = Shown<'a>> + Clone,
+    names: Names,
+) -> Result<(), Failure> {
+    let (room, now) = (layout::columns(), SystemTime::now());
     let title = if names == Names::Physical { "PHYSICAL NAME" } else { "NAME" };
     let header = [title, "HELD BY", "AS", "SINCE", "REMAINING", "TOKEN", "WAITING"];
-    let rows: Vec<_> = locks.iter().map(|(lock, _)| rows(lock, names)).collect();
-    let table = |has_empty_columns: bool| {
-        let has_content = |column: &usize| has_empty_columns || rows.iter().flatten().any(|row| row[*column].is_some());
-        let shown: Vec<usize> = (0..header.len()).filter(has_content).collect();
-        let mut table = with_header(&Vec::from_iter(shown.iter().map(|column| header[*column])));
-        for row in rows.iter().flatten() {
-            table.add_row(shown.iter().map(|column| row[*column].as_deref().unwrap_or("-")));
-        }
-        Some(render(&table)).filter(|page| page.lines().all(|line| line.width() <= columns))
-    };
-    let Some(mut page) = table(true).or_else(|| table(false)) else {
-        return locks.iter().zip(&rows).map(|((_, notes), rows)| paragraph(rows, notes, columns)).collect();
-    };
-    for (lock, notes) in locks {
-        let start = if locks.len() > 1 { names.show(lock) + ": " } else { String::new() };
-        page.extend(notes.iter().map(|note| wrap(&start, note, 2, columns)));
+    let all_rows = || locks.clone().flat_map(|(lock, _)| rows(lock, names, now));
+
+    let mut columns = Columns::default();
+    columns.fit(header);
+    let mut has_content = [false; COLUMNS];
+    for row in all_rows() {
+        columns.fit(cells(&row));
+        has_content.iter_mut().zip(&row).for_each(|(has_content, cell)| *has_content |= cell.is_some());
     }
-    page
+
+    let fits = |is_shown: &[bool; COLUMNS]| columns.only(|column| is_shown[column]).width() <= room;
+    let Some(is_shown) = [[true; COLUMNS], has_content].into_iter().find(fits) else {
+        return print_parts(locks.map(|(lock, notes)| paragraph(&rows(lock, names, now), notes, room)));
+    };
+    let columns = columns.only(|column| is_shown[column]);
+    let line = |row: [&str; COLUMNS]| {
+        columns.line(row.into_iter().zip(is_shown).filter_map(|(cell, is_shown)| is_shown.then_some(cell)))
+    };
+    let is_only_lock = locks.len() == 1;
+    let notes = locks.clone().flat_map(|(lock, notes)| {
+        notes.iter().map(move |note| {
+            let start = if is_only_lock { String::new() } else { names.show(lock) + ": " };
+            wrap(&start, note, 2, room)
+        })
+    });
+    print_parts([line(header)].into_iter().chain(all_rows().map(|row| line(cells(&row)))).chain(notes))
 }
 
+const COLUMNS: usize = 7;
+
 /// The cells of a line of the table. `None` means unknown.
-type Row = [Option<String>; 7];
+type Row = [Option<String>; COLUMNS];
+
+fn cells(row: &Row) -> [&str; COLUMNS] {
+    row.each_ref().map(|cell| cell.as_deref().unwrap_or("-"))
+}
 
 /// Returns a row for each holder, or one for a free lock.
-fn rows(lock: &Inspection, names: Names) -> Vec<Row> {
+fn rows(lock: &Inspection, names: Names, now: SystemTime) -> Vec<Row> {
     let row = |holder: Option<&Holder>| {
         [
             Some(names.show(lock)),
             Some(holder.map_or("nobody".into(), |holder| printable(&owner(holder)))),
             holder.and_then(|holder| holder.primitive).map(str::to_owned),
-            holder.and_then(age).map(format_duration),
+            holder.and_then(|holder| now.duration_since(holder.since?).ok()).map(format_duration),
             holder.and_then(|holder| holder.remaining).map(format_duration),
             holder.and_then(|holder| holder.token).or(lock.token).map(|token| token.to_string()),
             lock.waiters.map(|waiters| waiters.to_string()),

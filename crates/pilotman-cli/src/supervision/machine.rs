@@ -140,6 +140,9 @@ impl<'a> Setup<'a> {
         nested::check_size(&plan.request)?;
         let file = program::resolve(name).map_err(|failure| plan.explain_missing_program(failure))?;
         main_loop.host.track_descendants(|warning| reporter.warn(warning));
+        if let Some(warning) = args.on_lost.warning() {
+            reporter.warn(warning);
+        }
 
         let wait = plan.wait(now(), tick.as_ref());
         let client = Client::open(main_loop, reporter, backend, args.kind, wait).await?;

@@ -40,6 +40,25 @@ fn one_time_jobs_leave_only_their_token_counters() {
 }
 
 #[test]
+fn prune_makes_room_when_lock_files_have_used_up_the_inodes() {
+    let scratch = Scratch::new();
+    let script = r#"mkdir -p locks && mount -t tmpfs -o nr_inodes=24,mode=700 none locks || exit 9
+        for name in 1 2 3 4 5 6; do "$0" run $name true || exit; done
+        i=0; while touch locks/other$i 2>/dev/null; do i=$((i + 1)); done
+        "$0" run new true 2>/dev/null && exit 1
+        "$0" prune -q --yes --older-than 1h 2>/dev/null; [ $? = 69 ] || exit 2
+        "$0" prune -q --yes --older-than 0s && "$0" run new true"#;
+    let mut command = std::process::Command::new("unshare");
+    command.args(["--mount", "sh", "-c", script, env!("CARGO_BIN_EXE_pilotman")]).current_dir(scratch.path(""));
+    match command.env("PILOTMAN_BACKEND", scratch.url()).output() {
+        Ok(output) if code(&output) != 9 && !output.stderr.starts_with(b"unshare:") => {
+            assert_eq!((code(&output), out(&output).as_str()), (0, "removed 12 leftovers\n"), "{output:?}");
+        }
+        _ => pilotman_testkit::harness::skip("needs root and unshare(1)"),
+    }
+}
+
+#[test]
 fn prune_asks_first() {
     let scratch = Scratch::new();
     let url = scratch.url();

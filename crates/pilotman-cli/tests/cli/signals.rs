@@ -81,6 +81,24 @@ fn signal_ends_the_wait_and_leaves_nothing_locked() {
 }
 
 #[test]
+fn signal_for_a_loss_that_the_command_would_ignore_gets_a_warning() {
+    let scratch = Scratch::new();
+    for (ignored, options, warnings) in [
+        ("HUP", "--on-lost signal:HUP", 1),
+        ("HUP", "-q --on-lost signal:HUP", 0),
+        ("HUP", "--on-lost signal:USR1", 0),
+        ("USR2", "--on-lost signal:HUP", 0),
+        ("PIPE", "--on-lost signal:PIPE", 0),
+    ] {
+        let script = format!("trap '' {ignored}; exec \"$0\" run {options} x true");
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-c", &script, env!("CARGO_BIN_EXE_pilotman")]).env("PILOTMAN_BACKEND", scratch.url());
+        let output = shell.stdin(Stdio::null()).output().unwrap();
+        assert_eq!((code(&output), err(&output).matches("is ignored").count()), (0, warnings), "{options}: {output:?}");
+    }
+}
+
+#[test]
 fn ignored_signal_stays_ignored() {
     let scratch = Scratch::new();
     // Ignore the signal, as nohup does.

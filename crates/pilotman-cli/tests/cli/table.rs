@@ -3,6 +3,8 @@
 #[cfg(feature = "mysql")]
 mod admin;
 mod force_release;
+#[cfg(feature = "mysql")]
+pub(crate) mod many_names;
 
 use pilotman_testkit::servers::shared;
 

@@ -12,6 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::common::*;
+use crate::table::many_names::{add_free_rows, behind_proxy};
 use nix::sys::signal::Signal;
 use nix::sys::termios::{LocalFlags, tcgetattr};
 use pilotman_testkit::servers::postgres::Postgres;
@@ -163,6 +164,21 @@ fn view_survives_restart_of_postgres() {
     let server = Postgres::start(&[]).unwrap();
     let url = server.url();
     assert_view_survives_restart(&url, server, Postgres::kill, Postgres::restart);
+}
+
+/// Each page and each record is quick, but all of them take longer than a silence may.
+#[test]
+fn long_listing_is_no_outage_in_real_time() {
+    let server = Postgres::start(&[]).unwrap();
+    add_free_rows(&server.url(), &|sql| server.sql(sql), 12_000);
+    let (proxy, url) = behind_proxy(&server.url());
+    proxy.delay(Duration::from_millis(30), Duration::ZERO);
+    let mut screen = Screen::start(&with_option(&url, "scope=lease"), &["--all"]);
+    screen.expect_text("invoice:");
+    let received = String::from_utf8_lossy(&screen.state.lock().unwrap().received).into_owned();
+    assert!(!received.contains("answered"), "{received}");
+    screen.press("q");
+    assert!(screen.finish().success());
 }
 
 #[test]

@@ -42,6 +42,7 @@ pub(crate) trait Sink: Send + Sync {
     fn settled(&self, name: &Name, id: AttemptId);
     fn exit_delay(self: Arc<Self>) -> Option<Box<dyn Send + Sync>>;
     fn reconnected(&self);
+    fn pruned(&self, leftovers: usize);
 }
 
 impl Events {
@@ -99,6 +100,14 @@ impl Events {
     pub fn contended_by_rival(&self, name: &Name, id: AttemptId) {
         if let Some(sink) = self.sink.upgrade() {
             sink.rival_shown(name, id);
+        }
+    }
+
+    /// Reports more leftovers of a [prune](super::Backend::prune) that is under way, if that has only one long page.
+    #[doc(hidden)]
+    pub fn pruned(&self, leftovers: usize) {
+        if let Some(sink) = self.sink.upgrade() {
+            sink.pruned(leftovers);
         }
     }
 

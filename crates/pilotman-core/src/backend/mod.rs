@@ -349,6 +349,12 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Ok(Page { items: self.list().await?, next: None }) })
     }
 
+    /// Like [`Self::list_page`], but may leave out locks that have neither a holder nor a waiter.
+    #[doc(hidden)]
+    fn list_page_in_use(&self, cursor: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        self.list_page(cursor)
+    }
+
     /// Ends all holds of a target, and returns their holders.
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
         let _ = target;

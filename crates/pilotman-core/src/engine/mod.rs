@@ -59,7 +59,7 @@
 
 use std::fmt;
 use std::future::Future;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -127,6 +127,8 @@ pub(crate) struct Engine {
     unlogged_losses: Arc<release::wait_group::WaitGroup>,
     /// See [`Self::unanswered`].
     unanswered: AtomicU64,
+    /// See [`Locks::prune_progress`](crate::Locks::prune_progress).
+    pub(crate) prune_progress: AtomicUsize,
     /// The builder's setting, for locks that have none of their own.
     operation_timeout: Option<Duration>,
     pub(crate) pace: Arc<Pace>,
@@ -183,6 +185,7 @@ impl Engine {
             enqueued: Mutex::default(),
             unlogged_losses: Arc::default(),
             unanswered: AtomicU64::new(0),
+            prune_progress: AtomicUsize::new(0),
             outage_log: OutageLog::default(),
             member_check: Arc::default(),
             last_demotion: watch::Sender::new(None),
@@ -398,6 +401,10 @@ impl crate::backend::Sink for Engine {
 
     fn exit_delay(self: Arc<Self>) -> Option<Box<dyn Send + Sync>> {
         Some(Box::new(self.delay_exit_for_cleanup()?))
+    }
+
+    fn pruned(&self, leftovers: usize) {
+        self.prune_progress.fetch_add(leftovers, Ordering::Relaxed);
     }
 
     fn reconnected(&self) {

@@ -4,6 +4,7 @@
 //! checks after locking that the file still has a name, and otherwise starts over with a new one.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::time::Duration;
 
 use pilotman_core::backend::Leftover;
@@ -33,13 +34,23 @@ pub(crate) fn prune(shared: &Shared, older_than: Duration, is_dry_run: bool) -> 
     let directory = &shared.options.directory;
     let Some(handle) = directory::open(directory, shared.trust)? else { return Ok(Vec::new()) };
     let prune_lock = LockPath::new(directory, PRUNE_LOCK.into())?;
-    let guard = (!is_dry_run).then(|| exclude_other_prunes(shared, &prune_lock)).transpose()?;
+    let guard = (!is_dry_run).then(|| exclude_other_prunes(shared, &prune_lock));
+    let guard = match guard {
+        Some(Err(error)) if !is_out_of_space(&error) => return Err(error),
+        guard => guard,
+    };
     let files = entries(directory)?;
     let lock_files: BTreeSet<&str> = files.iter().filter_map(|file| lock_file_of(shared, file.to_str()?)).collect();
     let prune = Prune { shared, directory: &handle, holders: Holders::read(shared, None), older_than, is_dry_run };
     let mut leftovers = Vec::new();
+    let guard = match guard {
+        Some(Err(error)) => Some(prune.make_room(&prune_lock, &lock_files, &mut leftovers)?.ok_or(error)?),
+        guard => guard.transpose()?,
+    };
     for file in lock_files {
-        leftovers.extend(prune.lock(file)?);
+        let removed = prune.lock(file)?;
+        shared.report_pruned(removed.len());
+        leftovers.extend(removed);
     }
     if let Some(guard) = guard
         && let Err(error) = sys::remove_locked(guard.fd(), &handle, &prune_lock.name)
@@ -58,6 +69,11 @@ fn exclude_other_prunes(shared: &Shared, path: &LockPath) -> Result<LockFile> {
             .with_advice("try again when it has finished")
             .no_effect(true))
     }
+}
+
+fn is_out_of_space(error: &Error) -> bool {
+    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<io::Error>());
+    cause.is_some_and(|cause| matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
 }
 
 fn lock_in_place(file: &LockFile, path: &LockPath, mode: LockMode) -> Result<bool> {
@@ -125,6 +141,39 @@ impl Files {
 }
 
 impl Prune<'_> {
+    /// Gets the `prune_lock` on a full file system, by removing the owner files of unused locks until it fits. Those
+    /// only describe the last holder, so two prunes may remove them at once.
+    fn make_room(
+        &self,
+        prune_lock: &LockPath,
+        lock_files: &BTreeSet<&str>,
+        leftovers: &mut Vec<Leftover>,
+    ) -> Result<Option<LockFile>> {
+        for file in lock_files {
+            let Some(owner) = self.remove_owner(&Files::of(self.shared, file)?)? else { continue };
+            self.shared.report_pruned(1);
+            leftovers.push(owner);
+            match exclude_other_prunes(self.shared, prune_lock) {
+                // Another process has taken the room.
+                Err(error) if is_out_of_space(&error) => {}
+                guard => return guard.map(Some),
+            }
+        }
+        Ok(None)
+    }
+
+    fn remove_owner(&self, files: &Files) -> Result<Option<Leftover>> {
+        // The owner file's time also counts as the last use of a record.
+        if files.lock.is_user_chosen || !exists(&files.owner) || files.records.iter().any(exists) {
+            return Ok(None);
+        }
+        let Some(age) = skip_unusable(self.age(files.traces().chain([&files.lock])))? else { return Ok(None) };
+        let Some(name) = stored_name(self.shared, &files.lock) else { return Ok(None) };
+        let Some(_guard) = skip_unusable(self.keep_holders_out(files))? else { return Ok(None) };
+        sys::remove(self.directory, &files.owner.name).map_err(cant_remove(&files.owner))?;
+        Ok(Some(Leftover::new(Some(name), files.owner.path.display().to_string(), age)))
+    }
+
     fn lock(&self, file: &str) -> Result<Vec<Leftover>> {
         let files = Files::of(self.shared, file)?;
         let was_missing = !exists(&files.lock);

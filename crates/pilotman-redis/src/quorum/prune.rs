@@ -25,7 +25,9 @@ impl Quorum {
         let mut leftovers = Vec::new();
         for batch in Vec::from_iter(records).chunks(BATCH_SIZE) {
             let pruned = batch.iter().map(|record| self.prune_record(record, &reached, older_than, is_dry_run));
-            leftovers.extend(try_join_all(pruned).await?.into_iter().flatten());
+            let pruned: Vec<_> = try_join_all(pruned).await?.into_iter().flatten().collect();
+            self.members[0].node.environment()?.events.pruned(pruned.len());
+            leftovers.extend(pruned);
         }
         Ok(leftovers)
     }

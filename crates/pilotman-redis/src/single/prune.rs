@@ -20,6 +20,7 @@ pub(crate) async fn prune(node: &Arc<Node>, older_than: Duration, is_dry_run: bo
         for (record, state) in batch.iter().zip(states) {
             if let State::Old(age) = state {
                 leftovers.push(record.leftover(node, age)?);
+                node.environment()?.events.pruned(1);
             }
         }
     }

@@ -12,6 +12,8 @@ use super::statements::Statements;
 use crate::client::Request;
 
 const SCHEMA_ADVICE: &str = "name the same schema everywhere, as in lock-table=app.locks";
+/// A table of this size takes about 35 MB, and `list` a second.
+const MANY_ROWS: u64 = 100_000;
 
 /// Asks PostgreSQL whether fewer synchronous standbys are connected than a commit needs. A standby whose state this role
 /// can't see is assumed to be synchronous.
@@ -100,6 +102,22 @@ impl<C: Connections> Table<C> {
         Ok(is_missing.then(|| Finding::warning(BLOCKED_WRITES, what).advice(MISSING_STANDBY_ADVICE)))
     }
 
+    /// Returns a note if pruning is due.
+    async fn find_many_rows(&self) -> Result<Option<Finding>> {
+        let rows = match self.value(&self.statements.estimated_rows()).await {
+            // There is no estimate for a table that is missing or new.
+            Ok(estimate) => estimate.parse().unwrap_or(0),
+            Err(error) if error.is_retryable() => return Err(error),
+            Err(error) => {
+                logs::debug!(%error, "the role can't see the table's size");
+                0
+            }
+        };
+        let what = format!("the table has about {rows} rows, because each name keeps its row");
+        let advice = "remove the unused ones regularly, as with `pilotman prune --older-than 90d`";
+        Ok((rows > MANY_ROWS).then(|| Finding::note("size", what).advice(advice)))
+    }
+
     pub(super) async fn findings(&self) -> Result<Vec<Finding>> {
         let Statements { dialect, table } = &self.statements;
         let durability = if self.value(&self.statements.is_durable()).await? == "1" {
@@ -110,6 +128,7 @@ impl<C: Connections> Table<C> {
         let scope = format!("locks are rows of {table}; they don't exclude session locks of the same name");
         let mut findings = vec![durability, Finding::note("scope", scope)];
         findings.extend(self.find_missing_standby().await?);
+        findings.extend(self.find_many_rows().await?);
         if self.follows_search_path() {
             let what = format!("the search_path selects the table {table}, so two roles may not exclude each other");
             findings.push(Finding::warning("schema", what).advice(SCHEMA_ADVICE));

@@ -22,6 +22,7 @@ mod dialect;
 mod doctor;
 mod hosts;
 mod key;
+mod listing;
 mod own_pool;
 mod reply;
 mod requests;

@@ -2,12 +2,16 @@
 
 use std::borrow::Borrow;
 
+use pilotman_store::TextFilter;
+
 use super::Dialect;
 use crate::client::Request;
 use crate::hex;
 
 /// The rows of a page, which are also deleted together. MariaDB turns a longer `IN` list into a subquery.
 pub(super) const PAGE_SIZE: usize = 999;
+/// How many rows a filtered listing scans in one statement. That takes a few milliseconds.
+const SCAN_SIZE: usize = 10_000;
 
 /// After a prune, the statistics describe an almost empty table. The planner would then read all rows for each batch,
 /// until the next `ANALYZE`.
@@ -58,17 +62,41 @@ impl Statements {
 
     /// Reads the page of rows that follow `id`.
     pub(super) fn select_after(&self, id: &str) -> Request {
+        self.select_page(&format!("t.id>'{id}'"))
+    }
+
+    /// Reads the id at which a scan ends that starts after `id`. Returns no row if the table ends first.
+    pub(super) fn select_end_of_scan(&self, id: &str) -> Request {
+        let Self { dialect, table } = self;
+        let end = format!("SELECT id FROM {table} WHERE id>'{id}' ORDER BY id LIMIT 1 OFFSET {}", SCAN_SIZE - 1);
+        Request::query(format!("{},{} FROM ({end}) t LIMIT 1", dialect.status(), dialect.text("id")))
+    }
+
+    /// Reads the page of rows that follow `id` and pass the filter, up to the row `end`.
+    pub(super) fn select_filtered(&self, id: &str, end: Option<&str>, filter: TextFilter) -> Request {
+        let end = end.map(|end| format!(" AND t.id<='{end}'")).unwrap_or_default();
+        let (part, comparison) = match filter {
+            TextFilter::Contains(part) => (self.bytes(part), ">"),
+            TextFilter::Lacks(part) => (self.bytes(part), "="),
+        };
+        self.select_page(&format!("t.id>'{id}'{end} AND POSITION({part} IN t.body){comparison}0"))
+    }
+
+    fn select_page(&self, condition: &str) -> Request {
         let columns = self.select_columns();
-        let table = &self.table;
-        Request::query(format!("{columns} FROM {table} t WHERE t.id>'{id}' ORDER BY t.id LIMIT {PAGE_SIZE}"))
+        Request::query(format!("{columns} FROM {} t WHERE {condition} ORDER BY t.id LIMIT {PAGE_SIZE}", self.table))
+    }
+
+    /// Returns a hexadecimal literal, which doesn't depend on the connection's encoding and escaping.
+    fn bytes(&self, text: &str) -> String {
+        let digits = hex(text.as_bytes());
+        if self.dialect.is_postgres { format!(r"E'\\x{digits}'") } else { format!("X'{digits}'") }
     }
 
     pub(super) fn put(&self, row: &NewRow<'_>) -> Request {
         let NewRow { id, expected, version, body } = row;
         let Self { dialect: Dialect { is_postgres, now, .. }, table } = self;
-        // A hexadecimal literal doesn't depend on the connection's encoding and escaping.
-        let body = hex(body.as_bytes());
-        let body = if *is_postgres { format!(r"E'\\x{body}'") } else { format!("X'{body}'") };
+        let body = self.bytes(body);
         self.write(&match expected {
             Some(expected) => format!(
                 "UPDATE {table} SET version='{version:032x}',written={now},body={body} \
@@ -165,6 +193,23 @@ impl Statements {
         } else {
             "@@innodb_flush_log_at_trx_commit IN (1,3) AND (NOT @@log_bin OR @@sync_binlog=1)".to_owned()
         }
+    }
+
+    /// Returns an expression for the server's estimate of the number of rows. Counting them would take too long.
+    pub(super) fn estimated_rows(&self) -> String {
+        if self.dialect.is_postgres {
+            let table = self.table.replace('\'', "''");
+            return format!(
+                "SELECT reltuples::int8 FROM pg_catalog.pg_class WHERE oid=pg_catalog.to_regclass('{table}')"
+            );
+        }
+        // These names have no quotes and backslashes.
+        let mut parts = self.table.rsplit('.').map(|part| format!("'{}'", part.trim_matches('`')));
+        let name = parts.next().unwrap_or_default();
+        let database = parts.next().unwrap_or_else(|| "DATABASE()".to_owned());
+        format!(
+            "(SELECT MAX(table_rows) FROM information_schema.tables WHERE table_schema={database} AND table_name={name})"
+        )
     }
 
     /// Returns PostgreSQL's expression for another schema that has a table of this name, which must be unqualified.

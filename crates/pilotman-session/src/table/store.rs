@@ -7,14 +7,15 @@ use std::time::{Duration, SystemTime};
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Page, within};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Name, Result};
-use pilotman_store::{Batches, Family, Object, Put, PutOutcome, RowWait, Snapshot, Store, StoreBackend};
+use pilotman_store::{Batches, Family, Object, Put, PutOutcome, RowWait, Snapshot, Store, StoreBackend, TextFilter};
 
 use super::dialect::Refusal;
 use super::key;
+use super::listing::RowPage;
 use super::reply::{Reply, Status, time};
 use super::requests::RequestError::{self, Refused};
 use super::requests::{Connections, Table};
-use super::statements::{NewRow, PAGE_SIZE, digits};
+use super::statements::{NewRow, digits};
 use crate::client::{Request, Rows};
 use crate::from_hex;
 
@@ -113,7 +114,7 @@ impl<C: Connections> Table<C> {
 }
 
 /// Reads a row of a `SELECT`. Returns `None` if something else has written it.
-fn parse(row: &[String]) -> Option<(String, Object<u128>)> {
+pub(super) fn parse(row: &[String]) -> Option<(String, Object<u128>)> {
     let [id, spelling, written, body] = row else { return None };
     // With another spelling of the version, no update would ever match.
     let version = u128::from_str_radix(spelling, 16).ok().filter(|version| digits(*version) == *spelling)?;
@@ -170,16 +171,12 @@ impl<C: Connections> Store for Table<C> {
         Page::collect(|cursor| self.list_page(cursor)).await
     }
 
-    async fn list_page(&self, cursor: Option<String>) -> Result<Page<(String, Snapshot<u128>)>> {
-        let (now, rows) = self.select(self.statements.select_after(key::check(&cursor.unwrap_or_default())?)).await?;
-        // Another program's id may be unfit for a statement. The next page then starts with that row again.
-        let last = rows.iter().rev().find_map(|row| key::check(&row[0]).ok()).map(str::to_owned).ok_or_else(|| {
-            Error::misconfigured(format!("the table {} has many rows that are not locks", self.statements.table))
-                .with_advice("remove them")
-        });
-        let locks = rows.iter().filter_map(|row| parse(row));
-        let items = locks.map(|(id, object)| (id, Snapshot { object: Some(object), now })).collect();
-        Ok(Page::new(items, (rows.len() == PAGE_SIZE).then_some(last).transpose()?))
+    async fn list_page(&self, cursor: Option<String>) -> Result<RowPage> {
+        self.page(self.statements.select_after(key::check(&cursor.unwrap_or_default())?)).await
+    }
+
+    async fn list_page_filtered(&self, cursor: Option<String>, filter: TextFilter) -> Result<RowPage> {
+        self.filtered_page(key::check(&cursor.unwrap_or_default())?, filter).await
     }
 
     async fn delete_batch(&self, rows: &[(String, u128)]) -> Result<Option<Vec<bool>>> {

@@ -5,8 +5,8 @@ use pilotman::blocking::Locks;
 
 use super::{ALERT, host};
 use crate::exit::{Ending, Failure};
+use crate::output::columns::render;
 use crate::output::records::{known, run_json};
-use crate::output::table::{render, with_header};
 use crate::output::{print, print_json, say};
 use crate::text::{escape, format_compact, printable};
 
@@ -19,9 +19,8 @@ pub(super) fn show(locks: &Locks, name: &str, is_json: bool) -> Result<Ending, F
     if is_json {
         print_json(&job.runs().map(run_json).collect())?;
     } else {
-        let mut table = with_header(&["TICK", "STATE", "STARTED", "ATTEMPTS", "TOOK", "HOST"]);
-        table.add_rows(job.runs().map(row));
-        print(&render(&table))?;
+        let header = ["TICK", "STATE", "STARTED", "ATTEMPTS", "TOOK", "HOST"];
+        print(&render(header, &Vec::from_iter(job.runs().map(row))))?;
     }
     Ok(Ending::Success)
 }

@@ -21,8 +21,8 @@ pub(super) enum Rule {
 }
 
 impl Rule {
-    pub(super) fn of(args: &Jobs) -> Option<Self> {
-        let check = Self::Check { grace: args.grace.unwrap_or(DEFAULT_GRACE), are_named: !args.names.is_empty() };
+    pub(super) fn of(args: &Jobs, grace: Duration) -> Option<Self> {
+        let check = Self::Check { grace, are_named: !args.names.is_empty() };
         args.max_age.map(Self::MaxAge).or((args.check || args.prometheus).then_some(check))
     }
 

@@ -6,9 +6,9 @@ use pilotman::{JobState, JobStatus, Schedule};
 use unicode_width::UnicodeWidthStr;
 
 use super::{host, state};
+use crate::output::columns::render;
 use crate::output::layout::wrap;
 use crate::output::records::{known, next_due};
-use crate::output::table::{render, with_header};
 use crate::text::{escape, format_compact};
 
 /// Also in a mail from cron.
@@ -56,18 +56,16 @@ pub(super) fn render_jobs(jobs: &[&JobStatus], grace: Duration, now: SystemTime)
     // `--check` reports a schedule that can't be read here.
     let overdue = |job: &JobStatus| job.overdue(grace, now).ok().flatten();
     let header = ["NAME", "STATE", "LAST RUN", "TOOK", "HOST", "LAST SUCCESS"];
-    let rows: Vec<_> = jobs.iter().map(|job| row(job, overdue(job).is_some())).collect();
+    let mut rows: Vec<_> = jobs.iter().map(|job| row(job, overdue(job).is_some())).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].width()).fold(header[column].len(), Ord::max);
     let room = COLUMNS.saturating_sub([1, 2, 3, 5].map(width).iter().sum::<usize>() + 2 * (header.len() - 1));
     let host_room = room.saturating_sub(width(0)).max(MIN_HOST_COLUMNS).min(width(4));
-    let mut table = with_header(&header);
     let mut long_names = vec![None];
-    for mut row in rows {
+    for row in &mut rows {
         if row[4].len() > host_room {
             row[4].replace_range(host_room - 1.., "…");
         }
         long_names.push((row[0].width() + host_room > room).then(|| std::mem::replace(&mut row[0], "…".into())));
-        table.add_row(row);
     }
     let with_name = |(line, name): (&str, Option<String>)| match name {
         Some(name) => format!("{name}\n{}\n", line.replacen('…', " ", 1)),
@@ -76,7 +74,7 @@ pub(super) fn render_jobs(jobs: &[&JobStatus], grace: Duration, now: SystemTime)
     let details_of =
         |job: &&JobStatus| detail_line(job, now).into_iter().chain(schedule_line(job, overdue(job))).collect();
     let details = std::iter::once(String::new()).chain(jobs.iter().map(details_of));
-    let page = render(&table);
+    let page = render(header, &rows);
     let lines = page.lines().zip(long_names).map(with_name);
     lines.zip(details).map(|(line, details)| line + &details).collect()
 }

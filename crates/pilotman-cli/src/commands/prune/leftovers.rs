@@ -37,6 +37,10 @@ impl Leftovers {
         self.entries.push(PackedLeftover { start, physical_length: physical.len() as u32, name, age_micros });
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
     /// Returns the leftovers by the name of their lock, and then by their physical name.
     pub(super) fn sorted(self) -> impl ExactSizeIterator<Item = Leftover> {
         let Self { text, mut entries } = self;

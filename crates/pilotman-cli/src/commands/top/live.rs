@@ -19,8 +19,8 @@ use crate::exit::{Ending, Failure};
 /// How often the main loop redraws and checks for query results and signals.
 const TICK: Duration = Duration::from_millis(200);
 
-/// A query that takes longer than this counts as an outage.
-const SLOW_QUERY_THRESHOLD: Duration = Duration::from_secs(2);
+/// A query that gets no further answer for this long counts as an outage.
+const MAX_SILENCE: Duration = Duration::from_secs(2);
 
 pub(super) fn watch(
     args: &Top,
@@ -82,14 +82,21 @@ struct QueryThread {
     /// Each request says whether to include free locks.
     requests: mpsc::Sender<bool>,
     has_asked_for_free: bool,
-    answers: mpsc::Receiver<Result<Snapshot, Error>>,
+    reports: mpsc::Receiver<Report>,
     state: State,
     error: Option<Error>,
+}
+
+enum Report {
+    /// The query goes on, and one of its requests has been answered.
+    Progress,
+    Done(Result<Snapshot, Error>),
 }
 
 #[derive(Debug, Clone, Copy)]
 enum State {
     New,
+    /// Has the time of the query's start, or of its latest progress.
     Asked(Instant),
     Answered(Instant),
 }
@@ -97,17 +104,19 @@ enum State {
 impl QueryThread {
     fn start(locks: Locks, mut query: Query) -> Result<Self, Failure> {
         let (requests, request_receiver) = mpsc::channel();
-        let (answer_sender, answers) = mpsc::channel();
+        let (report_sender, reports) = mpsc::channel();
         let work = move || {
             for shows_free in request_receiver {
                 query.shows_free = shows_free;
-                if answer_sender.send(query.fetch(&locks)).is_err() {
+                // If the view has ended, the report of the answer fails too.
+                let answer = query.fetch(&locks, || drop(report_sender.send(Report::Progress)));
+                if report_sender.send(Report::Done(answer)).is_err() {
                     break;
                 }
             }
         };
         thread::Builder::new().name("pilotman-top".into()).spawn(work).map_err(Failure::no_thread)?;
-        Ok(Self { requests, has_asked_for_free: false, answers, state: State::New, error: None })
+        Ok(Self { requests, has_asked_for_free: false, reports, state: State::New, error: None })
     }
 
     /// Starts a query if the last answer is older than `interval`, or lacks the free locks that the view now shows.
@@ -126,20 +135,23 @@ impl QueryThread {
 
     /// Returns the new answer, if any.
     fn take_answer(&mut self) -> Result<Option<Result<Snapshot, Error>>, Failure> {
-        match self.answers.try_recv() {
-            Ok(answer) => {
-                self.state = State::Answered(Instant::now());
-                self.error = answer.as_ref().err().cloned();
-                Ok(Some(answer))
+        loop {
+            match self.reports.try_recv() {
+                Ok(Report::Progress) => self.state = State::Asked(Instant::now()),
+                Ok(Report::Done(answer)) => {
+                    self.state = State::Answered(Instant::now());
+                    self.error = answer.as_ref().err().cloned();
+                    return Ok(Some(answer));
+                }
+                Err(mpsc::TryRecvError::Empty) => return Ok(None),
+                Err(mpsc::TryRecvError::Disconnected) => return Err(internal_error("the query thread has ended")),
             }
-            Err(mpsc::TryRecvError::Empty) => Ok(None),
-            Err(mpsc::TryRecvError::Disconnected) => Err(internal_error("the query thread has ended")),
         }
     }
 
     /// Returns the backend's current failure or delay, if any.
     fn outage(&self, history: &LockHistory) -> Option<Outage> {
-        let is_slow = matches!(self.state, State::Asked(at) if at.elapsed() >= SLOW_QUERY_THRESHOLD);
+        let is_slow = matches!(self.state, State::Asked(at) if at.elapsed() >= MAX_SILENCE);
         (is_slow || self.error.is_some()).then(|| Outage {
             silent_for: history.last_answer().map(|last_answer| last_answer.elapsed()),
             message: self.error.as_ref().map(ToString::to_string),

@@ -25,6 +25,6 @@ pub(crate) use procfs::is_descendant_of;
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
 pub(crate) use procfs::wrapper_of_guardian;
 pub(crate) use runners::{Runner, Runners};
-pub(crate) use signals::{exit, init, parse_signal, wake};
+pub(crate) use signals::{before_interruption, exit, init, is_ignored_by_job, parse_signal, wake};
 pub(crate) use terminal::advise_on_secret;
 pub(crate) use tree::kill_leftovers;

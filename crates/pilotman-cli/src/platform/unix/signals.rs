@@ -1,6 +1,9 @@
 //! Delivers signals to the main thread as events.
 
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::mpsc;
+use std::thread;
+use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::sys::signal::{SigHandler, SigSet, SigmaskHow, Signal, kill, raise};
@@ -206,6 +209,34 @@ pub(crate) fn exit(ending: Ending) -> ! {
     unsafe {
         nix::libc::_exit(ending.status().cast_signed())
     }
+}
+
+/// Calls `report` before Ctrl-C or `TERM` ends this process. Call it before starting any thread.
+pub(crate) fn before_interruption(report: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
+    /// A full pipe, or a terminal that is stopped with Ctrl-S, must not keep the process alive.
+    const REPORT_TIME: Duration = Duration::from_secs(1);
+
+    let signals: SigSet = [Signal::SIGINT, Signal::SIGTERM].into_iter().filter(|signal| !is_ignored(*signal)).collect();
+    signals.thread_block().map_err(failed)?;
+    let wait = move || {
+        let Ok(signal) = signals.wait() else { return };
+        let (done, is_done) = mpsc::channel::<()>();
+        let report = move || {
+            report();
+            drop(done);
+        };
+        if thread::Builder::new().spawn(report).is_ok() {
+            let _ = is_done.recv_timeout(REPORT_TIME);
+        }
+        exit(Ending::Signal(signal as i32));
+    };
+    thread::Builder::new().name("pilotman-signals".into()).spawn(wait).map(drop).map_err(Failure::no_thread)
+}
+
+/// Returns whether a job starts with `signal` ignored, because this process did.
+pub(crate) fn is_ignored_by_job(signal: Signal) -> bool {
+    // See `BlockedSignals::restore`.
+    signal != Signal::SIGPIPE && is_ignored(signal)
 }
 
 /// Lets signals end this process if it is PID 1 of a container. Linux delivers a signal to PID 1 only if that process

@@ -36,6 +36,15 @@ pub(crate) fn parse_signal(_: &str) -> Result<Signal, &'static str> {
     Err("Windows has no signals; use kill or ignore")
 }
 
+pub(crate) fn is_ignored_by_job(signal: Signal) -> bool {
+    match signal {}
+}
+
+/// Does nothing: Ctrl-C ends the process at once.
+pub(crate) fn before_interruption(_: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
+    Ok(())
+}
+
 #[derive(Debug)]
 pub(crate) struct Host(mpsc::Receiver<Option<Notice>>);
 

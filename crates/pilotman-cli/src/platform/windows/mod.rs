@@ -13,5 +13,7 @@ pub(crate) use files::{
     DEFAULT_PATH, advise_on_secret, check_executable, executable_names, open_status_output, profile_directory,
     wait_until_output_is_unread,
 };
-pub(crate) use host::{Host, Notice, Signal, exit, init, is_descendant_of, parse_signal, wake};
+pub(crate) use host::{
+    Host, Notice, Signal, before_interruption, exit, init, is_descendant_of, is_ignored_by_job, parse_signal, wake,
+};
 pub(crate) use job::{ProcessTree, kill_leftovers};

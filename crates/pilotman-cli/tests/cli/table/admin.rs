@@ -8,20 +8,20 @@ use serde_json::Value;
 
 use crate::common::*;
 
-fn pilotman(url: &str, arguments: &str) -> Command {
+pub(super) fn pilotman(url: &str, arguments: &str) -> Command {
     let mut command = pilotman_command(&Vec::from_iter(arguments.split(' ')));
     command.env("PILOTMAN_BACKEND", with_option(url, "scope=lease&operation-timeout=30s"));
     command
 }
 
-fn run(url: &str, arguments: &str) -> Output {
+pub(super) fn run(url: &str, arguments: &str) -> Output {
     let output = pilotman(url, arguments).output().unwrap();
     assert_eq!(code(&output), 0, "{arguments}: {output:?}");
     output
 }
 
 /// Runs `test` on each database, with its URL and a function that runs SQL.
-fn on_each_database(test: impl Fn(&str, &dyn Fn(&str) -> std::io::Result<String>)) {
+pub(super) fn on_each_database(test: impl Fn(&str, &dyn Fn(&str) -> std::io::Result<String>)) {
     let postgres = Postgres::start(&[]).unwrap();
     test(&postgres.url(), &|sql| postgres.sql(sql));
     let mariadb = MySql::start(Flavour::MariaDb, &[]).unwrap();
