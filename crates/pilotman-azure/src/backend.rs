@@ -9,7 +9,7 @@ use pilotman_core::backend::{
     Inspection, Leftover, ListedJob, LocalBackend, NewRecord, Outcome, Page, Prepared, Record, RecordKey, RecordKind,
     RecordStore, RecordVersion, Released, Renewal, SharedReads, Spec, Watch,
 };
-use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Primitive, Result, Target, Votes};
+use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Name, Primitive, Result, Target, Votes};
 use pilotman_store::StoreBackend;
 
 use crate::etag::EtagStore;
@@ -105,6 +105,7 @@ impl Backend for AzureBackend {
         fn inspect<'a>(target: &'a Target) -> Reply<'a, Inspection>;
         fn list() -> Reply<'_, Vec<Inspection>>;
         fn list_page(cursor: Option<String>) -> Reply<'_, Page<Inspection>>;
+        fn list_page_in_use(cursor: Option<String>) -> Reply<'_, Page<Inspection>>;
         fn force_release<'a>(target: &'a Target) -> Reply<'a, Vec<Holder>>;
         fn force_release_of<'a>(target: &'a Target, holders: &'a [Holder]) -> Reply<'a, Vec<Holder>>;
         fn prune(older_than: Duration, is_dry_run: bool) -> Reply<'_, Vec<Leftover>>;
@@ -143,6 +144,7 @@ impl RecordStore for AzureBackend {
         fn changed<'a>(key: &'a RecordKey, seen: Option<RecordVersion>) -> Reply<'a, ()>;
         fn list_jobs() -> Reply<'_, Vec<ListedJob>>;
         fn read_limit() -> Option<usize>;
+        fn expect_job_or_election(name: &Name);
         fn inspect_mutex<'a>(mutex: &'a Target, kind: RecordKind) -> Option<Reply<'a, Inspection>>;
     }
 }

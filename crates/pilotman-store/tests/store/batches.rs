@@ -28,6 +28,9 @@ struct Faults {
     breaks_before_commit: bool,
 }
 
+/// Whether a statement writes, and its keys.
+type Statement = (bool, Vec<String>);
+
 /// A lock table with slow commits.
 #[derive(Debug, Clone)]
 struct Table {
@@ -35,8 +38,7 @@ struct Table {
     clock: Arc<ManualClock>,
     connections: usize,
     faults: Arc<Mutex<Faults>>,
-    /// The keys of each statement that this process has sent, and whether it has written.
-    statements: Arc<Mutex<Vec<(bool, Vec<String>)>>>,
+    statements: Arc<Mutex<Vec<Statement>>>,
 }
 
 impl Table {
@@ -328,8 +330,7 @@ fn a_lock_with_another_holder_is_read_and_written_on_one_slot() {
         permit.ensure_held().unwrap();
 
         let statements = table.statements.lock().unwrap();
-        let is_shared_write =
-            |(is_write, keys): &&(bool, Vec<String>)| *is_write && keys.contains(&"shared".to_owned());
+        let is_shared_write = |(is_write, keys): &&Statement| *is_write && keys.contains(&"shared".to_owned());
         let writes: Vec<_> = statements.iter().filter(is_shared_write).collect();
         assert!(writes.len() >= 3 && writes.iter().all(|(_, keys)| keys.len() == 1), "{writes:?}");
         // The first read was part of a batch, so the attempt has read again.
