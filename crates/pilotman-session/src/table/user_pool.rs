@@ -2,6 +2,9 @@
 //!
 //! A busy pool makes each request wait behind all of the program's queries. So a connection serves every call that was
 //! waiting when it arrived, and only then goes back.
+//!
+//! The callers of a batch come back together. If they all asked the pool at once, their connections would arrive together
+//! too, and their next requests would wait the whole time again. So we spread our places over the pool's queue.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,17 +22,14 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use super::Dialect;
 use super::requests::{Connections, MAX_CONNECTIONS, runtime_ended};
 use super::store::backend;
-use crate::EnvironmentCell;
 use crate::client::{Client, Connection, Failure, Loan, Pool, Request, Rows};
 
 /// The time that a pool gets at least, because it may have to connect.
 const GET_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much sooner than the caller a pool gives up, because its own error says more.
 const REPORT_TIME: Duration = Duration::from_millis(750);
-/// After a longer wait than this, the pool counts as busy.
-const LONG_WAIT: Duration = Duration::from_millis(100);
-/// A connection of a busy pool stays for a fiftieth of its caller's wait, after that caller has gone.
-const LINGER_DIVISOR: u32 = 50;
+/// A pool that is quicker than this has no queue worth spreading over.
+const SHORTEST_SPREAD: Duration = Duration::from_millis(4);
 
 /// Returns a backend that keeps leases in the table `pilotman_lock`, as `scope=lease` does. **These locks don't exclude
 /// advisory locks of the same name.** On PostgreSQL, the table is in the schema `public`. On MySQL, it is in each
@@ -64,7 +64,6 @@ struct Lender<P: Pool> {
     has_kept: Notify,
     has_connected: AtomicBool,
     is_closed: watch::Sender<bool>,
-    environment: EnvironmentCell,
 }
 
 struct State<C: Connection> {
@@ -73,6 +72,10 @@ struct State<C: Connection> {
     /// The calls that have announced requests, by their arrival.
     callers: BTreeSet<(Time, u64)>,
     next_caller: u64,
+    /// When we last asked the pool for a connection.
+    last_asked: Time,
+    /// How long the last connection took to arrive.
+    last_wait: Duration,
 }
 
 struct Borrowed<C: Connection> {
@@ -87,43 +90,27 @@ struct Caller<P: Pool>(Arc<Lender<P>>, (Time, u64));
 
 impl<P: Pool> Drop for Caller<P> {
     fn drop(&mut self) {
-        let Self(lender, caller) = self;
-        let mut state = lender.state();
-        let waited = state.kept.iter().map(|kept| kept.arrived.since(caller.0)).max();
-        // The callers of a batch leave together, before the engine has admitted those that were in line behind them.
-        // Each such group would otherwise wait for a busy pool again.
-        let linger = waited.filter(|waited| *waited >= LONG_WAIT).map(|waited| waited / LINGER_DIVISOR);
-        if linger.is_none() {
-            state.callers.remove(caller);
-        }
-        drop(state);
-        if waited.is_none() {
-            return;
-        }
-
-        // The current task may go straight on to the next caller of the same lock.
-        let returner = Returner(lender.clone(), *caller);
-        let pause = linger.and_then(|linger| lender.environment.sleep(linger).ok());
-        if let Ok(runtime) = Handle::try_current() {
-            runtime.spawn(async move {
-                if let Some(pause) = pause {
-                    pause.await;
-                }
-                drop(returner);
-            });
+        let is_keeping = {
+            let mut state = self.0.state();
+            state.callers.remove(&self.1);
+            !state.kept.is_empty()
+        };
+        if is_keeping {
+            // The current task may go straight on to the next caller of the same lock.
+            let returner = Returner(self.0.clone());
+            if let Ok(runtime) = Handle::try_current() {
+                runtime.spawn(async { drop(returner) });
+            }
         }
     }
 }
 
-/// Forgets a caller, and returns the connections that nobody needs. It does that when it is dropped, even if its task
-/// never runs.
-struct Returner<P: Pool>(Arc<Lender<P>>, (Time, u64));
+/// Returns the connections that nobody needs when it is dropped, even if its task never runs.
+struct Returner<P: Pool>(Arc<Lender<P>>);
 
 impl<P: Pool> Drop for Returner<P> {
     fn drop(&mut self) {
-        let mut state = self.0.state();
-        state.callers.remove(&self.1);
-        self.0.return_unneeded(state);
+        self.0.return_unneeded(self.0.state());
     }
 }
 
@@ -138,11 +125,16 @@ impl<P: Pool> UserPool<P> {
             runtime: Handle::try_current().ok().filter(|_| Self::NEEDS_RUNTIME),
             shares: Arc::new(Semaphore::new(share_of(&pool))),
             pool,
-            state: Mutex::new(State { kept: Vec::new(), callers: BTreeSet::new(), next_caller: 0 }),
+            state: Mutex::new(State {
+                kept: Vec::new(),
+                callers: BTreeSet::new(),
+                next_caller: 0,
+                last_asked: Time::ZERO,
+                last_wait: Duration::ZERO,
+            }),
             has_kept: Notify::new(),
             has_connected: AtomicBool::new(false),
             is_closed: watch::Sender::new(false),
-            environment: EnvironmentCell::default(),
         }))
     }
 
@@ -150,8 +142,12 @@ impl<P: Pool> UserPool<P> {
     /// place in the pool's queue isn't lost.
     async fn borrow(&self, clock: &Arc<dyn Clock>, patience: Duration) -> Result<()> {
         let share = self.0.shares.clone().acquire_owned().await.map_err(|_| runtime_ended())?;
+        while let Some(time) = self.0.claim_place_in_queue(clock.now()) {
+            Sleep::until(clock.clone(), time).await;
+        }
         let lender = self.0.clone();
         let clock = clock.clone();
+        let asked = clock.now();
         let limit = patience.max(GET_TIMEOUT);
         let borrowed = self.runtime().spawn(async move {
             let owner = lender.clone();
@@ -165,6 +161,7 @@ impl<P: Pool> UserPool<P> {
                 () = Sleep::new(clock.clone(), limit) => return Ok(()),
             };
             lender.has_connected.store(true, Ordering::Relaxed);
+            lender.state().last_wait = clock.now().since(asked);
             lender.keep(Borrowed { loan: Some(Loan::new(connection)), arrived: clock.now(), _share: share });
             Ok(())
         });
@@ -175,6 +172,18 @@ impl<P: Pool> UserPool<P> {
 impl<P: Pool> Lender<P> {
     fn state(&self) -> MutexGuard<'_, State<P::Connection>> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes that a caller asks the pool now, unless it is too soon after the last one. Then returns when it may. That
+    /// last one's connection serves this caller too.
+    fn claim_place_in_queue(&self, now: Time) -> Option<Time> {
+        let mut state = self.state();
+        let earliest = state.last_asked.after(state.last_wait / share_of(&self.pool) as u32);
+        if state.last_wait >= SHORTEST_SPREAD && now < earliest {
+            return Some(earliest);
+        }
+        state.last_asked = now;
+        None
     }
 
     /// Returns the connections that no caller was waiting for.
@@ -219,10 +228,6 @@ impl<P: Pool> Connections for UserPool<P> {
 
     fn max_in_transaction(&self) -> usize {
         self.0.pool.max_size().max(1)
-    }
-
-    fn start(&self, environment: &Environment) {
-        self.0.environment.set(environment.clone());
     }
 
     fn runtime(&self) -> Handle {

@@ -192,3 +192,36 @@ async fn ten_thousand_holds_leave_room_for_new_locks_under_load_in_real_time() {
     assert_all_held(&guards);
     finish_all(guards).await;
 }
+
+/// Batches put the tasks in step, so they would all miss their connections, and queue for the pool in every turn.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long: keeps a pool busy for ten seconds"]
+async fn few_tasks_on_a_busy_pool_do_not_queue_for_each_lock_under_load_in_real_time() {
+    // Ten queries of 50 ms run, and thirty wait.
+    const POOL_WAIT: Duration = Duration::from_millis(150);
+    const TIME: Duration = Duration::from_secs(10);
+    let server = server_with_commits_of(0);
+    let pool = PgPoolOptions::new().max_connections(10).connect(&server.url()).await.unwrap();
+    let locks = Locks::builder().use_backend(postgres::table_backend(pool.clone())).build().unwrap();
+    let query = |(number, pool): (u32, PgPool)| async move {
+        sleep(POOL_WAIT * number / 30).await;
+        while let Ok(_connection) = pool.acquire().await {
+            sleep(POOL_WAIT / 3).await;
+        }
+    };
+    let _queries: JoinSet<_> = (0..40).map(|number| query((number, pool.clone()))).collect();
+
+    let end = Instant::now() + TIME;
+    let take_turns = |locks: Locks| async move {
+        let mut turns = 0;
+        while Instant::now() < end {
+            let guard = locks.mutex(unique("new")).acquire().await.unwrap();
+            sleep(Duration::from_millis(5)).await;
+            guard.finish().await.unwrap();
+            turns += 1;
+        }
+        TIME / turns
+    };
+    let times = JoinSet::from_iter((0..4).map(|_| take_turns(locks.clone()))).join_all().await;
+    assert!(times.iter().all(|time| *time < POOL_WAIT), "{times:?}");
+}
