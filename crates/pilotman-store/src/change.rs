@@ -285,6 +285,7 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
         let Draft { mut record, nonce, is_renewal, traffic, now: decided, .. } = draft;
         record.round = Some(traffic.after_write(is_renewal && self.retries.conflicts() == 0));
         let new_token = Some(record.token).filter(|token| *token > seen.view.record.token);
+        let is_in_batch = self.slot.has_seat();
         match self.lock.write(&mut self.slot, &seen.view, record, nonce).await {
             Ok(WriteOutcome::Written) => ControlFlow::Break(()),
             Ok(WriteOutcome::Conflict) => {
@@ -303,7 +304,14 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
             }
             Err(error) => {
                 self.note_failure(&error, &seen.view.record, new_token);
-                ControlFlow::Continue(self.retries.after_error(error))
+                ControlFlow::Continue(match self.retries.after_error(error) {
+                    // A brief fault must not fail all callers at once. The engine repeats the other changes by itself.
+                    Next::Fail(error) if is_in_batch && self.kind.is_attempt() && error.is_retryable() => {
+                        self.may_share = false;
+                        Next::Retry
+                    }
+                    next => next,
+                })
             }
         }
     }

@@ -40,6 +40,10 @@ impl<'a, S: Store> Slot<'a, S> {
         self.place.is_some()
     }
 
+    pub(crate) fn has_seat(&self) -> bool {
+        matches!(self.place, Some(Place::Shared(_)))
+    }
+
     /// Waits until a request can be sent at once, by itself.
     pub(crate) async fn enter(&mut self) -> Result<()> {
         if self.permit().is_some() { Ok(()) } else { self.enter_for(Need { step: Step::Read, may_share: false }).await }

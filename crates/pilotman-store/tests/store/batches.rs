@@ -24,8 +24,8 @@ struct Faults {
     locked: BTreeSet<String>,
     /// Whether the next batch of writes is committed, but its connection breaks.
     breaks_after_commit: bool,
-    /// The same before the commit.
-    breaks_before_commit: bool,
+    /// How many of the next writes fail before their commit.
+    failing_writes: usize,
 }
 
 /// Whether a statement writes, and its keys.
@@ -81,7 +81,8 @@ impl Table {
             self.sleep(ms(10)).await;
         }
         self.sleep(if puts.iter().all(is_locked) { ms(1) } else { COMMIT }).await;
-        if std::mem::take(&mut self.faults().breaks_before_commit) {
+        if self.faults().failing_writes > 0 {
+            self.faults().failing_writes -= 1;
             return Err(Error::unavailable("the connection was reset"));
         }
         let mut server = self.memory.server();
@@ -258,10 +259,19 @@ fn members_of_a_failed_batch_decide_anew_and_share_again() {
         let fresh = take_many(&locks, "fresh", 20).await[0].remaining();
         table.sleep(COMMIT * 2).await;
         table.writes();
-        table.faults().breaks_before_commit = true;
+        table.faults().failing_writes = 1;
         let guards = take_many(&locks, "x", 20).await;
         assert_eq!(table.writes(), [20, 20]);
         assert!(guards.iter().all(|guard| guard.remaining() == fresh));
+    });
+}
+
+#[test]
+fn attempts_whose_batch_fails_twice_get_a_try_of_their_own() {
+    with_table(1, async |table, locks| {
+        table.faults().failing_writes = 2;
+        let _guards = take_many(&locks, "x", 3).await;
+        assert_eq!(table.writes(), [3, 3, 1, 1, 1]);
     });
 }
 
