@@ -23,6 +23,10 @@ pub(crate) const MAX_BODY: usize = 8000;
 
 /// A database that can read or write the rows of several keys in one statement.
 pub trait Batches<V>: Sync {
+    /// Returns whether a batch commits without a further request. Otherwise one connection that falls silent keeps all
+    /// its rows locked, and no other connection can renew their holds. So renewals then go alone.
+    fn commits_by_itself(&self) -> bool;
+
     /// Reads the keys. Returns one result for each, in their order.
     fn get_batch<'a>(&'a self, keys: &'a [String]) -> BoxFuture<'a, Result<Vec<Result<Snapshot<V>>>>>;
 

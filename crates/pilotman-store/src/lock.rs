@@ -131,7 +131,11 @@ impl<S: Store> Lock<S> {
     /// If others use the lock, a write that waits in line after its read loses every race against them. And in a batch,
     /// one replica would take all the jobs that are due at once.
     pub(crate) fn may_share_requests(&self, kind: ChangeKind) -> bool {
-        if self.requests.store.batches().is_none() || self.is_job_or_election.load(Ordering::Relaxed) {
+        let Some(store) = self.requests.store.batches() else { return false };
+        if self.is_job_or_election.load(Ordering::Relaxed) {
+            return false;
+        }
+        if kind == ChangeKind::Renewal && !store.commits_by_itself() {
             return false;
         }
         let own_holds = if kind.is_attempt() { 0 } else { 1 };

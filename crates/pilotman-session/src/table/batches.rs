@@ -16,6 +16,10 @@ use super::requests::{Connections, Table};
 use super::statements::{NewRow, digits};
 
 impl<C: Connections> Batches<u128> for Table<C> {
+    fn commits_by_itself(&self) -> bool {
+        C::MULTI_STATEMENT
+    }
+
     fn get_batch<'a>(&'a self, ids: &'a [String]) -> BoxFuture<'a, Result<Vec<Result<Snapshot<u128>>>>> {
         Box::pin(self.read_rows(ids))
     }

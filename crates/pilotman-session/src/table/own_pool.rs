@@ -196,6 +196,7 @@ impl<C: Connect> Connections for ConnectionPool<C> {
     const DIALECT: &'static Dialect = C::Connection::DATABASE.dialect();
     const NEEDS_RUNTIME: bool = false;
     const IS_USERS_POOL: bool = false;
+    const MULTI_STATEMENT: bool = C::Connection::MULTI_STATEMENT;
 
     fn limit(&self) -> usize {
         self.limit

@@ -37,6 +37,9 @@ pub(super) trait Connections: fmt::Debug + Send + Sync + 'static {
     /// Whether the program uses the connections too, and so may have left one inside a transaction.
     const IS_USERS_POOL: bool;
 
+    /// The client's [`MULTI_STATEMENT`](crate::client::Client::MULTI_STATEMENT).
+    const MULTI_STATEMENT: bool;
+
     /// Returns how many connections may be in use at once.
     fn limit(&self) -> usize;
 

@@ -221,6 +221,7 @@ impl<P: Pool> Connections for UserPool<P> {
     const DIALECT: &'static Dialect = P::Connection::DATABASE.dialect();
     const NEEDS_RUNTIME: bool = !P::BLOCKS;
     const IS_USERS_POOL: bool = true;
+    const MULTI_STATEMENT: bool = P::Connection::MULTI_STATEMENT;
 
     fn limit(&self) -> usize {
         share_of(&self.0.pool)

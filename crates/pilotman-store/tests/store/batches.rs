@@ -26,6 +26,7 @@ struct Faults {
     breaks_after_commit: bool,
     /// How many of the next writes fail before their commit.
     failing_writes: usize,
+    sends_commit_separately: bool,
 }
 
 /// Whether a statement writes, and its keys.
@@ -109,6 +110,10 @@ impl Table {
 }
 
 impl Batches<u64> for Table {
+    fn commits_by_itself(&self) -> bool {
+        !self.faults().sends_commit_separately
+    }
+
     fn get_batch<'a>(&'a self, keys: &'a [String]) -> BoxFuture<'a, Result<Vec<Result<Snapshot<u64>>>>> {
         Box::pin(async { Ok(self.read(keys).await.into_iter().map(Ok).collect()) })
     }
@@ -218,6 +223,17 @@ fn acquires_renewals_and_releases_each_share_one_commit() {
         assert_eq!(table.writes(), [50]);
         release_all(guards).await;
         assert_eq!(table.writes(), [50]);
+    });
+}
+
+#[test]
+fn renewals_go_alone_if_the_client_can_stall_before_its_commit() {
+    with_table(4, async |table, locks| {
+        table.faults().sends_commit_separately = true;
+        let guards = take_many(&locks, "x", 3).await;
+        table.sleep(LEASE / 2).await;
+        release_all(guards).await;
+        assert_eq!(table.writes(), [3, 1, 1, 1, 3]);
     });
 }
 
