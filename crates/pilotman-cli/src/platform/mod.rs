@@ -15,8 +15,8 @@ pub(crate) use system::profile_directory;
 pub(crate) use system::wrapper_of_guardian;
 pub(crate) use system::{
     DEFAULT_PATH, Host, Notice, ProcessTree, Signal, advise_on_secret, before_interruption, check_executable,
-    executable_names, exit, init, is_descendant_of, is_ignored_by_job, kill_leftovers, open_status_output,
-    parse_signal, wait_until_output_is_unread, wake,
+    executable_names, exit, has_the_terminal, init, is_descendant_of, is_ignored_by_job, kill_leftovers,
+    open_status_output, parse_signal, wait_until_output_is_unread, wake,
 };
 #[cfg(unix)]
 pub(crate) use system::{Runner, Runners, relay};

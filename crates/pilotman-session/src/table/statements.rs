@@ -13,7 +13,7 @@ pub(super) const PAGE_SIZE: usize = 999;
 /// How many rows a filtered listing scans in one statement. That takes a few milliseconds.
 const SCAN_SIZE: usize = 10_000;
 
-/// After a prune, the statistics describe an almost empty table. The planner would then read all rows for each batch,
+/// After a prune, the statistics describe an almost empty table. The planner would then read all rows for each request,
 /// until the next `ANALYZE`.
 const USE_INDEX: &str = "SET LOCAL enable_seqscan=off";
 
@@ -69,7 +69,7 @@ impl Statements {
     pub(super) fn select_end_of_scan(&self, id: &str) -> Request {
         let Self { dialect, table } = self;
         let end = format!("SELECT id FROM {table} WHERE id>'{id}' ORDER BY id LIMIT 1 OFFSET {}", SCAN_SIZE - 1);
-        Request::query(format!("{},{} FROM ({end}) t LIMIT 1", dialect.status(), dialect.text("id")))
+        self.by_index(Request::query(format!("{},{} FROM ({end}) t LIMIT 1", dialect.status(), dialect.text("id"))))
     }
 
     /// Reads the page of rows that follow `id` and pass the filter, up to the row `end`.
@@ -79,7 +79,11 @@ impl Statements {
             TextFilter::Contains(part) => (self.bytes(part), ">"),
             TextFilter::Lacks(part) => (self.bytes(part), "="),
         };
-        self.select_page(&format!("t.id>'{id}'{end} AND POSITION({part} IN t.body){comparison}0"))
+        self.by_index(self.select_page(&format!("t.id>'{id}'{end} AND POSITION({part} IN t.body){comparison}0")))
+    }
+
+    fn by_index(&self, query: Request) -> Request {
+        query.after(if self.dialect.is_postgres { USE_INDEX } else { "" })
     }
 
     fn select_page(&self, condition: &str) -> Request {

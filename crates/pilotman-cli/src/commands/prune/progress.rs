@@ -15,15 +15,12 @@ use crate::platform;
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Shows a running count on a terminal, and says how many leftovers are gone if the prune stops early.
-#[derive(Clone)]
-pub(super) struct Progress(Arc<Mutex<State>>);
-
-struct State {
-    shows_count: bool,
+#[derive(Default)]
+pub(super) struct Progress {
     /// `None` while nothing is being pruned, as during the question to the user.
-    pass: Option<Pass>,
-    /// The length of the count that the terminal shows.
-    drawn: usize,
+    pass: Mutex<Option<Pass>>,
+    /// The length of the count that the terminal shows. A stopped terminal keeps this locked, but must not stop the prune.
+    drawn: Mutex<usize>,
 }
 
 /// One pass over the backend's pages.
@@ -41,18 +38,16 @@ impl Pass {
 }
 
 impl Progress {
-    /// Call it before starting any other thread.
-    pub(super) fn start(is_quiet: bool) -> Result<Self, Failure> {
-        let shows_count = !is_quiet && stderr().is_terminal();
-        let progress = Self(Arc::new(Mutex::new(State { shows_count, pass: None, drawn: 0 })));
+    pub(super) fn start(is_quiet: bool) -> Result<Arc<Self>, Failure> {
+        let progress = Arc::new(Self::default());
         let interrupted = progress.clone();
         platform::before_interruption(move || interrupted.stop_early())?;
-        if shows_count {
+        if !is_quiet && stderr().is_terminal() {
             let ticking = progress.clone();
             let redraw = move || {
                 loop {
                     thread::sleep(REDRAW_INTERVAL);
-                    ticking.state().draw();
+                    ticking.draw();
                 }
             };
             thread::Builder::new().name("pilotman-progress".into()).spawn(redraw).map_err(Failure::no_thread)?;
@@ -60,56 +55,60 @@ impl Progress {
         Ok(progress)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn begin(&self, locks: &Locks, is_dry_run: bool) {
-        self.state().pass = Some(Pass { locks: locks.clone(), is_dry_run, in_finished_pages: 0 });
+        *locked(&self.pass) = Some(Pass { locks: locks.clone(), is_dry_run, in_finished_pages: 0 });
     }
 
     pub(super) fn add_page(&self, leftovers: usize) {
-        let mut state = self.state();
-        if let Some(pass) = &mut state.pass {
+        if let Some(pass) = &mut *locked(&self.pass) {
             pass.in_finished_pages += leftovers;
         }
-        state.draw();
     }
 
     pub(super) fn finish(&self) {
-        self.state().end();
+        self.end();
     }
 
     pub(super) fn stop_early(&self) {
-        let removed = self.state().end().filter(|pass| !pass.is_dry_run).map_or(0, |pass| pass.leftovers());
+        let removed = self.end().filter(|pass| !pass.is_dry_run).map_or(0, |pass| pass.leftovers());
         if removed > 0 {
             // The request that was under way may have removed more.
             say(&format!("stopped after removing at least {}; it is safe to prune again", count(removed)));
         }
     }
-}
 
-impl State {
-    fn draw(&mut self) {
-        let Some(pass) = self.pass.as_ref().filter(|_| self.shows_count) else { return };
-        let verb = if pass.is_dry_run { "found" } else { "removed" };
-        let line = format!("pilotman: {verb} {} so far", count(pass.leftovers()));
-        self.overwrite(&line);
+    fn draw(&self) {
+        let mut drawn = locked(&self.drawn);
+        let line = locked(&self.pass).as_ref().map(|pass| {
+            let verb = if pass.is_dry_run { "found" } else { "removed" };
+            format!("pilotman: {verb} {} so far", count(pass.leftovers()))
+        });
+        if let Some(line) = line {
+            overwrite(&mut drawn, &line);
+        }
     }
 
     /// Removes the count from the terminal, and returns the pass.
-    fn end(&mut self) -> Option<Pass> {
-        if self.drawn > 0 {
-            self.overwrite("");
+    fn end(&self) -> Option<Pass> {
+        let pass = locked(&self.pass).take();
+        let mut drawn = locked(&self.drawn);
+        if *drawn > 0 {
+            overwrite(&mut drawn, "");
         }
-        self.pass.take()
+        pass
     }
+}
 
-    /// Leaves the cursor at the start of the line. Spaces erase the old text, because not every terminal has a code for
-    /// that.
-    fn overwrite(&mut self, line: &str) {
-        let width = std::mem::replace(&mut self.drawn, line.len());
+/// Leaves the cursor at the start of the line. Spaces erase the old text, because not every terminal has a code for that.
+fn overwrite(drawn: &mut usize, line: &str) {
+    let width = std::mem::replace(drawn, line.len());
+    // From the background, this would overwrite the shell's prompt, or get the process stopped.
+    if platform::has_the_terminal() {
         // There is nowhere else to report a failed write.
         let _ = stderr().write_all(format!("\r{line:width$}\r").as_bytes());
     }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -26,5 +26,5 @@ pub(crate) use procfs::is_descendant_of;
 pub(crate) use procfs::wrapper_of_guardian;
 pub(crate) use runners::{Runner, Runners};
 pub(crate) use signals::{before_interruption, exit, init, is_ignored_by_job, parse_signal, wake};
-pub(crate) use terminal::advise_on_secret;
+pub(crate) use terminal::{advise_on_secret, has_the_terminal};
 pub(crate) use tree::kill_leftovers;

@@ -1,6 +1,8 @@
 //! Delivers signals to the main thread as events.
 
-use std::os::fd::{AsFd, BorrowedFd};
+use std::io::Read;
+use std::os::fd::{AsFd, BorrowedFd, IntoRawFd};
+use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
@@ -211,15 +213,27 @@ pub(crate) fn exit(ending: Ending) -> ! {
     }
 }
 
-/// Calls `report` before Ctrl-C or `TERM` ends this process. Call it before starting any thread.
+/// Calls `report` before Ctrl-C or `TERM` ends this process. It doesn't block the signals, because a helper that a
+/// backend starts for its login would inherit that.
+#[expect(unsafe_code, reason = "system calls without a safe wrapper")]
 pub(crate) fn before_interruption(report: impl FnOnce() + Send + 'static) -> Result<(), Failure> {
     /// A full pipe, or a terminal that is stopped with Ctrl-S, must not keep the process alive.
     const REPORT_TIME: Duration = Duration::from_secs(1);
+    static PIPE: AtomicI32 = AtomicI32::new(-1);
 
-    let signals: SigSet = [Signal::SIGINT, Signal::SIGTERM].into_iter().filter(|signal| !is_ignored(*signal)).collect();
-    signals.thread_block().map_err(failed)?;
+    extern "C" fn forward(signal: nix::libc::c_int) {
+        let byte = signal as u8;
+        // SAFETY: the call is async-signal-safe, and reads one byte of a valid variable.
+        unsafe { nix::libc::write(PIPE.load(Ordering::Relaxed), (&raw const byte).cast(), 1) };
+    }
+
+    let (mut signals, pipe) = std::io::pipe().map_err(|error| Failure::internal("can't handle signals", error))?;
+    PIPE.store(pipe.into_raw_fd(), Ordering::Relaxed);
     let wait = move || {
-        let Ok(signal) = signals.wait() else { return };
+        let mut number = [0];
+        if signals.read_exact(&mut number).is_err() {
+            return;
+        }
         let (done, is_done) = mpsc::channel::<()>();
         let report = move || {
             report();
@@ -228,9 +242,16 @@ pub(crate) fn before_interruption(report: impl FnOnce() + Send + 'static) -> Res
         if thread::Builder::new().spawn(report).is_ok() {
             let _ = is_done.recv_timeout(REPORT_TIME);
         }
-        exit(Ending::Signal(signal as i32));
+        let number = i32::from(number[0]);
+        Signal::try_from(number).into_iter().for_each(restore_default);
+        exit(Ending::Signal(number));
     };
-    thread::Builder::new().name("pilotman-signals".into()).spawn(wait).map(drop).map_err(Failure::no_thread)
+    thread::Builder::new().name("pilotman-signals".into()).spawn(wait).map_err(Failure::no_thread)?;
+    for signal in [Signal::SIGINT, Signal::SIGTERM].into_iter().filter(|signal| !is_ignored(*signal)) {
+        // SAFETY: the handler is async-signal-safe.
+        unsafe { nix::sys::signal::signal(signal, SigHandler::Handler(forward)) }.map_err(failed)?;
+    }
+    Ok(())
 }
 
 /// Returns whether a job starts with `signal` ignored, because this process did.

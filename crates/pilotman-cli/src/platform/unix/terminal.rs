@@ -235,3 +235,8 @@ fn is_pipe_or_socket(fd: impl AsFd) -> bool {
     let Ok(fd) = fd.as_fd().try_clone_to_owned() else { return false };
     File::from(fd).metadata().is_ok_and(|meta| meta.file_type().is_fifo() || meta.file_type().is_socket())
 }
+
+/// Returns whether this process is in the foreground of the terminal on its standard error.
+pub(crate) fn has_the_terminal() -> bool {
+    nix::unistd::tcgetpgrp(std::io::stderr()) == Ok(nix::unistd::getpgrp())
+}

@@ -36,6 +36,11 @@ pub(crate) fn parse_signal(_: &str) -> Result<Signal, &'static str> {
     Err("Windows has no signals; use kill or ignore")
 }
 
+/// A console has no background.
+pub(crate) fn has_the_terminal() -> bool {
+    true
+}
+
 pub(crate) fn is_ignored_by_job(signal: Signal) -> bool {
     match signal {}
 }

@@ -14,6 +14,7 @@ pub(crate) use files::{
     wait_until_output_is_unread,
 };
 pub(crate) use host::{
-    Host, Notice, Signal, before_interruption, exit, init, is_descendant_of, is_ignored_by_job, parse_signal, wake,
+    Host, Notice, Signal, before_interruption, exit, has_the_terminal, init, is_descendant_of, is_ignored_by_job,
+    parse_signal, wake,
 };
 pub(crate) use job::{ProcessTree, kill_leftovers};

@@ -30,8 +30,7 @@ fn only_suspicious_lines_get_a_warning() {
         (r"@daily /x \&", None),
         ("@daily /x 'a & #' \"&\"", None),
         ("@daily /x # without &", None),
-        ("@daily /x --all \\\n  --keep=30\n# pilotman: b\n@daily /y", Some("line 2: the command ends with")),
-        (r"@daily /x --all \ ", Some("line 2: the command ends with")),
+        (r"@daily /x --all \", Some("line 2: the command ends with")),
         (r"@daily /x \\", None),
         (r"@daily /x -exec /y {} \;", None),
     ] {

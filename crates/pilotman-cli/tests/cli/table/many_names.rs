@@ -161,11 +161,33 @@ fn shown_on_terminal(command: Command) -> String {
     String::from_utf8(shown).unwrap()
 }
 
+/// Starts a server with 1500 leftovers, which runs `action` when the second page of them is deleted.
+fn server_with_two_pages(action: &str) -> Postgres {
+    let server = Postgres::start(&[]).unwrap();
+    add_free_rows(&server.url(), &|sql| server.sql(sql), 1499);
+    let function =
+        format!("CREATE FUNCTION act() RETURNS trigger AS $$BEGIN {action};RETURN old;END$$ LANGUAGE plpgsql");
+    let trigger = "CREATE TRIGGER act BEFORE DELETE ON pilotman_lock FOR EACH ROW \
+                   WHEN (old.id='mutex:invoice:999') EXECUTE FUNCTION act()";
+    server.sql(&format!("{function};{trigger}")).unwrap();
+    server
+}
+
+#[test]
+fn prune_in_the_background_draws_no_count() {
+    let server = server_with_two_pages("PERFORM pg_sleep(1)");
+    let mut shell = Command::new("sh");
+    let script = r#"set -m; stty tostop; "$0" prune --yes --older-than 0s >/dev/null & wait $!"#;
+    shell.args(["-c", script, env!("CARGO_BIN_EXE_pilotman")]);
+    shell.env("PILOTMAN_BACKEND", with_option(&server.url(), "scope=lease&operation-timeout=30s"));
+    let shown = shown_on_terminal(shell);
+    assert!(!shown.contains("so far"), "{shown}");
+}
+
 #[test]
 fn prune_shows_a_running_count_only_on_a_terminal() {
-    let server = Postgres::start(&[]).unwrap();
+    let server = server_with_two_pages("PERFORM pg_sleep(2)");
     let url = server.url();
-    add_free_rows(&url, &|sql| server.sql(sql), 1499);
     let piped = run(&url, "prune --dry-run --older-than 0s");
     assert!(err(&piped).is_empty() && out(&piped).ends_with("would remove 1500 leftovers\n"), "{}", err(&piped));
     let quiet = shown_on_terminal(pilotman(&url, "prune -q --dry-run --older-than 0s"));
@@ -175,15 +197,12 @@ fn prune_shows_a_running_count_only_on_a_terminal() {
     let (counts, list) = shown.split_once("invoice:, last used").unwrap();
     assert!(counts.contains("removed 999 leftovers so far") && counts.ends_with("   \r"), "{counts:?}");
     assert!(list.ends_with("removed 1500 leftovers\r\n") && !list.contains("so far"));
+
+    add_free_rows(&url, &|sql| server.sql(sql), 1499);
+    assert_eq!(err(&run(&url, "prune --yes --older-than 0s")), "");
 }
 
-/// Starts a prune whose second page runs `action` on the server.
-fn prune_until(server: &Postgres, action: &str) -> std::process::Child {
-    add_free_rows(&server.url(), &|sql| server.sql(sql), 1499);
-    let function = format!("CREATE FUNCTION stop() RETURNS trigger AS $$BEGIN {action};END$$ LANGUAGE plpgsql");
-    let trigger = "CREATE TRIGGER stop BEFORE DELETE ON pilotman_lock FOR EACH ROW \
-                   WHEN (old.id='mutex:invoice:999') EXECUTE FUNCTION stop()";
-    server.sql(&format!("{function};{trigger}")).unwrap();
+fn start_prune(server: &Postgres) -> std::process::Child {
     let mut prune = pilotman(&server.url(), "prune --yes --older-than 0s");
     prune.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
@@ -195,16 +214,16 @@ fn assert_reports_the_first_page(output: &Output) {
 
 #[test]
 fn prune_that_fails_says_how_many_it_has_removed() {
-    let server = Postgres::start(&[]).unwrap();
-    let output = prune_until(&server, "RAISE check_violation").wait_with_output().unwrap();
+    let server = server_with_two_pages("RAISE check_violation");
+    let output = start_prune(&server).wait_with_output().unwrap();
     assert_reports_the_first_page(&output);
     assert_eq!(code(&output), 78);
 }
 
 #[test]
 fn prune_that_is_interrupted_says_how_many_it_has_removed() {
-    let server = Postgres::start(&[]).unwrap();
-    let prune = prune_until(&server, "PERFORM pg_sleep(50)");
+    let server = server_with_two_pages("PERFORM pg_sleep(50)");
+    let prune = start_prune(&server);
     until("the second page", || server.sql("SELECT wait_event FROM pg_stat_activity").unwrap().contains("PgSleep"));
     signal(prune.id().cast_signed(), Signal::SIGTERM);
     let output = prune.wait_with_output().unwrap();
