@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::{Clock, ManualClock, Sleep, Time};
-use pilotman_core::{Error, Guard, HoldState, LockOptions, Locks, Name, Release, Result};
+use pilotman_core::{Error, Guard, HoldState, LockOptions, Locks, Name, Primitive, Release, Result};
 use pilotman_store::{
     BatchOutcome, BatchPut, Batches, Family, Put, PutOutcome, RowWait, Snapshot, Store, StoreBackend,
 };
@@ -389,6 +389,22 @@ fn locked_rows_cost_only_their_own_holds() {
             assert_eq!((held(&locked), held(&others)), (0, 50));
         });
     }
+}
+
+#[test]
+fn a_locked_row_occupies_the_only_connection_only_once() {
+    with_table(1, async |table, locks| {
+        let _locked = take_many(&locks, "locked", 1).await;
+        table.faults().locked.insert("locked0".to_owned());
+        // By then the first renewal has waited for the row, and timed out.
+        table.sleep(LEASE / 2 + COMMIT).await;
+        for _ in 0..20 {
+            let start = table.clock.now();
+            assert!(locks.inspect("other", Primitive::Mutex).await.unwrap().holders.is_empty());
+            assert!(table.clock.now().since(start) < COMMIT);
+            table.sleep(COMMIT * 2).await;
+        }
+    });
 }
 
 /// The engine renews them in one call, and gets its results when the last renewal has ended.
