@@ -13,7 +13,11 @@ type Choice = (&'static str, &'static str, &'static str);
 const HEADLINES: &[Choice] = &[
     ("contention-redis longest-wait", "rslock", "Longest wait for a busy Redis lock, divided by the average wait"),
     ("service-postgres-far rate", "sqlx", "Requests of a web service, PostgreSQL 0.5 ms away"),
-    ("table-tasks-far-postgres rate", "bare", "Locks taken by 32 tasks on the lock table, PostgreSQL 1 ms away"),
+    (
+        "table-tasks-far-postgres rate",
+        "bare",
+        "Locks taken by 32 tasks on the lock table, against a hand-written lease, 1 ms away",
+    ),
     ("service-redis-far rate", "rslock", "Requests of a web service, Redis 0.5 ms away"),
     ("service-redis-near rate", "rslock", "Requests of a web service, Redis on the same machine"),
     ("load-shared-redis-far rate", "rslock", "Calls of two clients that share 300 names, Redis 0.5 ms away"),
