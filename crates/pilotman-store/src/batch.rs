@@ -78,15 +78,17 @@ pub enum BatchOutcome<V> {
 /// A request of one member, and where its answer goes.
 type Part<Request, Answer> = (Request, oneshot::Sender<Result<Answer>>);
 
-/// Only one of the lists has parts.
+/// A batch has either gets or puts.
 struct Parts<V> {
     gets: Vec<Part<String, Snapshot<V>>>,
     puts: Vec<Part<BatchPut<V>, BatchOutcome<V>>>,
+    /// The budgets of the members that have handed in a part.
+    budgets: Vec<Budget>,
 }
 
 impl<V> Default for Parts<V> {
     fn default() -> Self {
-        Self { gets: Vec::new(), puts: Vec::new() }
+        Self { gets: Vec::new(), puts: Vec::new(), budgets: Vec::new() }
     }
 }
 
@@ -113,14 +115,15 @@ pub(crate) struct Seat<V> {
 }
 
 impl<V: Clone + Send + Sync + 'static> Seat<V> {
-    /// Opens a batch on a slot. Its request counts as one of the current call.
+    /// Opens a batch on a slot.
     pub(crate) fn open<S: Store<Version = V>>(requests: Arc<Requests<S>>, permit: Permit) -> Self {
         let (complete, parts) = oneshot::channel();
-        let batch = Budget::current().scope(async move {
-            if let Ok(parts) = parts.await {
-                send(&requests, permit, parts).await;
-            }
-        });
+        let batch = async move {
+            let Ok(mut parts): Result<Parts<V>, _> = parts.await else { return };
+            // A busy pool may have taken back the slot's connection by now. All members then wait for the next one.
+            let budget = Budget::shared_by(std::mem::take(&mut parts.budgets));
+            budget.scope(send(&requests, permit, parts)).await;
+        };
         let gathering = Arc::new(Gathering { parts: Mutex::default(), complete: Some(complete) });
         Self { gathering, batch: batch.boxed().shared() }
     }
@@ -138,6 +141,7 @@ impl<V: Clone + Send + Sync + 'static> Seat<V> {
     }
 
     async fn wait_for<T>(self, mut answer: oneshot::Receiver<Result<T>>) -> Result<T> {
+        locked(&self.gathering.parts).budgets.push(Budget::current());
         drop(self.gathering);
         self.batch.await;
         answer.try_recv().unwrap_or_else(|_| Err(missing_answer()))

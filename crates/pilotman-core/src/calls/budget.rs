@@ -4,6 +4,7 @@
 //! so all use relaxed ordering. A stale value only lets a timer look again, or end a call that was about to time out.
 
 mod queueing;
+mod shared;
 
 use std::cell::Cell;
 use std::fmt;
@@ -221,6 +222,8 @@ pub(crate) struct Call {
     is_busy: AtomicBool,
     /// Whether [`Self::measure`] has run, so that a call gives only one sample.
     is_measured: AtomicBool,
+    /// The calls that [share](shared) this one's request.
+    members: Vec<Arc<Call>>,
 }
 
 impl Call {
@@ -244,7 +247,11 @@ impl Call {
         queueing: Queueing,
         ends: Time,
     ) -> Arc<Self> {
-        Arc::new(Self {
+        Arc::new(Self::starting_now(pace, kind, timeout, queueing, ends))
+    }
+
+    fn starting_now(pace: &Arc<Pace>, kind: CallKind, timeout: Duration, queueing: Queueing, ends: Time) -> Self {
+        Self {
             pace: pace.clone(),
             kind,
             timeout,
@@ -258,7 +265,8 @@ impl Call {
             has_requests: AtomicBool::new(false),
             is_busy: AtomicBool::new(false),
             is_measured: AtomicBool::new(false),
-        })
+            members: Vec::new(),
+        }
     }
 
     /// Starts the timeout again, and returns the current time.
@@ -270,6 +278,9 @@ impl Call {
             if self.is_busy.load(Ordering::Relaxed) {
                 self.pace.busy_until.advance(self.deadline());
             }
+        }
+        for member in &self.members {
+            member.restart();
         }
         now
     }

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use pilotman_core::backend::BoxFuture;
+use futures_util::FutureExt;
+use futures_util::future::{join_all, ok, pending};
+use pilotman_core::backend::{BoxFuture, Budget};
 use pilotman_core::clock::{Clock, ManualClock, Sleep, Time};
 use pilotman_core::{Error, Guard, HoldState, LockOptions, Locks, Name, Primitive, Release, Result};
 use pilotman_store::{
@@ -17,6 +18,8 @@ use crate::simulated::{Simulation, ms};
 
 const COMMIT: Duration = ms(100);
 const LEASE: Duration = ms(9000);
+/// A wait for the program's pool that is longer than the operation timeout.
+const BUSY_POOL: Duration = ms(2500);
 
 #[derive(Debug, Default)]
 struct Faults {
@@ -27,6 +30,10 @@ struct Faults {
     /// How many of the next writes fail before their commit.
     failing_writes: usize,
     sends_commit_separately: bool,
+    /// How long the next write waits for the program's pool, which has taken back the connection of its slot.
+    pool_wait: Option<Duration>,
+    /// Whether a slot waits for the program's pool. Another slot will take the connection that it was to get.
+    misses_connection: bool,
 }
 
 /// Whether a statement writes, and its keys.
@@ -76,6 +83,10 @@ impl Table {
     }
 
     async fn write(&self, puts: &[BatchPut<u64>], waits: bool) -> Result<Vec<BatchOutcome<u64>>> {
+        let pool_wait = self.faults().pool_wait.take();
+        if let Some(time) = pool_wait {
+            Budget::current().wait_for_pool(self.sleep(time).map(Ok)).await?;
+        }
         self.statements.lock().unwrap().push((true, puts.iter().map(|put| put.key.clone()).collect()));
         let is_locked = |put: &BatchPut<u64>| self.faults().locked.contains(&put.key);
         while waits && puts.iter().any(is_locked) {
@@ -147,6 +158,11 @@ impl Store for Table {
 
     fn max_requests(&self) -> usize {
         self.connections
+    }
+
+    async fn has_connection(&self) -> Result<()> {
+        let connection = if self.faults().misses_connection { pending().left_future() } else { ok(()).right_future() };
+        Budget::current().wait_for_pool(connection).await
     }
 
     fn batches(&self) -> Option<&dyn Batches<u64>> {
@@ -312,6 +328,51 @@ fn a_caller_that_gives_up_does_not_end_its_batch() {
             last.try_acquire_for(COMMIT / 2)
         );
         assert_eq!((table.writes()[0], held(&guards)), (22, 20));
+    });
+}
+
+#[test]
+fn no_member_takes_the_wait_for_a_busy_pool_for_an_outage() {
+    with_table(4, async |table, locks| {
+        table.faults().pool_wait = Some(BUSY_POOL);
+        let guards = take_many(&locks, "x", 20).await;
+        assert_eq!((table.writes(), held(&guards)), (vec![20], 20));
+    });
+}
+
+#[test]
+fn each_member_waits_for_a_busy_pool_within_its_own_limit() {
+    with_table(1, async |table, locks| {
+        let give_up = async |name| {
+            let start = table.clock.now();
+            let error = locks.mutex(name).try_acquire().await.unwrap_err();
+            assert!(error.to_string().contains("the pool has no connection"), "{error}");
+            assert!(table.clock.now().since(start) < BUSY_POOL);
+        };
+        table.faults().pool_wait = Some(BUSY_POOL);
+        let ((), guards, ()) = tokio::join!(give_up("first"), take_many(&locks, "x", 20), give_up("last"));
+        assert_eq!((table.writes()[0], held(&guards)), (22, 20));
+
+        // The batch has written for the two that had left, and they have undone that.
+        table.sleep(COMMIT * 10).await;
+        for name in ["first", "last"] {
+            assert!(locks.inspect(name, Primitive::Mutex).await.unwrap().holders.is_empty());
+        }
+    });
+}
+
+#[test]
+fn a_caller_that_has_waited_for_the_pool_gets_a_whole_timeout_in_a_newcomers_batch() {
+    with_table(4, async |table, locks| {
+        let [waiter, newcomer] = take_many(&locks, "x", 2).await.try_into().unwrap();
+        table.faults().misses_connection = true;
+        let late_release = async {
+            table.sleep(BUSY_POOL).await;
+            table.faults().misses_connection = false;
+            release_all(vec![newcomer]).await;
+        };
+        tokio::join!(release_all(vec![waiter]), late_release);
+        assert_eq!(table.writes(), [2, 2]);
     });
 }
 

@@ -129,7 +129,11 @@ impl Call {
         self.waits.count.load(Ordering::Relaxed) > 0
     }
 
-    fn patience(&self) -> Duration {
+    pub(super) fn is_urgent(&self) -> bool {
+        self.waits.queueing.is_urgent
+    }
+
+    pub(super) fn patience(&self) -> Duration {
         self.waits.queueing.patience.max(self.waits.least_patience.get().since(Time::ZERO))
     }
 
@@ -173,8 +177,14 @@ impl Call {
     async fn wait<T>(&self, is_for_pool: bool, turn: impl Future<Output = Result<T>>) -> Result<T> {
         let mut turn = pin!(turn);
         if let Poll::Ready(turn) = poll_fn(|cx| Poll::Ready(turn.as_mut().poll(cx))).await {
+            // Others were waiting for this connection, so the pool has moved. They may now go along in this call's batch.
+            if is_for_pool && turn.is_ok() && self.pace.is_waiting_for_pool() {
+                self.pace.progress.last_answer.advance(self.pace.clock.now());
+            }
             return turn;
         }
+        // These are dropped last, so that they see the answer that ends this wait.
+        let _members: Vec<_> = self.members.iter().map(|member| InLine::new(member, false)).collect();
         let mut in_line = InLine::new(self, is_for_pool);
         let deadline = || match self.kind {
             CallKind::Unlimited => self.timeout_ends(self.waits.entered.get()),
@@ -313,7 +323,7 @@ impl Budget {
     /// Returns whether the call continues a hold or a wait, as a renewal does.
     #[doc(hidden)]
     pub fn is_urgent(&self) -> bool {
-        self.0.as_ref().is_some_and(|call| call.waits.queueing.is_urgent)
+        self.0.as_ref().is_some_and(|call| call.is_urgent())
     }
 
     /// Returns the error for a call that was turned away from a line.
