@@ -217,6 +217,10 @@ impl AttemptSlot {
         Duration::from_millis(self.timeout.into())
     }
 
+    pub(crate) fn has_line_behind(&self) -> bool {
+        self.admission.slots.has_line()
+    }
+
     /// Returns whether the server had been silent for most of a timeout when this slot became free. Its last request
     /// then got no answer, and waiting out another timeout would double a brief call's limit.
     pub(crate) fn follows_silence(&self, timeout: Duration) -> bool {

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use pilotman_core::backend::{Budget, Environment, Finding};
-use pilotman_core::clock::{Sleep, Time};
+use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_store::RowWait;
@@ -69,8 +69,8 @@ pub(super) trait Connections: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Implements [`Store::expect_requests`](pilotman_store::Store::expect_requests).
-    fn expect_requests(&self, now: Time) -> Option<Box<dyn Send + Sync>> {
-        let _ = now;
+    fn expect_requests(&self, clock: &Arc<dyn Clock>) -> Option<Box<dyn Send + Sync>> {
+        let _ = clock;
         None
     }
 
@@ -167,7 +167,7 @@ impl<C: Connections> Table<C> {
     async fn request(&self, sql: Request, row_wait: Option<RowWait>) -> Result<Result<Reply, Failure>> {
         let connections = self.connections.clone();
         let environment = self.environment.get()?.clone();
-        let _announcement = connections.expect_requests(environment.clock.now());
+        let _announcement = connections.expect_requests(&environment.clock);
         let (mut connection, permit) = self.take().await?;
         let is_locked = self.is_locked.clone();
         let (mut reply, receiver) = oneshot::channel();

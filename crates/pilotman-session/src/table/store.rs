@@ -139,7 +139,7 @@ impl<C: Connections> Store for Table<C> {
     }
 
     fn expect_requests(&self) -> Option<Box<dyn Send + Sync>> {
-        self.connections.expect_requests(self.environment.now())
+        self.connections.expect_requests(&self.environment.get().ok()?.clock)
     }
 
     async fn has_connection(&self) -> Result<()> {

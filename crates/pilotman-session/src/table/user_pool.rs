@@ -1,7 +1,7 @@
 //! The table on a program's pool.
 //!
 //! A busy pool makes each request wait behind all of the program's queries. So a connection serves every call that was
-//! waiting when it arrived, and only then goes back.
+//! waiting when it arrived, and only then goes back. That includes the calls that the engine has yet to admit.
 //!
 //! The callers of a batch come back together. If they all asked the pool at once, their connections would arrive together
 //! too, and their next requests would wait the whole time again. So we spread our places over the pool's queue.
@@ -28,8 +28,11 @@ use crate::client::{Client, Connection, Failure, Loan, Pool, Request, Rows};
 const GET_TIMEOUT: Duration = Duration::from_secs(5);
 /// How much sooner than the caller a pool gives up, because its own error says more.
 const REPORT_TIME: Duration = Duration::from_millis(750);
-/// A pool that is quicker than this has no queue worth spreading over.
-const SHORTEST_SPREAD: Duration = Duration::from_millis(4);
+/// A pool that is quicker than this has no queue that matters.
+const SHORTEST_QUEUE: Duration = Duration::from_millis(4);
+/// A connection waits for its next callers only for a sixteenth of the time that they would need to get another.
+const HANDOVER_DIVISOR: u32 = 16;
+const LONGEST_HANDOVER: Duration = Duration::from_millis(250);
 
 /// Returns a backend that keeps leases in the table `pilotman_lock`, as `scope=lease` does. **These locks don't exclude
 /// advisory locks of the same name.** On PostgreSQL, the table is in the schema `public`. On MySQL, it is in each
@@ -78,6 +81,13 @@ struct State<C: Connection> {
     last_wait: Duration,
 }
 
+impl<C: Connection> State<C> {
+    /// Returns how long a connection may wait for its next callers, unless the pool has no queue.
+    fn handover_time(&self) -> Option<Duration> {
+        (self.last_wait >= SHORTEST_QUEUE).then(|| (self.last_wait / HANDOVER_DIVISOR).min(LONGEST_HANDOVER))
+    }
+}
+
 struct Borrowed<C: Connection> {
     /// `None` while a request has the connection, and after that request was dropped.
     loan: Option<Loan<C>>,
@@ -86,31 +96,54 @@ struct Borrowed<C: Connection> {
 }
 
 /// Keeps the connections that arrive after a call from going back to the pool, until it is dropped.
-struct Caller<P: Pool>(Arc<Lender<P>>, (Time, u64));
+struct Caller<P: Pool> {
+    lender: Arc<Lender<P>>,
+    key: (Time, u64),
+    budget: Budget,
+    clock: Arc<dyn Clock>,
+}
 
 impl<P: Pool> Drop for Caller<P> {
     fn drop(&mut self) {
-        let is_keeping = {
-            let mut state = self.0.state();
-            state.callers.remove(&self.1);
-            !state.kept.is_empty()
-        };
-        if is_keeping {
-            // The current task may go straight on to the next caller of the same lock.
-            let returner = Returner(self.0.clone());
-            if let Ok(runtime) = Handle::try_current() {
-                runtime.spawn(async { drop(returner) });
+        let has_line_behind = self.budget.has_line_behind();
+        let mut state = self.lender.state();
+        // The engine admits only some attempts at once, and a batch ends all of those together. The next ones have waited
+        // just as long. So this caller stays on the list until they have had time to announce themselves.
+        let handover = if has_line_behind { state.handover_time() } else { None };
+        if handover.is_none() {
+            state.callers.remove(&self.key);
+            if state.kept.is_empty() {
+                return;
             }
+        }
+        drop(state);
+
+        // Even without a handover, the current task may go straight on to the next caller of the same lock.
+        let returner = Returner { lender: self.lender.clone(), caller: self.key };
+        let handover = handover.map(|time| Sleep::new(self.clock.clone(), time));
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn(async {
+                if let Some(handover) = handover {
+                    handover.await;
+                }
+                drop(returner);
+            });
         }
     }
 }
 
-/// Returns the connections that nobody needs when it is dropped, even if its task never runs.
-struct Returner<P: Pool>(Arc<Lender<P>>);
+/// Forgets a caller, and returns the connections that nobody needs. It does so when it is dropped, even if its task
+/// never runs.
+struct Returner<P: Pool> {
+    lender: Arc<Lender<P>>,
+    caller: (Time, u64),
+}
 
 impl<P: Pool> Drop for Returner<P> {
     fn drop(&mut self) {
-        self.0.return_unneeded(self.0.state());
+        let mut state = self.lender.state();
+        state.callers.remove(&self.caller);
+        self.lender.return_unneeded(state);
     }
 }
 
@@ -179,7 +212,7 @@ impl<P: Pool> Lender<P> {
     fn claim_place_in_queue(&self, now: Time) -> Option<Time> {
         let mut state = self.state();
         let earliest = state.last_asked.after(state.last_wait / share_of(&self.pool) as u32);
-        if state.last_wait >= SHORTEST_SPREAD && now < earliest {
+        if state.last_wait >= SHORTEST_QUEUE && now < earliest {
             return Some(earliest);
         }
         state.last_asked = now;
@@ -235,16 +268,17 @@ impl<P: Pool> Connections for UserPool<P> {
         self.0.runtime.clone().unwrap_or_else(Handle::current)
     }
 
-    fn expect_requests(&self, now: Time) -> Option<Box<dyn Send + Sync>> {
+    fn expect_requests(&self, clock: &Arc<dyn Clock>) -> Option<Box<dyn Send + Sync>> {
         let budget = Budget::current();
         if !self.0.has_connected.load(Ordering::Relaxed) {
             budget.allow_patience(GET_TIMEOUT);
         }
+        let since = budget.waiting_since().unwrap_or_else(|| clock.now());
         let mut state = self.0.state();
         state.next_caller += 1;
-        let caller = (budget.waiting_since().unwrap_or(now), state.next_caller);
-        state.callers.insert(caller);
-        Some(Box::new(Caller(self.0.clone(), caller)))
+        let key = (since, state.next_caller);
+        state.callers.insert(key);
+        Some(Box::new(Caller { lender: self.0.clone(), key, budget, clock: clock.clone() }))
     }
 
     fn database(&self) -> Option<String> {

@@ -1,5 +1,7 @@
 //! Tests the statements that many locks share on PostgreSQL's lock table.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::time::Duration;
 
 use pilotman::{ErrorKind, Guard, HoldState, Locks, Primitive, Release, Result};
@@ -7,7 +9,7 @@ use pilotman_sqlx::postgres;
 use pilotman_testkit::servers::postgres::Postgres;
 use pilotman_testkit::wait;
 use sqlx::postgres::{PgPool, PgPoolOptions};
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
 use crate::neighbours::{SECOND, assert_all_held, connect, finish_all, replica, server_with_commits_of, take_many};
@@ -139,6 +141,37 @@ async fn releases_in_a_dropped_table_are_losses() {
     server.sql("DROP TABLE pilotman_lock").unwrap();
     let releases = process.together(guards.into_iter().map(Guard::release)).await;
     assert!(releases.iter().all(|release| matches!(release, Ok(Release::AlreadyLost(_)))), "{releases:?}");
+}
+
+/// The engine admits only some of these callers at once, and each batch ends all of those together.
+#[tokio::test(flavor = "multi_thread")]
+async fn one_turn_in_a_busy_pool_serves_a_whole_crowd_in_real_time() {
+    let server = Postgres::start(&[]).unwrap();
+    let process = Process::start(&server);
+    take(&process.locks, "warm").await.finish().await.unwrap();
+
+    let connection = process.pool.acquire().await.unwrap();
+    let (busy_thread, mut crowd) = (LocalSet::new(), JoinSet::new());
+    for number in 0..800 {
+        let mutex = process.locks.mutex(format!("crowd:{number}")).lease(SECOND * 12);
+        crowd.spawn_local_on(polled_slowly(async move { mutex.acquire().await }), &busy_thread);
+    }
+    busy_thread.run_until(sleep(SECOND * 4)).await;
+
+    // The program's query is next after the locks, and keeps the only connection.
+    let query = async { tokio::join!(biased; process.pool.acquire(), async { drop(connection) }) };
+    let (_connection, attempts) = tokio::join!(query, busy_thread.run_until(crowd.join_all()));
+    assert_all_held(&Vec::from_iter(attempts.into_iter().map(Result::unwrap)));
+}
+
+/// On a busy machine, a woken task doesn't run at once.
+async fn polled_slowly<F: Future>(work: F) -> F::Output {
+    let mut work = pin!(work);
+    poll_fn(|cx| {
+        std::thread::sleep(Duration::from_micros(300));
+        work.as_mut().poll(cx)
+    })
+    .await
 }
 
 /// Locks the rows of eight holds among 500, and those of `leaders` among eight, for two leases.

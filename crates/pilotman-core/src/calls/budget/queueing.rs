@@ -313,6 +313,12 @@ impl Budget {
         lock(&self.0.as_ref()?.slot).as_ref().map(|slot| slot.since)
     }
 
+    /// Returns whether the call is an attempt, and others wait for the engine to admit them.
+    #[doc(hidden)]
+    pub fn has_line_behind(&self) -> bool {
+        self.0.as_ref().is_some_and(|call| lock(&call.slot).as_ref().is_some_and(AttemptSlot::has_line_behind))
+    }
+
     /// Reports an answer to a request that others may be waiting behind.
     pub(crate) fn note_progress(&self, now: Time) {
         if let Some(call) = &self.0 {
