@@ -108,9 +108,14 @@ impl Relays {
         Some(pipe)
     }
 
-    fn has_room_for_large_pipe(&self) -> bool {
-        let large_pipes = self.0.iter().filter(|relay| relay.got_large_pipe && !relay.is_lingering());
-        is_exempt_from_pipe_limits() || large_pipes.count() < MAX_LARGE_PIPES
+    fn has_room_for_large_pipe(&mut self) -> bool {
+        is_exempt_from_pipe_limits() || self.count_large_pipes() < MAX_LARGE_PIPES
+    }
+
+    fn count_large_pipes(&mut self) -> usize {
+        // The relays of the last tick exit while the runs of this one start, and the daemon reaps only after that.
+        self.0.retain_mut(|relay| !matches!(relay.process.try_wait(), Ok(Some(_))));
+        self.0.iter().filter(|relay| relay.got_large_pipe && !relay.is_lingering()).count()
     }
 
     /// Notes that a child was reaped, which may have been a relay.
@@ -250,5 +255,24 @@ impl Log {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::process::Stdio;
+
+    use pilotman_testkit::wait::eventually;
+
+    use super::*;
+
+    #[test]
+    fn relay_that_has_exited_has_no_large_pipe() {
+        let process = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let mut relays = Relays(vec![Relay { process, got_large_pipe: true }]);
+        assert_eq!(relays.count_large_pipes(), 1);
+
+        drop(relays.0[0].process.stdin.take());
+        eventually("the pipe no longer counts", || relays.count_large_pipes() == 0);
     }
 }
