@@ -1,8 +1,7 @@
 //! The budget of a request that several calls share, its *members*.
 //!
-//! Each member keeps its own time limit, and the last one to leave drops the request. So the request needs no limit, but
-//! its members have to learn what it is doing. While it waits for the program's pool, they all do. Otherwise they would
-//! take that wait for the server's silence.
+//! Each member keeps its own time limit, and the request waits as long as the most patient one. While it waits for the
+//! program's pool, they all do. Otherwise they would take that wait for the server's silence.
 
 use std::sync::Arc;
 
