@@ -52,7 +52,7 @@ pub(super) struct Relays(Vec<Relay>);
 #[derive(Debug)]
 struct Relay {
     process: Child,
-    got_large_pipe: bool,
+    has_large_pipe: bool,
 }
 
 impl Relay {
@@ -103,8 +103,8 @@ impl Relays {
         command.env_remove(pilotman::BACKEND_VARIABLE);
         let process = command.spawn().ok()?;
 
-        let got_large_pipe = if self.has_room_for_large_pipe() { enlarge(&pipe) } else { false };
-        self.0.push(Relay { process, got_large_pipe });
+        let has_large_pipe = if self.has_room_for_large_pipe() { enlarge(&pipe) } else { false };
+        self.0.push(Relay { process, has_large_pipe });
         Some(pipe)
     }
 
@@ -113,9 +113,12 @@ impl Relays {
     }
 
     fn count_large_pipes(&mut self) -> usize {
-        // The relays of the last tick exit while the runs of this one start, and the daemon reaps only after that.
-        self.0.retain_mut(|relay| !matches!(relay.process.try_wait(), Ok(Some(_))));
-        self.0.iter().filter(|relay| relay.got_large_pipe && !relay.is_lingering()).count()
+        // Remember which pipes are closed. The relays of the last tick exit while the runs of this one start, and
+        // `/proc` then no longer shows their input.
+        for relay in &mut self.0 {
+            relay.has_large_pipe = relay.has_large_pipe && !relay.is_lingering();
+        }
+        self.0.iter().filter(|relay| relay.has_large_pipe).count()
     }
 
     /// Notes that a child was reaped, which may have been a relay.
@@ -267,12 +270,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn relay_that_has_exited_has_no_large_pipe() {
-        let process = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-        let mut relays = Relays(vec![Relay { process, got_large_pipe: true }]);
+    fn relay_that_has_lingered_has_no_large_pipe_when_it_exits() {
+        let relay = |input| {
+            let process = Command::new("sleep").arg("60").stdin(input).spawn().unwrap();
+            Relay { process, has_large_pipe: true }
+        };
+        let mut relays = Relays(vec![relay(Stdio::piped()), relay(Stdio::null())]);
         assert_eq!(relays.count_large_pipes(), 1);
 
-        drop(relays.0[0].process.stdin.take());
-        eventually("the pipe no longer counts", || relays.count_large_pipes() == 0);
+        relays.0[1].process.kill().unwrap();
+        eventually("the exit", || !relays.0[1].is_lingering());
+        assert_eq!(relays.count_large_pipes(), 1);
+        relays.0[0].process.kill().unwrap();
     }
 }

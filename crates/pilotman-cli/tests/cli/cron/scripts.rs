@@ -265,10 +265,11 @@ const PRINT_PIPE_SIZE: &str = "perl -le 'print fcntl(STDOUT, 1032, 0)'";
 
 /// Returns how many of the first 24 runs print the size of a large pipe.
 fn count_large_pipes(scratch: &Scratch, mut service: Service) -> usize {
-    let count = service.lines().take(24).filter(|size| size == "1048576").count();
+    let sizes: Vec<_> = service.lines().take(24).collect();
+    println!("the runs have printed {sizes:?}");
     scratch.write("end", "");
     service.stop();
-    count
+    sizes.iter().filter(|size| *size == "1048576").count()
 }
 
 /// Returns a directory with jobs that leave a process behind, which keeps their relay.
