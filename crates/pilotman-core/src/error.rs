@@ -198,6 +198,12 @@ impl Error {
         self.with_cause(Cause::Silence).may_have_taken_effect()
     }
 
+    /// Returns whether the answer only didn't come in time.
+    #[doc(hidden)]
+    pub fn is_silent(&self) -> bool {
+        matches!(self.known_cause(), Some(Cause::Silence))
+    }
+
     /// Records that the client's connections are all in use, and that it can't open another.
     #[doc(hidden)]
     #[must_use]

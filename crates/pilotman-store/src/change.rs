@@ -27,7 +27,7 @@ use crate::line::{Need, Step};
 use crate::lock::{Lock, Turn, WriteOutcome};
 use crate::lock_record::{LockRecord, Stamp};
 use crate::requests::allow_another_timeout;
-use crate::retries::{Basis, Next, Retries};
+use crate::retries::{Basis, Next, Retries, may_repeat_at_once};
 use crate::slot::Slot;
 use crate::traffic::Traffic;
 use crate::view::{SharedView, View};
@@ -237,11 +237,27 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
             self.may_peek = false;
             return Ok(Seen { view: self.lock.peek(&mut self.slot).await?, basis: Basis::Cached });
         }
-        self.slot.enter_for(self.need(Step::Read)).await.map_err(|error| error.no_effect(true))?;
-        let previous = self.previous.as_ref().map(|view| &view.record);
-        let view = self.lock.refresh(&mut self.slot, previous.map(|record| record.token)).await?;
-        let is_unchanged = previous.is_some_and(|record| record.nonce == view.record.nonce);
+        let view = self.read().await?;
+        let is_unchanged = self.previous.as_ref().is_some_and(|previous| previous.record.nonce == view.record.nonce);
         Ok(Seen { view, basis: if is_unchanged { Basis::Unchanged } else { Basis::Current } })
+    }
+
+    /// Gets a current view. One broken connection must not fail a whole batch of callers. So a read whose batch fails
+    /// goes in a second one, and then alone.
+    async fn read(&mut self) -> Result<SharedView<S>> {
+        let earlier_token = self.previous.as_ref().map(|view| view.record.token);
+        let mut has_failed = false;
+        loop {
+            self.slot.enter_for(self.need(Step::Read)).await.map_err(|error| error.no_effect(true))?;
+            let is_in_batch = self.slot.has_seat();
+            match self.lock.refresh(&mut self.slot, earlier_token).await {
+                Err(error) if is_in_batch && may_repeat_at_once(&error) => {
+                    self.may_share = !has_failed;
+                    has_failed = true;
+                }
+                view => return view,
+            }
+        }
     }
 
     fn need(&self, step: Step) -> Need {

@@ -120,6 +120,11 @@ impl Retries {
     }
 }
 
+/// Returns whether a read may be repeated without a pause. After a silence, that would make the timeouts add up.
+pub(crate) fn may_repeat_at_once(error: &Error) -> bool {
+    error.is_retryable() && error.retry_after().is_none() && !error.is_silent()
+}
+
 fn always_conflicts() -> Error {
     Error::unavailable(format!("the store refused {MAX_FALSE_CONFLICTS} writes in a row, but the lock didn't change"))
         .with_advice("check its conditional writes with `pilotman doctor`")
@@ -205,5 +210,14 @@ mod tests {
             assert!(matches!(retries.after_error(throttled), Next::Pause(_)));
         }
         assert!(matches!(retries.after_error(Error::unavailable("reset")), Next::Retry));
+    }
+
+    #[test]
+    fn only_a_prompt_and_transient_failure_of_a_read_is_repeated_at_once() {
+        let broken = || Error::unavailable("the connection was reset");
+        assert!(may_repeat_at_once(&broken()));
+        assert!(!may_repeat_at_once(&broken().silent().no_effect(true)));
+        assert!(!may_repeat_at_once(&broken().with_retry_after(Some(Duration::from_secs(1)))));
+        assert!(!may_repeat_at_once(&Error::unsupported("the record is too new")));
     }
 }

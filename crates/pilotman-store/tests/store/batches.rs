@@ -29,6 +29,8 @@ struct Faults {
     breaks_after_commit: bool,
     /// How many of the next writes fail before their commit.
     failing_writes: usize,
+    /// How many of the next batches of reads fail.
+    failing_reads: usize,
     sends_commit_separately: bool,
     /// How long the next write waits for the program's pool, which has taken back the connection of its slot.
     pool_wait: Option<Duration>,
@@ -126,7 +128,14 @@ impl Batches<u64> for Table {
     }
 
     fn get_batch<'a>(&'a self, keys: &'a [String]) -> BoxFuture<'a, Result<Vec<Result<Snapshot<u64>>>>> {
-        Box::pin(async { Ok(self.read(keys).await.into_iter().map(Ok).collect()) })
+        Box::pin(async {
+            let snapshots = self.read(keys).await;
+            if self.faults().failing_reads > 0 {
+                self.faults().failing_reads -= 1;
+                return Err(Error::unavailable("the connection was reset"));
+            }
+            Ok(snapshots.into_iter().map(Ok).collect())
+        })
     }
 
     fn put_batch<'a>(
@@ -305,6 +314,18 @@ fn attempts_whose_batch_fails_twice_get_a_try_of_their_own() {
         let _guards = take_many(&locks, "x", 3).await;
         assert_eq!(table.writes(), [3, 3, 1, 1, 1]);
     });
+}
+
+#[test]
+fn a_failed_batch_of_reads_is_repeated_once_and_then_its_members_go_alone() {
+    for (failures, writes) in [(1, vec![3]), (100, vec![1, 1, 1])] {
+        with_table(1, async move |table, locks| {
+            table.faults().failing_reads = failures;
+            let _guards = take_many(&locks, "x", 3).await;
+            assert_eq!(table.writes(), writes);
+            assert_eq!(table.faults().failing_reads, failures.saturating_sub(2));
+        });
+    }
 }
 
 #[test]
