@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use pilotman::{Guard, Locks, Result};
-use pilotman_testkit::proxy::Proxy;
+use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::wait::{until, with_timeout};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -79,9 +79,13 @@ fn assert_all_wait<T: std::fmt::Debug + 'static>(waits: &mut JoinSet<T>) {
 }
 
 fn behind_a_proxy(database: &Database, options: &str) -> (Locks, Proxy) {
+    open_behind_a_proxy(database, &format!("{}{options}", database.url()))
+}
+
+fn open_behind_a_proxy(database: &Database, url: &str) -> (Locks, Proxy) {
     let proxy = Proxy::in_front_of(database.port()).unwrap();
-    let url = database.url().replace(&format!(":{}/", database.port()), &format!(":{}/", proxy.port()));
-    (Locks::open(&format!("{url}{options}")).unwrap(), proxy)
+    let url = url.replace(&format!(":{}/", database.port()), &format!(":{}/", proxy.port()));
+    (Locks::open(&url).unwrap(), proxy)
 }
 
 async fn each_replica_of_a_service_gets_its_turns_under_load_in_real_time(database: &Database) {
@@ -157,13 +161,24 @@ async fn standbys_outlast_a_change_of_their_password_in_real_time(database: &Dat
 /// The sessions of vacant places are closed after a while. Here, the replica has never opened them.
 async fn standbys_poll_if_the_login_for_a_turn_is_refused_in_real_time(database: &Database) {
     let held = hold(database, 20).await;
-    let replica = Locks::open(&database.create_account(100)).unwrap();
+    let (replica, proxy) = open_behind_a_proxy(database, &database.create_account(100));
     let mut waits = wait_for(&replica, 2);
     until("two places are taken", || database.waiting_sessions() == 2).await;
     database.change_password();
 
+    // Only waiters that take turns poll. So the refusal must not arrive before they have formed their line.
+    let logins = Proxy::in_front_of(database.port()).unwrap();
+    logins.requests(Flow::Hold);
+    proxy.redirect(logins.port());
     let mut later_waits = wait_for(&replica, 20);
-    let ((), activity) = database.observe(sleep(3 * SECOND)).await;
+    sleep(SECOND).await;
+
+    let refuse = async {
+        logins.pass().unwrap();
+        sleep(3 * SECOND).await;
+    };
+    let ((), activity) = database.observe(refuse).await;
+    assert!(activity.refused_logins > 0, "no login was refused");
     assert_all_wait(&mut waits);
     assert_all_wait(&mut later_waits);
     assert!(activity.logins <= 4, "{activity:#?}");
