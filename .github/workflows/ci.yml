@@ -58,6 +58,9 @@ jobs:
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
+        with:
+          # The examples of the last release come from the history.
+          fetch-depth: 0
       - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
       - uses: Swatinem/rust-cache@v2
       # The cache prunes files that aren't cargo's, which leaves the installed servers incomplete.
@@ -69,9 +72,9 @@ jobs:
       # These steps share one build, and so one job.
       - name: Tests of all backends
         run: bash .ci/run test sweep
-      - name: Compatibility with the releases
+      - name: Stored data, scripts and the last release's examples
         if: ${{ !cancelled() }}
-        run: bash .ci/run compat
+        run: bash .ci/run compat minimal
       - name: Doctests, examples and the guide
         if: ${{ !cancelled() }}
         run: bash .ci/run guide scripts

@@ -1,67 +1,51 @@
-//! `cargo xtask compat`: checks that code and scripts written for the releases still work.
-//!
-//! Each program selects its features of the crate `pilotman`, but reuses the tests' builds of the other crates. Two
-//! kinds of programs are tested elsewhere:
-//!
-//! - Those in `testing/compat/clients` are compiled where their clients are built anyway. `cargo xtask lint` and the
-//!   tests cover sqlx 0.9, Kubernetes and MongoDB, and `cargo xtask clients` covers sqlx 0.8 and diesel.
-//! - The one in `testing/compat/servers` uses whatever a backend claims in its capabilities. The library's test
-//!   `released_on_servers` runs it on each backend, on servers that have no optional feature turned on.
+//! `cargo xtask compat`: checks what users of the releases rely on. CONTRIBUTING.md has the promise.
 
 mod beside_release;
-mod inventory;
+mod examples;
 mod release;
-mod semver;
 
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
 use clap::{Args, ValueEnum};
+use pilotman_testkit::needs::BACKENDS;
+use pilotman_testkit::servers::SKIP_VARIABLE;
 
-use self::release::Releases;
 use crate::test::selection;
-use crate::{shell, workspace};
-
-/// The argument that keeps the programs out of a command on the whole workspace. Together, they would get each other's
-/// features. They are never edited, so they can't follow new lints either.
-pub(crate) const WITHOUT_PROGRAMS: &str = "--exclude=compat-*";
+use crate::{shell, test, workspace};
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Run all steps, with all releases and `--isolated`.
-    #[arg(long, conflicts_with_all = ["isolated", "releases", "steps"])]
-    full: bool,
-    /// Build each program and the command with only its own features, as a user does.
+    /// Build the examples, and the command for the scripts, with only their own features, as a user does.
     #[arg(long)]
     isolated: bool,
-    /// Install the missing servers that `binaries` needs.
+    /// Install the missing servers.
     #[arg(long)]
     install: bool,
-    /// The releases that `binaries` and `semver` compare with.
-    #[arg(long, default_value = "first-and-last")]
-    releases: Releases,
     /// The steps to run.
-    #[arg(default_values = ["programs", "scripts"])]
+    #[arg(default_values = ["stored", "scripts", "examples"])]
     steps: Vec<Step>,
 }
 
 #[derive(Clone, Copy, ValueEnum)]
 enum Step {
-    /// Build and run the programs that use the library.
-    Programs,
-    /// Use the command as scripts do.
+    /// Open the data that the releases have stored, on every backend.
+    Stored,
+    /// Use the command as documented scripts do.
     Scripts,
-    /// Run each released command alongside the current one, on every backend.
+    /// Run the last release's examples and the code of its guide, on the current crates.
+    Examples,
+    /// Do the same with its projects for other database clients.
+    Clients,
+    /// Run the last release's command beside the current one, on every backend.
     Binaries,
-    /// Run `cargo semver-checks` against each release. Installs it if it is missing.
-    Semver,
 }
 
-/// Which features the dependencies of a program have.
+/// Which features the dependencies of a build have.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Features {
-    /// Those of the tests, whose build is reused. Only the crate `pilotman` has the program's own.
+enum Features {
+    /// Those of the tests, whose build is reused.
     Shared,
     /// Only the program's own, as for a user. This finds a feature that a crate forgets to turn on.
     Isolated,
@@ -70,66 +54,44 @@ pub(crate) enum Features {
 pub(crate) fn run(options: &Options) -> Result<()> {
     #[cfg(unix)]
     restore_signals()?;
-    let directory = workspace::root().join("testing/compat");
     let target = workspace::metadata()?.target_directory;
-    let features = if options.full || options.isolated { Features::Isolated } else { Features::Shared };
-    let releases = if options.full { Releases::All } else { options.releases }.list();
-    for step in if options.full { Step::value_variants() } else { &options.steps } {
+    let features = if options.isolated { Features::Isolated } else { Features::Shared };
+    for step in &options.steps {
         match step {
-            Step::Programs => run_programs(&directory, features)?,
-            Step::Scripts => {
-                match features {
-                    Features::Shared => shell::run(&mut selection::default_command_build()?)?,
-                    Features::Isolated => shell::run(shell::cargo().args(["build", "--package", "pilotman-cli"]))?,
-                }
-                run_scripts(&directory, &target)?;
+            Step::Stored => {
+                let servers = test::Options::requiring_servers(options.install);
+                // These tests mostly wait.
+                shell::run(test_on_every_backend("stored", &servers)?.args(["--", "--test-threads=4"]))?;
             }
-            Step::Binaries => {
-                beside_release::run(&releases, &target, options.install)?;
-                // Only this step builds the command with MongoDB and Oracle, whose URLs and names the scripts check.
-                run_scripts(&directory, &target)?;
-            }
-            Step::Semver => semver::run(&releases, &target)?,
+            Step::Scripts => run_scripts(&target, features)?,
+            Step::Examples => examples::run(&target, features, options.install)?,
+            Step::Clients => examples::run_clients(&target, options.install)?,
+            Step::Binaries => beside_release::run(&target, options.install)?,
         }
     }
     Ok(())
 }
 
-fn run_programs(directory: &Path, features: Features) -> Result<()> {
-    inventory::check(directory)?;
-    for mut tests in program_tests(features)? {
-        shell::run(&mut tests)?;
+/// Checks the servers that these options select. Returns the call of a test program of the command, which skips the
+/// tests of all other servers.
+fn test_on_every_backend(program: &str, options: &test::Options) -> Result<Command> {
+    let mut skipped = test::prepare(&Vec::from_iter(BACKENDS), options)?.servers;
+    if !options.full {
+        skipped.extend(BACKENDS.iter().flat_map(|needs| needs.full_tier_servers).map(ToString::to_string));
     }
-    Ok(())
+    let mut tests = selection::complete_command_test(program)?;
+    tests.env(SKIP_VARIABLE, skipped.join(","));
+    Ok(tests)
 }
 
-/// Returns the command that tests each package of programs.
-pub(crate) fn program_tests(features: Features) -> Result<Vec<Command>> {
-    let packages = workspace::metadata()?.packages.into_iter().map(|package| package.name);
-    let mut commands = Vec::new();
-    for package in packages.filter(|name| name.starts_with("compat-") && name != "compat-support") {
-        // Build each package separately, or cargo would unify their features.
-        let mut tests = shell::cargo();
-        tests.args(["test", "--quiet", "--package", &package]);
-        // The programs' backends stand for those of users, which get no conformance case beyond the interface.
-        tests.env("PILOTMAN_TEST_OWN_BACKENDS", "0");
-        if features == Features::Shared {
-            tests.args(["--tests", selection::SHARED_FEATURES]);
-        }
-        if package == "compat-core" {
-            // One test reads the traces of the whole process, so no other test can run at the same time.
-            tests.env("RUST_TEST_THREADS", "1");
-        }
-        commands.push(tests);
+fn run_scripts(target: &Path, features: Features) -> Result<()> {
+    match features {
+        Features::Shared => shell::run(&mut selection::complete_command_build()?)?,
+        Features::Isolated => shell::run(shell::cargo().args(["build", "--package", "pilotman-cli"]))?,
     }
-    Ok(commands)
-}
-
-/// Runs the scripts with the command that was built last.
-fn run_scripts(directory: &Path, target: &Path) -> Result<()> {
     let mut tests = shell::cargo();
     tests.args(["test", "--quiet", "--target-dir"]).arg(target);
-    tests.arg("--manifest-path").arg(directory.join("command/Cargo.toml"));
+    tests.args(["--manifest-path", "testing/compat/command/Cargo.toml"]);
     shell::run(tests.env("PILOTMAN_COMMAND", target.join("debug/pilotman")))
 }
 

@@ -13,7 +13,7 @@ use std::process::Command;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 
-use crate::{bench, compat, shell, workspace};
+use crate::{bench, shell, workspace};
 
 #[derive(Args)]
 pub(crate) struct Options {
@@ -24,7 +24,7 @@ pub(crate) struct Options {
 
 pub(crate) fn rustdoc() -> Command {
     let mut cargo = shell::cargo();
-    cargo.args(["doc", "--workspace", compat::WITHOUT_PROGRAMS, "--lib", "--no-deps", "--all-features"]);
+    cargo.args(["doc", "--workspace", "--lib", "--no-deps", "--all-features"]);
     cargo.env("RUSTDOCFLAGS", "-D warnings");
     cargo
 }

@@ -32,11 +32,16 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 
 /// Runs the examples and the code blocks in the documentation.
 fn run_examples(options: &Options) -> Result<()> {
-    let backends: Vec<_> = ["redis", "postgres"].into_iter().filter_map(needs::of).collect();
-    test::prepare(&backends, &test::Options::requiring_servers(options.install))?;
+    prepare_servers(options.install)?;
     shell::run(&mut selection::default_command_build()?)?;
     shell::run(&mut example_tests())?;
     shell::run(&mut doctests()?)
+}
+
+/// Fails unless the servers that the examples start are installed.
+pub(crate) fn prepare_servers(install: bool) -> Result<()> {
+    let backends: Vec<_> = ["redis", "postgres"].into_iter().filter_map(needs::of).collect();
+    test::prepare(&backends, &test::Options::requiring_servers(install)).map(drop)
 }
 
 pub(crate) fn example_tests() -> Command {

@@ -53,7 +53,7 @@ enum Task {
     Mutants(mutants::Options),
     /// Fuzz the parsers.
     Fuzz(fuzz::Options),
-    /// Check that code and scripts written for the releases still work.
+    /// Check that stored data, and the programs and scripts of the last release, still work.
     Compat(compat::Options),
     /// Test the adapters and examples for other database clients.
     Clients(clients::Options),

@@ -12,7 +12,6 @@ use std::sync::LazyLock;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::compat::{self, Features};
 use crate::test::{Options, build, selection};
 use crate::{docs, guide, lint, shell, sweep};
 
@@ -161,23 +160,14 @@ fn steps_before_a_release_reuse_the_build_of_its_tests() {
 }
 
 #[test]
-fn guide_tables_and_sweep_reuse_the_libraries_of_the_tests() {
+fn guide_tables_stored_data_and_sweep_reuse_the_libraries_of_the_tests() {
     let mut built = Built::by_the_tests();
     built.assert_reused_by(&mut selection::default_command_build().unwrap(), &[]);
     built.assert_reused_by(&mut guide::doctests().unwrap(), &[]);
     built.assert_reused_by(&mut guide::example_tests(), &["pilotman"]);
     built.assert_reused_by(&mut selection::complete_command_build().unwrap(), &CHOOSING_BACKENDS);
+    built.assert_reused_by(&mut selection::complete_command_test("stored").unwrap(), &[]);
     built.assert_reused_by(&mut sweep::build(&sweep::Options::default()).unwrap(), &[]);
-}
-
-#[test]
-fn compatibility_programs_reuse_the_libraries_of_the_tests_unless_isolated() {
-    let mut built = Built::by_the_tests();
-    for mut cargo in compat::program_tests(Features::Shared).unwrap() {
-        built.assert_reused_by(&mut cargo, &CHOOSING_BACKENDS);
-    }
-    let mut isolated = compat::program_tests(Features::Isolated).unwrap();
-    assert!(built.add(&mut isolated[0]).contains("pilotman-core"));
 }
 
 #[test]

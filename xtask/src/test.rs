@@ -43,7 +43,7 @@ pub(crate) struct Options {
     /// Run the tests before a merge: all but the long tests of the default backends, the simulator, and on Linux the
     /// conformance suite, the library, the command and the mutants' tests on the other backends. Their crowds are left
     /// out.
-    #[arg(long, visible_alias = "rest", conflicts_with_all = ["backend", "full"])]
+    #[arg(long, conflicts_with_all = ["backend", "full"])]
     pub(crate) all_backends: bool,
     /// Run the tests before a release: every program with its long tests, on every version of the servers.
     #[arg(long)]
@@ -219,13 +219,6 @@ pub(crate) fn prepare(backends: &[&BackendNeeds], options: &Options) -> Result<M
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
-    use clap::Parser;
-
-    #[test]
-    fn rest_is_an_alias_of_all_backends() {
-        let task = crate::Cli::parse_from(["xtask", "test", "--rest"]).task;
-        assert!(matches!(task, crate::Task::Test(Options { all_backends: true, .. })));
-    }
 
     #[test]
     fn required_servers_excuse_only_those_that_another_run_starts() {

@@ -119,9 +119,9 @@ pub(crate) enum Command {
     Release(Release),
     /// Remove the records and files of locks that are no longer used
     ///
-    /// Held and awaited locks, fences and token counters always stay. A job with a schedule keeps its record for two
-    /// periods and 100 days, unless it is retired. Any other job can run again once its record is pruned, so DURATION
-    /// must be longer than its period or --at-least.
+    /// Held and awaited locks and fences always stay, and fencing tokens keep increasing. A job with a schedule keeps
+    /// its record for two periods and 100 days, unless it is retired. Any other job can run again once its record is
+    /// pruned, so DURATION must be longer than its period or --at-least.
     Prune(Prune),
     /// Check that the backend is configured safely, and suggest fixes
     ///

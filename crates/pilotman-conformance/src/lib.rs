@@ -17,6 +17,3 @@ mod under_test;
 
 pub use runner::{main, main_all};
 pub use under_test::{LeaseCases, LoseHold, UnderTest};
-
-#[doc(no_inline)]
-pub use self::UnderTest as Fixture;

@@ -106,11 +106,6 @@ impl UnderTest {
         self
     }
 
-    /// An alias of [`place`](Self::place).
-    pub fn namespace(self, namespace: impl Into<String>) -> Self {
-        self.place(namespace)
-    }
-
     /// Sets a function that prepares the run, such as by starting a server. It returns the place, and a value that is
     /// dropped at the end of the run. The function is called once before the first case. It is not called for `--list`,
     /// nor in child processes, which get the place from their parent.

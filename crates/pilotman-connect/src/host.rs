@@ -35,8 +35,9 @@ impl fmt::Display for Host {
     }
 }
 
-/// Calls `open` for the addresses of these hosts, and returns the first session that opens. `limit` is the time
-/// that each host gets for its lookup and all its addresses. For a Unix socket, the address is `None`.
+/// Calls `open` for the addresses of these hosts, and returns the first session that opens. `timeout` is the time
+/// that each host gets for all its addresses, and a `Duration` includes the lookup. For a Unix socket, the address is
+/// `None`.
 ///
 /// # Errors
 ///
@@ -45,27 +46,14 @@ impl fmt::Display for Host {
 pub async fn connect_any<S, F>(
     clock: &Arc<dyn Clock>,
     hosts: &[Host],
-    limit: Duration,
+    timeout: impl Into<ConnectTimeout>,
     open: impl Fn(Host, Option<SocketAddr>) -> F + Clone + Send + Sync + 'static,
 ) -> Result<S>
 where
     S: Send + 'static,
     F: Future<Output = Result<S>> + Send + 'static,
 {
-    connect_any_within(clock, hosts, limit.into(), open).await
-}
-
-/// Like [`connect_any`], with a timeout that may exclude the lookups.
-pub async fn connect_any_within<S, F>(
-    clock: &Arc<dyn Clock>,
-    hosts: &[Host],
-    timeout: ConnectTimeout,
-    open: impl Fn(Host, Option<SocketAddr>) -> F + Clone + Send + Sync + 'static,
-) -> Result<S>
-where
-    S: Send + 'static,
-    F: Future<Output = Result<S>> + Send + 'static,
-{
+    let timeout = timeout.into();
     let try_host = |host: Host| {
         let clock = clock.clone();
         let open = open.clone();

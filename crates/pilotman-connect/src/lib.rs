@@ -52,16 +52,15 @@ mod verifier;
 
 #[cfg(feature = "tls")]
 pub use diagnosis::{tls_cause, tls_error};
-#[doc(hidden)]
-pub use host::connect_any_within;
 pub use host::{Host, connect_any, connect_timed_out, host_and_port};
 pub use panics::{catch_connect_panic, catch_panic};
 #[doc(hidden)]
 pub use pool_lookups::PoolLookups;
 #[cfg(feature = "tls")]
 pub use provider::{crypto_provider, install_crypto_provider};
+pub use resolver::ConnectTimeout;
 #[doc(hidden)]
-pub use resolver::{ConnectTimeout, Resolver};
+pub use resolver::Resolver;
 pub use source::Source;
 pub use stagger::{STANDBY_ADVICE, first_success};
 #[doc(hidden)]

@@ -1,7 +1,6 @@
 //! Passwords, certificates and keys that may change while a program runs.
 
 use std::fmt;
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 
 use pilotman_core::Result;
@@ -46,11 +45,6 @@ impl<T> Source<T> {
         (self.0)().map_err(|error| error.no_effect(true))
     }
 }
-
-// The backends' options contain sources, and have been unwind safe since 0.1.0. A source has no state of its own that
-// a panic could leave half changed.
-impl<T> UnwindSafe for Source<T> {}
-impl<T> RefUnwindSafe for Source<T> {}
 
 impl<T> Clone for Source<T> {
     fn clone(&self) -> Self {

@@ -75,9 +75,6 @@ pub use election::{Candidate, Election, LeaderStatus, Leadership, Observer, Term
 pub use guard::{FencedGuard, Guard, MultiGuard, UpgradeableGuard};
 pub use job::{Job, JobRun, JobStart};
 
-#[doc(no_inline)]
-pub use self::Fenced as FencedLock;
-
 /// Blocks on a future. The library's own threads drive its timers and I/O.
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let mut future = pin!(future);
@@ -365,12 +362,6 @@ macro_rules! option_setters {
     () => {
         setters!(Lock: lease(lease: Duration), retry(pause: Duration), hold_at_most(limit: Duration));
         setters!(Lock: retry_unreachable(), without_token());
-
-        /// An alias of [`retry`](Self::retry).
-        #[must_use]
-        pub fn max_poll_interval(self, pause: Duration) -> Self {
-            self.retry(pause)
-        }
     };
 }
 
@@ -495,7 +486,6 @@ impl Semaphore {
 /// # }
 /// ```
 #[derive(Debug, Clone)]
-#[doc(alias = "FencedLock")]
 pub struct Fenced {
     inner: crate::Fenced,
     cancel: Option<CancelToken>,

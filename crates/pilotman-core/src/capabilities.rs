@@ -17,13 +17,7 @@ pub enum Fencing {
     /// On request, because a token costs an additional request or write.
     OnRequest,
     /// With every hold, because a token costs nothing extra.
-    Free,
-}
-
-impl Fencing {
-    /// An alias of [`Free`](Self::Free). It also works in patterns.
-    #[allow(non_upper_case_globals)]
-    pub const Always: Self = Self::Free;
+    Always,
 }
 
 /// How a backend waits for a lock that others hold.

@@ -30,7 +30,6 @@ impl HoldState {
 
 /// The result of a release.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[doc(alias = "ReleaseOutcome")]
 pub enum Release {
     /// The lock is released, and no loss of it is known.
     ///

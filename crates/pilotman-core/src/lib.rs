@@ -93,7 +93,3 @@ pub use provider::LockProvider;
 pub use schedule::Schedule;
 pub use target::{LockOptions, Primitive, Target};
 pub use votes::{NodeVote, Verdict, Vote, Votes};
-
-// Aliases. `no_inline` keeps rustdoc from giving each a page of its own.
-#[doc(no_inline)]
-pub use self::{Fenced as FencedLock, Held as HoldHandle, Release as ReleaseOutcome};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::{FutureExt, Shared, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use pilotman_connect::{Host, connect_any_within, connect_timed_out, first_success};
+use pilotman_connect::{Host, connect_any, connect_timed_out, first_success};
 use pilotman_core::backend::{BoxFuture, Budget, Environment, within};
 use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
@@ -104,7 +104,7 @@ impl Cluster {
             let token = token.clone();
             async move { Connection::unchecked(&options, &environment, token, host, address).await }
         };
-        match connect_any_within(&self.environment().clock, &others, self.options.connect_timeout, open).await {
+        match connect_any(&self.environment().clock, &others, self.options.connect_timeout, open).await {
             Ok(connection) => {
                 let connection = Arc::new(connection);
                 *shared = Arc::downgrade(&connection);
@@ -178,7 +178,7 @@ impl Cluster {
                 error
             }
         };
-        Box::pin(async move { connect_any_within(&clock, &hosts, timeout, open).await.map(Arc::new).map_err(explain) })
+        Box::pin(async move { connect_any(&clock, &hosts, timeout, open).await.map(Arc::new).map_err(explain) })
     }
 
     /// Asks all members side by side, on new connections, and returns whether one answers.
@@ -205,7 +205,7 @@ impl Cluster {
             }
         };
         let hosts = std::slice::from_ref(host);
-        connect_any_within(&self.environment().clock, hosts, self.options.connect_timeout, ping_address).await
+        connect_any(&self.environment().clock, hosts, self.options.connect_timeout, ping_address).await
     }
 
     pub(crate) fn disconnect(&self) {

@@ -66,8 +66,8 @@ impl FileBackend {
     /// the name in `key`.
     ///
     /// If the lock is given by its physical name, the record has two files. The first lies next to the lock file, where
-    /// clients that use the lock's ordinary name find it too. The second is for older versions of pilotman, which map a
-    /// physical name to a file as if it were an ordinary name.
+    /// clients that use the lock's ordinary name find it too. The second is named as if the path were an ordinary name.
+    /// It lies in the backend's directory, so the list of jobs has it wherever the lock file is.
     fn record_paths(&self, key: &RecordKey, mutex: &Target) -> Result<Vec<LockPath>> {
         let FileOptions { directory, names: rule, .. } = &self.shared.options;
         let suffix = match key.kind {

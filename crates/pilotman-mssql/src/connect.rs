@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use pilotman_connect::{Resolver, connect_addresses, keep_alive};
+use pilotman_connect::{Resolver, connect_addresses, connect_timed_out, keep_alive};
 use pilotman_core::unstable::explain_refusal;
 use pilotman_core::{Error, Result};
-use pilotman_session::{EnvironmentCell, Tokens, connect_timed_out};
+use pilotman_session::{EnvironmentCell, Tokens};
 use tiberius::{AuthMethod, Config, EncryptionLevel, SqlBrowser};
 use tokio::net::TcpStream;
 

@@ -241,7 +241,7 @@ pub(crate) fn printable(message: &str) -> String {
 pub(crate) fn catch_panic<T>(
     work: impl Future<Output = tiberius::Result<T>> + Send,
 ) -> impl Future<Output = tiberius::Result<T>> {
-    pilotman_session::catch_panic(work, |error| tiberius::error::Error::Protocol(error.into()))
+    pilotman_connect::catch_panic(work, |error| tiberius::error::Error::Protocol(error.into()))
 }
 
 #[cfg(test)]

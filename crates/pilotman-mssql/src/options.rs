@@ -3,10 +3,10 @@
 use std::fmt;
 use std::sync::Arc;
 
-use pilotman_connect::ConnectTimeout;
+use pilotman_connect::{Certificates, ConnectTimeout, Source, host_and_port};
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, NameRule, Result};
-use pilotman_session::{Certificates, ObjectNames, SessionOptions, Source, host_and_port, option_setters};
+use pilotman_session::{ObjectNames, SessionOptions, option_setters};
 
 use crate::names::Naming;
 

@@ -1,7 +1,7 @@
 //! Chooses the TLS settings and certificate checks.
 
+use pilotman_connect::CertificateCheck;
 use pilotman_core::Result;
-use pilotman_session::CertificateCheck;
 use rustls::ClientConfig;
 
 use crate::options::{MsSql, TlsMode};

@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
-use pilotman_connect::connect_any_within;
+use pilotman_connect::{Host, connect_any};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
-use pilotman_session::{EnvironmentCell, Host, Tokens};
+use pilotman_session::{EnvironmentCell, Tokens};
 
 use crate::control::shared::{self, SharedControl};
 use crate::failure::{self, catch_panic};
@@ -125,7 +125,7 @@ impl Connector {
     pub(crate) async fn connect_to_any_host(self: &Arc<Self>) -> Result<(Server, Conn, Identity)> {
         let connector = self.clone();
         let open = move |host, address| connector.clone().open_session(Server { host, address });
-        connect_any_within(&self.environment.get()?.clock, &self.mysql.hosts, self.mysql.connect_timeout, open).await
+        connect_any(&self.environment.get()?.clock, &self.mysql.hosts, self.mysql.connect_timeout, open).await
     }
 
     pub(crate) async fn open_session(self: Arc<Self>, server: Server) -> Result<(Server, Conn, Identity)> {

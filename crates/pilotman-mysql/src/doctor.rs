@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use mysql_async::Row;
 use mysql_async::prelude::Queryable;
-use pilotman_connect::connect_any_within;
+use pilotman_connect::{STANDBY_ADVICE, connect_any};
 use pilotman_core::backend::{Finding, printable};
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::STANDBY_ADVICE;
 use tokio::sync::mpsc;
 
 use crate::connect::{Connector, Server, version_numbers};
@@ -103,11 +102,11 @@ pub(crate) async fn hosts_finding(connector: &Arc<Connector>) -> Result<Option<F
                 Ok::<_, Error>((server, conn, row.is_some_and(|row| is_on(&row, 0))))
             };
             drop(sender.send(attempt.await));
-            // Only an error makes `connect_any_within` go on to the next address.
+            // Only an error makes `connect_any` go on to the next address.
             Err::<(), _>(Error::unavailable("this address has been checked"))
         }
     };
-    drop(connect_any_within(&environment.clock, &mysql.hosts, mysql.connect_timeout, try_lock).await);
+    drop(connect_any(&environment.clock, &mysql.hosts, mysql.connect_timeout, try_lock).await);
     let mut granting = Vec::new();
     let mut refusal = None;
     while let Ok(attempt) = sessions.try_recv() {

@@ -183,7 +183,7 @@ pub(crate) fn create_table_error(error: ClientError, advice: String) -> Error {
 /// Returns the error for a read-only server, such as a replica.
 pub(crate) fn read_only_error(host: &str) -> Error {
     Error::misconfigured(format!("{host} is read-only, like a replica: its locks don't exclude clients of the primary"))
-        .with_advice(pilotman_session::STANDBY_ADVICE)
+        .with_advice(pilotman_connect::STANDBY_ADVICE)
         .read_only()
         .no_effect(true)
 }
@@ -330,7 +330,7 @@ pub(crate) fn sanitize(message: &str) -> String {
 pub(crate) fn catch_panic<T>(
     work: impl Future<Output = mysql_async::Result<T>> + Send,
 ) -> impl Future<Output = mysql_async::Result<T>> {
-    pilotman_session::catch_panic(work, |error| mysql_async::Error::Other(error.into()))
+    pilotman_connect::catch_panic(work, |error| mysql_async::Error::Other(error.into()))
 }
 
 #[cfg(test)]

@@ -6,10 +6,10 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use mysql_async::{Conn, OptsBuilder};
+use pilotman_connect::{Host, Source};
 use pilotman_core::Result;
 use pilotman_core::unstable::{explain_refusal, logs};
 use pilotman_session::ConnectionLimit;
-use pilotman_session::{Host, Source};
 
 use crate::connect::{Connector, IDLE_TIMEOUT_SECONDS, Server};
 use crate::failure::{self, catch_panic};

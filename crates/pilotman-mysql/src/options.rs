@@ -2,9 +2,9 @@
 
 use std::fmt;
 
-use pilotman_connect::ConnectTimeout;
+use pilotman_connect::{Certificates, ConnectTimeout, Host, Source, host_and_port};
 use pilotman_core::{Error, NameRule, Result};
-use pilotman_session::{Certificates, Host, ObjectNames, SessionOptions, Source, host_and_port, option_setters};
+use pilotman_session::{ObjectNames, SessionOptions, option_setters};
 
 /// The default port of MySQL and MariaDB.
 const DEFAULT_PORT: u16 = 3306;

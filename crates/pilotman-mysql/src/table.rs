@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
-use pilotman_connect::ConnectTimeout;
+use pilotman_connect::{ConnectTimeout, Host};
 use pilotman_core::backend::{Backend, Environment};
 use pilotman_core::{Error, NameRule, Result};
-use pilotman_session::Host;
 use pilotman_session::sql::{Client, Database, Failure, Rows};
 use pilotman_session::table::{Connect, MYSQL, driver_backend};
 

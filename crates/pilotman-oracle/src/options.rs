@@ -3,8 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
+use pilotman_connect::Source;
 use pilotman_core::{Error, NameRule, Result};
-use pilotman_session::{ObjectNames, SessionOptions, Source, option_setters};
+use pilotman_session::{ObjectNames, SessionOptions, option_setters};
 
 /// The advice attached to errors about an invalid connect string.
 pub(crate) const CONNECT_STRING_ADVICE: &str = "write it like db.example:1521/SERVICE, \

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use pilotman_connect::Source;
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD, Secret};
 use pilotman_core::address::{Address, Query, UrlFormat};
 use pilotman_core::backend::Identity;
 use pilotman_core::{Error, Result};
-use pilotman_session::{SESSION_OPTIONS, Source, take_sessions};
+use pilotman_session::{SESSION_OPTIONS, take_sessions};
 
 use crate::{Oracle, OracleBackend};
 

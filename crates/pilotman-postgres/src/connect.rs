@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use pilotman_connect::connect_any_within;
+use pilotman_connect::{Host, catch_panic, connect_any};
 use pilotman_core::unstable::{explain_refusal, logs};
 use pilotman_core::{Error, Result};
-use pilotman_session::{EnvironmentCell, Host, QueueTimer, Tokens, catch_panic};
+use pilotman_session::{EnvironmentCell, QueueTimer, Tokens};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio_postgres::config::SslMode;
@@ -134,8 +134,7 @@ impl Connector {
     ) -> Result<(Host, Connection, Identity)> {
         let connector = self.clone();
         let open = move |host, address| connector.clone().open(host, address, purpose, timer.clone());
-        connect_any_within(&self.environment.get()?.clock, &self.postgres.hosts, self.postgres.connect_timeout, open)
-            .await
+        connect_any(&self.environment.get()?.clock, &self.postgres.hosts, self.postgres.connect_timeout, open).await
     }
 
     async fn open(

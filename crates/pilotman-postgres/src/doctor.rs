@@ -1,9 +1,10 @@
 //! Checks that a database is configured safely for locks. It changes nothing.
 
+use pilotman_connect::Host;
 use pilotman_core::backend::Finding;
 use pilotman_core::{ErrorKind, Result};
 use pilotman_session::table::{LACKS_STANDBY_QUERY, MISSING_STANDBY_ADVICE};
-use pilotman_session::{Attempted, Host, Session};
+use pilotman_session::{Attempted, Session};
 use tokio_postgres::error::SqlState;
 
 use crate::connect::failover::READ_ONLY_QUERY;

@@ -112,7 +112,7 @@ pub(crate) fn check_server_kind(kind: &str, server: impl Display) -> Result<(), 
 
 /// Returns the error for a standby or read-only server. The server may become the primary soon, so a retry can help.
 pub(crate) fn not_primary(message: String) -> Error {
-    Error::unavailable(message).with_advice(pilotman_session::STANDBY_ADVICE).no_effect(true)
+    Error::unavailable(message).with_advice(pilotman_connect::STANDBY_ADVICE).no_effect(true)
 }
 
 /// Returns the error for a session that other clients use too.

@@ -2,11 +2,9 @@
 
 use std::fmt;
 
-use pilotman_connect::ConnectTimeout;
+use pilotman_connect::{CertificateCheck, Certificates, ConnectTimeout, Host, Source, host_and_port};
 use pilotman_core::{Error, NameRule, Result};
-use pilotman_session::{
-    CertificateCheck, Certificates, Host, ObjectNames, SessionOptions, Source, host_and_port, option_setters,
-};
+use pilotman_session::{ObjectNames, SessionOptions, option_setters};
 
 /// The default port of PostgreSQL.
 pub(crate) const DEFAULT_PORT: u16 = 5432;

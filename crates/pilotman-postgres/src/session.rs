@@ -5,10 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use pilotman_connect::Host;
 use pilotman_core::clock::Sleep;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
-use pilotman_session::{Host, QueueTimer, Stop};
+use pilotman_session::{QueueTimer, Stop};
 use tokio::sync::Notify;
 use tokio_postgres::SimpleQueryMessage;
 

@@ -4,12 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_connect::ConnectTimeout;
+use pilotman_connect::{ConnectTimeout, Host, catch_panic};
 use pilotman_core::backend::{Backend, Environment};
 use pilotman_core::{Error, NameRule, Result};
 use pilotman_session::sql::{Client, Database, Failure, Rows};
 use pilotman_session::table::{Connect, POSTGRES, driver_backend};
-use pilotman_session::{Host, catch_panic};
 
 use crate::connect::{Connection, Connector};
 use crate::{Postgres, PostgresBackend, Scope, failure, statements};

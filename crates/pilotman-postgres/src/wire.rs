@@ -12,10 +12,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use pilotman_connect::{connect_tcp, keep_alive, tls_cause, tls_error};
+use pilotman_connect::{Host, connect_tcp, keep_alive, tls_cause, tls_error};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
-use pilotman_session::{Host, SilenceTimes};
+use pilotman_session::SilenceTimes;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;

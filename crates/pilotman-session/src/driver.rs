@@ -1,7 +1,6 @@
 //! The traits that a backend implements for its database.
 
 use std::fmt;
-use std::future::Future;
 use std::hash::Hash;
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,16 +60,6 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
     fn current_password(&self) -> BoxFuture<'static, Option<Vec<u8>>> {
         Box::pin(async { None })
     }
-
-    /// Has no effect: the futures of a session always run in the session's own task.
-    fn allows_inline(&self) -> bool {
-        false
-    }
-}
-
-/// Runs `future`, the background task of a connection. A driver can just as well spawn `future` itself.
-pub async fn allow_inline(future: impl Future<Output = ()> + Send + 'static) {
-    future.await;
 }
 
 /// A request for a lock, in the server's terms.

@@ -107,16 +107,10 @@ mod tokens;
 mod url;
 
 pub use connection_limit::ConnectionLimit;
-pub use driver::{Attempted, Driver, Granted, QueueTimer, Request, Session, allow_inline};
+pub use driver::{Attempted, Driver, Granted, QueueTimer, Request, Session};
 pub use environment::EnvironmentCell;
 pub use object_name::ObjectNames;
 pub use options::SessionOptions;
-#[cfg(feature = "tls")]
-pub use pilotman_connect::{CertificateCheck, Certificates, install_crypto_provider};
-pub use pilotman_connect::{
-    Host, STANDBY_ADVICE, Source, catch_panic, catch_panic as calmly, connect_any, connect_timed_out, first_success,
-    host_and_port,
-};
 pub use pool::{SessionHold, Sessions, VisitKind};
 pub use records::{RECORD_READ_LIMIT, from_hex, hex, listed_job, record_id};
 #[doc(hidden)]
@@ -129,6 +123,3 @@ pub use url::{SESSION_OPTIONS, database_in_path, take_sessions};
 /// Used by [`delegate_to_sessions`].
 #[doc(hidden)]
 pub use pilotman_core as core;
-
-#[doc(no_inline)]
-pub use self::Driver as SessionFactory;

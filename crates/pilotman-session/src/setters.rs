@@ -46,21 +46,21 @@ macro_rules! option_setters {
     (@ca $(#[$doc:meta])*) => {
         $(#[$doc])*
         pub fn ca(mut self, pem: impl AsRef<[u8]>) -> Self {
-            self.certificates.authorities = Some($crate::Source::given(pem.as_ref().to_vec()));
+            self.certificates.authorities = Some(::pilotman_connect::Source::given(pem.as_ref().to_vec()));
             self
         }
     };
     (@ca_from $(#[$doc:meta])*) => {
         $(#[$doc])*
         pub fn ca_from(mut self, source: impl Fn() -> $crate::core::Result<Vec<u8>> + Send + Sync + 'static) -> Self {
-            self.certificates.authorities = Some($crate::Source::asked(source));
+            self.certificates.authorities = Some(::pilotman_connect::Source::asked(source));
             self
         }
     };
     (@client_certificate $(#[$doc:meta])*) => {
         $(#[$doc])*
         pub fn client_certificate(mut self, certificate: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
-            self.certificates.client = Some($crate::Source::given((certificate.as_ref().to_vec(), key.as_ref().to_vec())));
+            self.certificates.client = Some(::pilotman_connect::Source::given((certificate.as_ref().to_vec(), key.as_ref().to_vec())));
             self
         }
     };
@@ -70,7 +70,7 @@ macro_rules! option_setters {
             mut self,
             source: impl Fn() -> $crate::core::Result<(Vec<u8>, Vec<u8>)> + Send + Sync + 'static,
         ) -> Self {
-            self.certificates.client = Some($crate::Source::asked(source));
+            self.certificates.client = Some(::pilotman_connect::Source::asked(source));
             self
         }
     };

@@ -1,7 +1,5 @@
 //! The signal that ends a wait on the server.
 
-use std::panic::{RefUnwindSafe, UnwindSafe};
-
 use tokio::sync::watch;
 
 /// Why a wait should end.
@@ -16,10 +14,6 @@ pub(crate) enum StopReason {
 /// A signal to cancel a wait, because its caller no longer wants the lock or has to make room for another waiter.
 #[derive(Debug, Clone)]
 pub struct Stop(watch::Sender<Option<StopReason>>);
-
-// The channel lacks these traits if any crate in the program turns on tokio's feature `parking_lot`.
-impl UnwindSafe for Stop {}
-impl RefUnwindSafe for Stop {}
 
 impl Stop {
     pub(crate) fn new() -> (Stopper, Self) {

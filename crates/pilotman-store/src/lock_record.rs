@@ -39,8 +39,8 @@ pub(crate) struct LockRecord {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) round: Option<Round>,
     pub(crate) holds: Vec<Entry>,
-    /// The first waiter, in the text only. Version 0.1.2 respects it, and drops the others.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// Releases up to 0.1.11 store the first waiter here. Parsing moves it into the queue.
+    #[serde(skip_serializing)]
     next: Option<Entry>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) queue: Vec<Entry>,
@@ -249,7 +249,6 @@ impl LockRecord {
         self.nonce = nonce.to_owned();
         let mut stored = self.clone();
         stored.holds.retain(|hold| !hold.is_foreign);
-        stored.next = (!stored.queue.is_empty()).then(|| stored.queue.remove(0));
         serde_json::to_string(&stored)
             .map_err(|error| Error::new(pilotman_core::ErrorKind::Internal, "can't encode a lock").with_source(error))
     }
@@ -327,8 +326,9 @@ mod tests {
     );
 
     #[test]
-    fn format_1_is_read_and_written_unchanged() {
-        assert_eq!(LockRecord::parse("key", FORMAT_1, None).unwrap().seal("c3").unwrap(), FORMAT_1);
+    fn format_1_is_written_back_whole_with_its_first_waiter_in_the_queue() {
+        let expected = FORMAT_1.replace(r#""next":{"#, r#""queue":[{"#).replace(r#""token":0}"#, r#""token":0}]"#);
+        assert_eq!(LockRecord::parse("key", FORMAT_1, None).unwrap().seal("c3").unwrap(), expected);
     }
 
     #[test]

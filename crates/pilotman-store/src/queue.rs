@@ -99,7 +99,7 @@ impl LockRecord {
 }
 
 impl Entry {
-    /// A waiter without a limit is one of 0.1.2, or that version has rewritten its entry.
+    /// A waiter that 0.1.2 has stored has no limit, and must expire with its lease.
     fn renews_its_place(&self) -> bool {
         self.mode == Mode::Write || self.limit.is_none()
     }

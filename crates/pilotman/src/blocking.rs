@@ -14,8 +14,6 @@ pub use pilotman_core::blocking::{
     Lock, MultiGuard, Mutex, Observer, RwLock, Semaphore, Term, UpgradeableGuard,
 };
 
-#[doc(no_inline)]
-pub use self::Fenced as FencedLock;
 use crate::Builder;
 
 /// The blocking form of [`crate::Locks`]. Dereferences to [`pilotman_core::blocking::Locks`].

@@ -185,11 +185,6 @@ impl Builder {
         self
     }
 
-    /// An alias of [`retry`](Self::retry).
-    pub fn max_poll_interval(self, pause: Duration) -> Self {
-        self.retry(pause)
-    }
-
     /// Sets how long a holder may keep a lock. A lock can override it. Default: no limit.
     pub fn hold_at_most(mut self, limit: Duration) -> Self {
         self.options.hold_at_most = Some(limit);

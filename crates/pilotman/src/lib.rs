@@ -131,10 +131,10 @@ pub use pilotman_core::{
     Capabilities, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, Fencing, Guard, Held, HoldState, Labels,
     LeaseBounds, LeaseId, Lock, LockOptions, LockProvider, LossReason, Lost, MultiGuard, Mutex, Name, NameRule,
     NodeVote, Primitive, Release, Result, RwLock, Semaphore, Target, UpgradeableGuard, Verdict, Vote, Votes, Waiting,
-    address, clock, memory, random, testing,
+    address, backend, clock, memory, random, testing,
 };
 
-// `no_inline` leaves their pages in the modules. Hiding a released path would take it out of the public API.
+// `no_inline` leaves their pages in the modules.
 #[doc(no_inline)]
 pub use self::election::{Candidate, Election, Leader, LeaderStatus, Leadership, Observer, Term};
 #[doc(no_inline)]
@@ -196,13 +196,6 @@ pub mod unstable {
 
     pub use crate::registry::{find as url_format, hosts_in_path, is_local_url, missing_feature, mount_warning};
 }
-
-// Aliases. `no_inline` keeps rustdoc from giving each a page of its own.
-#[doc(no_inline)]
-pub use self::{Fenced as FencedLock, Held as HoldHandle, Release as ReleaseOutcome};
-// An inlined copy would show the aliases of this module as items of their own.
-#[doc(no_inline)]
-pub use pilotman_core::backend;
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

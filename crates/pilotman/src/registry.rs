@@ -116,8 +116,7 @@ const TABLES: &[BackendInfo] = &[
 
 /// Returns all backends, including those that this build lacks. It connects to nothing.
 ///
-/// `etcd`, `kubernetes`, `mongodb`, `s3` and `table` are listed only if they are built. `table` has a scheme for each
-/// built database, and the URL format of the first.
+/// Only `table` is left out if it isn't built. It has a scheme for each built database, and the URL format of the first.
 ///
 /// # URLs
 ///
@@ -127,11 +126,8 @@ const TABLES: &[BackendInfo] = &[
 #[doc = include_str!("urls.md")]
 pub fn backends() -> Vec<BackendInfo> {
     let capabilities = |info: &BackendInfo| Some(info.url_format?.open(info.example_url).ok()?.0.capabilities());
-    // Released programs enable the features of their time, and expect that no backend is missing.
-    let is_later = |kind| matches!(kind, "etcd" | "kubernetes" | "mongodb" | "s3");
-    let listed = BACKENDS.iter().filter(|info| info.built || !is_later(info.kind));
-    let mut all: Vec<_> =
-        listed.cloned().chain(table()).map(|info| BackendInfo { capabilities: capabilities(&info), ..info }).collect();
+    let listed = BACKENDS.iter().cloned().chain(table());
+    let mut all: Vec<_> = listed.map(|info| BackendInfo { capabilities: capabilities(&info), ..info }).collect();
     all.sort_by_key(|info| info.kind);
     all
 }

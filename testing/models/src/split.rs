@@ -22,7 +22,7 @@ const HOLDER: usize = MAX_CLIENTS;
 /// A deliberate defect in the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {
-    /// A silent node counts as the rival's vote. This is the tally of pilotman 0.1.1.
+    /// A silent node counts as the rival's vote.
     CountsSilenceForRival,
     /// A client skips if a quorum refuses it, whichever rivals the refusals name.
     CountsAnyRefusal,

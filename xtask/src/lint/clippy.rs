@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 
 use crate::workspace::Package;
-use crate::{compat, fuzz, shell, workspace};
+use crate::{fuzz, shell, workspace};
 
 /// The arguments that check all crates, targets and features at once.
-pub(crate) const ALL_FEATURES: &[&str] = &["--workspace", compat::WITHOUT_PROGRAMS, "--all-targets", "--all-features"];
+pub(crate) const ALL_FEATURES: &[&str] = &["--workspace", "--all-targets", "--all-features"];
 
 /// Extra combinations for `--full`, besides those of [`single_features`].
 const EXTRA_COMBINATIONS: [&[&str]; 10] = [
-    &["--workspace", compat::WITHOUT_PROGRAMS, "--all-targets"],
+    &["--workspace", "--all-targets"],
     &["--package", "pilotman-core", "--no-default-features"],
     &["--package", "pilotman", "--no-default-features"],
     &["--package", "pilotman-sqlx", "--features=mysql"],

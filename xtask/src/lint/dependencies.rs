@@ -44,8 +44,6 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
     Some(match package {
         "pilotman" => Role::Facade,
         "examples" | "xtask" => Role::Tool,
-        "compat-support" => Role::Testkit,
-        programs if programs.starts_with("compat-") => Role::Tool,
         other => match other.strip_prefix("pilotman-")? {
             "core" => Role::Core,
             "connect" => Role::Connect,
@@ -59,7 +57,7 @@ pub(super) fn role(package: &str) -> Option<Role<'_>> {
             // Stand-ins for servers that tests can't install.
             stand_in if stand_in.starts_with("testkit-") => Role::Testkit,
             "simulator" => Role::Simulator,
-            "bench" | "faults" | "features" | "models" => Role::Tool,
+            "bench" | "faults" | "features" | "minimal" | "models" => Role::Tool,
             backend => Role::Backend(backend),
         },
     })

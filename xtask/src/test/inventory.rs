@@ -10,11 +10,9 @@ use anyhow::Result;
 
 use super::build::{self, Program};
 use super::run::{self, Settings};
-use crate::compat;
 
-/// Every target that can have tests, whatever its manifest says. `cargo xtask compat` runs the packages left out.
-const ALL_TARGETS: [&str; 7] =
-    ["--workspace", compat::WITHOUT_PROGRAMS, "--all-features", "--lib", "--bins", "--examples", "--test=*"];
+/// Every target that can have tests, whatever its manifest says.
+const ALL_TARGETS: [&str; 6] = ["--workspace", "--all-features", "--lib", "--bins", "--examples", "--test=*"];
 
 /// The programs that belong to another step: `cargo xtask compat binaries` and `.ci/cross wine`.
 const IN_OTHER_STEPS: [&str; 2] = ["pilotman-cli::released", "pilotman-cli::wine"];

@@ -18,7 +18,7 @@ use pilotman_testkit::BackendNeeds;
 use pilotman_testkit::needs::{self, BACKENDS};
 
 use super::Options;
-use crate::{compat, mutants, shell, simulate, workspace};
+use crate::{mutants, shell, simulate, workspace};
 
 /// The backends of the default run.
 const DEFAULT_BACKENDS: [&str; 6] = ["memory", "file", "os", "redis", "redlock", "postgres"];
@@ -55,7 +55,7 @@ pub(crate) const SHARED_FEATURES: &str = "--package=pilotman-features";
 const LIBRARY_FEATURES: &str = "--features=pilotman/metrics,pilotman/serde";
 
 /// The packages and features of `--full`. A cargo command with these reuses its build.
-pub(crate) const EVERYTHING: [&str; 3] = ["--workspace", compat::WITHOUT_PROGRAMS, "--all-features"];
+pub(crate) const EVERYTHING: [&str; 2] = ["--workspace", "--all-features"];
 
 /// The arguments of one call of cargo.
 pub(crate) type Arguments = Vec<String>;
@@ -199,6 +199,14 @@ pub(crate) fn default_command_build() -> Result<Command> {
 pub(crate) fn complete_command_build() -> Result<Command> {
     let mut cargo = default_command_build()?;
     // `--all-features` would apply to every selected package.
+    cargo.args(command_features()?.into_iter().map(feature));
+    Ok(cargo)
+}
+
+/// Returns a cargo command that runs one test program of the command, and reuses the [`complete_command_build`].
+pub(crate) fn complete_command_test(program: &str) -> Result<Command> {
+    let mut cargo = shell::cargo();
+    cargo.args(["test", &format!("--test={program}")]).args(published_packages()?);
     cargo.args(command_features()?.into_iter().map(feature));
     Ok(cargo)
 }

@@ -20,8 +20,7 @@ pub(crate) const KIND: &str = "file";
 #[cfg(unix)]
 const DIRECTORY_IN_HOME: &str = ".local/state/pilotman/locks";
 
-/// Returns the URL of the default backend. The URL is not passed to jobs, because older pilotman versions reject the
-/// `fallback` option.
+/// Returns the URL of the default backend.
 #[cfg(unix)]
 pub(crate) fn url() -> Result<String, Failure> {
     use std::os::unix::fs::{DirBuilderExt, PermissionsExt};

@@ -163,8 +163,7 @@ fn name_and_physical_name_share_the_last_run() {
     let [x, y, z] = ["x", "y", "z"].map(|name| out(&scratch.run(&["name", name])).trim().to_owned());
     assert_eq!([job(&["x"]), job(&["--physical", &x])], [0, 75]);
     assert_eq!([job(&["--physical", &y]), job(&["y"])], [0, 75]);
-    // Earlier versions of pilotman store the record of `--physical PATH` under the ordinary name `PATH`. To stay
-    // compatible with them, runs with `--physical PATH` and runs with the name `PATH` must see each other's records.
+    // The record of `--physical PATH` has a copy under the ordinary name `PATH`, where `jobs` finds it.
     assert_eq!([job(&[&y]), job(&[&z]), job(&["--physical", &z])], [75, 0, 75]);
 
     let with_fallback =

@@ -1,13 +1,11 @@
 //! Runs the cross-version checks on each backend.
 
-use pilotman_testkit::harness::skip;
 use pilotman_testkit::servers::kubernetes::Cluster;
 use pilotman_testkit::servers::{Shared, is_skipped, minio, shared};
 use pilotman_testkit_mssql::StandIn as MsSql;
 use pilotman_testkit_oracle::StandIn as Oracle;
 
-use crate::checks::{InspectionSupport, check, is_released};
-use crate::command::both_versions;
+use crate::checks::{InspectionSupport, check};
 
 /// Checks a backend on a testkit server, unless that server is skipped.
 fn on_server(server: &str, kind: &str, inspection: InspectionSupport, url: impl FnOnce(&Shared) -> String) {
@@ -18,11 +16,8 @@ fn on_server(server: &str, kind: &str, inspection: InspectionSupport, url: impl 
     check(kind, &url(&server), inspection);
 }
 
-/// Checks a store, unless the release lacks it. The lease is long, as in [`with_long_lease`].
+/// Checks a store. The lease is long, as in [`with_long_lease`].
 fn on_store(server: &str, kind: &str, url: impl FnOnce(&Shared) -> String) {
-    if !is_released(kind) {
-        return skip("the release lacks this store");
-    }
     on_server(server, kind, InspectionSupport::All, |server| {
         let url = url(server);
         crate::crowd::check(&url);
@@ -30,9 +25,8 @@ fn on_store(server: &str, kind: &str, url: impl FnOnce(&Shared) -> String) {
     });
 }
 
-/// `backends` doesn't list the table. It came with S3, and has all of its capabilities.
 fn on_table(server: &str) {
-    on_store(server, "s3", |server| format!("{}?scope=lease", server.url()));
+    on_store(server, "table", |server| format!("{}?scope=lease", server.url()));
 }
 
 fn default_url(server: &Shared) -> String {
@@ -85,7 +79,7 @@ fn postgres() {
     on_server("postgres", "postgres", InspectionSupport::All, default_url);
 }
 
-/// An ordinary user can't list the locks of MariaDB or MySQL, although 0.1.4 claims so.
+/// An ordinary user can't list the locks of MariaDB or MySQL.
 #[test]
 fn mariadb() {
     on_server("mariadb", "mysql", InspectionSupport::OneLockAndJobs, default_url);
@@ -129,21 +123,13 @@ fn mongodb() {
     on_store("mongodb", "mongodb", default_url);
 }
 
-/// No capability shows that a release accepts a standalone server. That came with `cron`.
 #[test]
 fn mongodb_standalone() {
-    let [released, _] = both_versions();
-    if !released.has_option("cron", "--now") {
-        return skip("the release needs a replica set");
-    }
     on_store("mongodb-standalone", "mongodb", default_url);
 }
 
 #[test]
 fn etcd() {
-    if !is_released("etcd") {
-        return skip("the release lacks etcd");
-    }
     on_server("etcd", "etcd", InspectionSupport::All, with_long_lease);
 }
 
@@ -157,7 +143,7 @@ fn azure() {
     on_server("azurite", "azure", InspectionSupport::All, default_url);
 }
 
-/// `backends` doesn't list Azure's store. It came with MongoDB, and has all of its capabilities.
+/// `backends` doesn't list Azure's store. It has all the capabilities of MongoDB's.
 #[test]
 fn azure_store() {
     on_store("azurite", "mongodb", |server| format!("{}&locking=etag&prefix=store/", server.url()));

@@ -22,11 +22,6 @@ impl Capabilities {
         self.0[capability] == true
     }
 
-    /// Ticks came with lease ids, and so with the field `detach`.
-    fn has_ticks(&self) -> bool {
-        self.has("records") && self.0["detach"].is_boolean()
-    }
-
     /// Returns a `--lease` option for a short lease, if the backend has leases.
     fn short_lease(&self) -> Option<String> {
         const SHORT_MS: f64 = 6_000.0;
@@ -44,12 +39,6 @@ pub(crate) enum InspectionSupport {
     OneLockAndJobs,
     /// `status`, but no listing.
     OneLock,
-}
-
-/// Returns whether the release under test has a backend.
-pub(crate) fn is_released(kind: &str) -> bool {
-    let [released, _] = both_versions();
-    Capabilities::for_backend(kind, &released).is_some()
 }
 
 /// Runs all checks on a backend, with each version in turn as the holder.
@@ -71,24 +60,18 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
         }
         if capabilities.has("records") {
             // A record outlives its lock, so each direction needs its own names.
-            records::check(first, second, url, &name(first.name));
+            let name = |what: &str| name(&format!("{what}-of-{}", first.name));
+            records::check(first, second, url, &name("record"));
+            ticks::check(first, second, url, &name("tick"));
+            ticks::check_shared_attempts(first, second, url, &name("attempts"));
+            schedules::check_shared(first, second, url, &name("schedule"));
+            cron::check(first, second, url, &name("cron"));
         }
-        if capabilities.has_ticks() {
-            ticks::check(first, second, url, &name(&format!("tick-of-{}", first.name)));
-        }
-        if capabilities.has("records") && released.has_option("run", "--schedule") {
-            schedules::check_shared(first, second, url, &name(&format!("schedule-of-{}", first.name)));
-        }
-        if capabilities.has("records") && released.has_option("run", "--max-attempts") {
-            ticks::check_shared_attempts(first, second, url, &name(&format!("attempts-of-{}", first.name)));
-        }
-        if capabilities.has("records") && released.has_option("cron", "--now") {
-            cron::check(first, second, url, &name(&format!("cron-of-{}", first.name)));
+        if kind == "file" {
+            ticks::check_crash(first, second, url, &name(&format!("crash-of-{}", first.name)));
         }
         if capabilities.has("detach") {
             jobs::check_lease_id(first, second, url, &name("lease-id"));
-        }
-        if capabilities.has("detach") && second.has_option("acquire", "--lease-id") {
             jobs::check_renewal(first, second, url, &name("renewal"));
         }
         let supports_list = capabilities.has("list") && inspection == InspectionSupport::All;
@@ -99,16 +82,10 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
     }
     if capabilities.has("records") {
         jobs::check_records(url, &name("ticks"), inspection != InspectionSupport::OneLock);
-    }
-    if capabilities.has_ticks() {
         schedules::check(url, &name("schedule"));
         ticks::check_attempts(url, &name("attempts"));
-        if kind == "file" {
-            ticks::check_crash(url, &name("crash"));
-            ticks::check_crash_of_release(url, &name("crash-of-release"));
-        }
     }
-    jobs::check_long_lease(url, &name("lease"), ["redis", "kubernetes", "mongodb", "s3"].contains(&kind));
+    jobs::check_long_lease(url, &name("lease"), capabilities.has("detach"));
     no_update_is_lost([&released, &current], url, &name("counter"));
     tokens::assert_rising(&tokens::collect_alternating([&released, &current], url, &[&name("token")], || ()));
     if capabilities.has("rw_lock") {
@@ -154,11 +131,9 @@ fn status_shows_the_hold(first: &Version, second: &Version, url: &str, name: &st
     for field in ["physical", "token"] {
         assert_eq!(own[field], other[field], "{field} of {own} and {other}");
     }
-    // 0.1.0 doesn't map a guardian's pid to its wrapper's, so the two versions may show different owners.
-    let owners_must_match =
-        first.name == "released" && ["file:", "os:", "redis:", "redlock:"].iter().any(|kind| url.starts_with(kind));
-    let owner_field = owners_must_match.then_some("owner");
-    for field in ["primitive", "token"].into_iter().chain(owner_field) {
+    // On other backends, the description of a holder can have its age.
+    let has_fixed_owner = ["file:", "os:", "redis:", "redlock:"].iter().any(|kind| url.starts_with(kind));
+    for field in ["primitive", "token"].into_iter().chain(has_fixed_owner.then_some("owner")) {
         assert_eq!(own["holders"][0][field], other["holders"][0][field], "{field} of {own} and {other}");
     }
     if supports_list {
@@ -201,12 +176,6 @@ fn no_update_is_lost(versions: [&Version; 2], url: &str, name: &str) {
 
 /// A call of `inner` inside a job of `outer` recognizes that job's lock.
 fn nested_call_is_refused(outer: &Version, inner: &Version, url: &str, name: &str) {
-    // Version 0.1.0 doesn't look for nested calls.
-    let detects =
-        |version: &Version| version.run(url, &["run", name, "--", "env"]).expect(0).contains("PILOTMAN_HELD=");
-    if outer.name == "released" && !detects(outer) || inner.name == "released" && !detects(inner) {
-        return;
-    }
     let program = inner.program.to_str().unwrap();
     let ended = outer.run(url, &["run", name, "--", program, "--backend", url, "run", "-w", "10s", name, "true"]);
     assert!(ended.status == Some(75) && ended.stderr.contains("an outer job holds the lock"), "{ended:?}");

@@ -17,12 +17,11 @@ pub(crate) struct Version {
     pub program: PathBuf,
 }
 
-/// Returns the binaries of the release under test and the current build.
+/// Returns the binaries of the last release and the current build.
 pub(crate) fn both_versions() -> [Version; 2] {
     let released = std::env::var_os("PILOTMAN_RELEASED")
-        .expect("PILOTMAN_RELEASED must name the released binary: run `cargo xtask compat --full`");
-    let current = env!("CARGO_BIN_EXE_pilotman");
-    [Version { name: "released", program: released.into() }, Version { name: "new", program: current.into() }]
+        .expect("PILOTMAN_RELEASED must name the released binary: run `cargo xtask compat binaries`");
+    [Version { name: "released", program: released.into() }, Version::current()]
 }
 
 /// How a command ended.
@@ -43,6 +42,10 @@ impl Ended {
 }
 
 impl Version {
+    pub(crate) fn current() -> Self {
+        Self { name: "new", program: env!("CARGO_BIN_EXE_pilotman").into() }
+    }
+
     /// Starts the command on a backend.
     pub(crate) fn start(&self, url: &str, arguments: &[&str]) -> Running {
         let mut command = Command::new(&self.program);
@@ -88,12 +91,6 @@ impl Version {
             Some(75) => false,
             _ => panic!("the {} command: {ended:?}", self.name),
         }
-    }
-
-    /// Returns whether this version has a subcommand with this option.
-    pub(crate) fn has_option(&self, subcommand: &str, option: &str) -> bool {
-        let help = self.run("memory://", &[subcommand, "--help"]).stdout;
-        help.lines().any(|line| line.trim_start().starts_with(&format!("{option} <")))
     }
 
     /// Runs a subcommand that prints JSON.
@@ -150,6 +147,13 @@ impl Running {
         let id = Pid::from_raw(self.process.id().try_into().unwrap());
         kill(id, Signal::SIGTERM).unwrap();
         self.wait()
+    }
+
+    /// Kills the command's guardian, which can then neither release its lock nor record the end of its job.
+    pub(crate) fn crash(self) {
+        let children = std::fs::read_to_string(format!("/proc/{0}/task/{0}/children", self.process.id())).unwrap();
+        kill(Pid::from_raw(children.trim().parse().unwrap()), Signal::SIGKILL).unwrap();
+        self.wait_with_stdin_open();
     }
 
     /// Waits for the exit without closing the input.

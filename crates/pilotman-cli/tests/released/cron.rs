@@ -1,4 +1,4 @@
-//! Checks that two versions with `cron` share a crontab.
+//! Checks that two versions share a crontab.
 
 use serde_json::Value;
 use tempfile::NamedTempFile;

@@ -1,4 +1,4 @@
-//! Tests a crowd on a store, half of which runs the released version. That version drops the queue at each write.
+//! Tests a crowd on a store, half of which runs the released version.
 
 use std::time::{Duration, Instant};
 use std::{fs, thread};
@@ -14,8 +14,7 @@ pub(crate) fn check(url: &str) {
     for (permits, options) in [(1, &[][..]), (3, &["--permits", "3"])] {
         let (log, began) = (directory.path().join(permits.to_string()), Instant::now());
         let script = "echo + $PILOTMAN_TOKEN >> $0; sleep 0.1; echo - $PILOTMAN_TOKEN >> $0";
-        // The released version can leave its hold behind, so the lease is short.
-        let job = ["--lease", "10s", "--token", "crowd", "--", "sh", "-c", script, log.to_str().unwrap()];
+        let job = ["--token", "crowd", "--", "sh", "-c", script, log.to_str().unwrap()];
         let arguments = [&["run"], options, &job].concat();
         thread::scope(|scope| {
             for version in versions.iter().cycle().take(WORKERS) {

@@ -1,4 +1,4 @@
-//! Checks that ticks, the list of jobs and long leases work beside a release, even one that knows none of them.
+//! Checks that ticks, the list of jobs and long leases work beside the release.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -57,10 +57,8 @@ fn record_serves_both(url: &str, name: &str, can_list: bool) {
     let found = json!([job["state"], job["last_run"]["tick"], job["last_success_ago_ms"].is_number()]);
     assert_eq!(found, json!(["failed", "a", has_success]));
 
-    // The release still sees a withdrawn start, and a success. Before 0.1.4, which added schedules, a withdrawn start
-    // cancelled the interval of the run before it.
-    let keeps_interval = released.has_option("run", "--schedule");
-    run(&released, url, "run --at-least 1h NAME false", name).expect(if keeps_interval { 75 } else { 1 });
+    // A withdrawn start keeps the interval of the run before it.
+    run(&released, url, "run --at-least 1h NAME false", name).expect(75);
     let holder = current.hold(url, &["--tick", "b", name]);
     run(&current, url, "run --tick b --retry-failed --skip-if-held NAME false", name).expect(0);
     holder.wait().expect(0);

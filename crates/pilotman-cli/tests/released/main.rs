@@ -1,9 +1,9 @@
-//! Runs a released version of `pilotman` alongside the current build, on every backend that can start here.
+//! Runs the last release of `pilotman` beside the current build, on every backend that can start here.
 //!
 //! Stored formats stay compatible, so two versions that share a server or directory must exclude each other, hand off
 //! locks to each other, issue increasing tokens, and read each other's records.
 //!
-//! `cargo xtask compat --full` builds each release and runs these tests with it. Plain `cargo test` skips them.
+//! `cargo xtask compat binaries` builds that release and runs these tests with it. Plain `cargo test` skips them.
 
 #![cfg(target_os = "linux")]
 

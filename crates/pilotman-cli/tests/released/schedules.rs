@@ -1,4 +1,4 @@
-//! Checks that a release with ticks shares a scheduled job with the current version.
+//! Checks that the release shares a scheduled job with the current version.
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
@@ -13,7 +13,7 @@ pub(crate) fn daily() -> (String, String) {
     (format!("{} {} * * * UTC", time.minute(), time.hour()), time.strftime("%FT%H:%M:00Z").to_string())
 }
 
-/// Checks two versions with schedules: `first` runs a due time, and `second` reads, retires and repeats it.
+/// `first` runs a due time, and `second` reads, retires and repeats it.
 pub(crate) fn check_shared(first: &Version, second: &Version, url: &str, name: &str) {
     let (schedule, tick) = daily();
     let scheduled = |version: &Version, options: &[&str], program| {
@@ -37,19 +37,16 @@ pub(crate) fn check_shared(first: &Version, second: &Version, url: &str, name: &
     scheduled(first, &["--force"], "false").expect(1);
 }
 
-/// Checks a release that may not know schedules.
+/// Checks that the release reads what the current version records of a schedule.
 pub(crate) fn check(url: &str, name: &str) {
     due_time_runs_once(url, name);
     interval_covers_a_switch(url, &format!("{name}-switch"));
     release_reads_translated_schedules(url, &format!("{name}-dialect"));
 }
 
-/// The current version accepts more forms than 0.1.4, which parses the recorded schedule.
+/// The release parses the recorded schedule.
 fn release_reads_translated_schedules(url: &str, name: &str) {
     let [released, current] = both_versions();
-    if !released.has_option("run", "--schedule") {
-        return;
-    }
     let crontab = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&crontab, format!("CRON_TZ=Asia/Tokyo\n# pilotman: {name}\n30/40 0 3 1 March * * true")).unwrap();
     let from_cron = ["cron", "--now", name, crontab.path().to_str().unwrap()];
@@ -76,9 +73,8 @@ fn due_time_runs_once(url: &str, name: &str) {
     assert_eq!(scheduled().trim(), tick);
     release_reads_the_run("succeeded");
     run(&current, url, "jobs --forget NAME", name).expect(0);
-    release_reads_the_run(if released.has_option("jobs", "--forget") { "retired" } else { "succeeded" });
+    release_reads_the_run("retired");
 
-    // The release erases what it doesn't know, but keeps the ticks.
     assert!(released_runs("backfill"));
     assert_eq!(scheduled(), "");
     assert_eq!(current.json(url, &["jobs", "--json", name])[0]["last_run"]["tick"], "backfill");

@@ -1,4 +1,4 @@
-//! Checks that two versions with ticks run each tick once between them.
+//! Checks that two versions run each tick once between them.
 
 use serde_json::json;
 
@@ -61,7 +61,7 @@ pub(crate) fn check_attempts(url: &str, name: &str) {
     attempt(&released, "NAME false").expect(0);
 }
 
-/// Checks that two versions with `--max-attempts` continue each other's count.
+/// Checks that two versions continue each other's count of attempts.
 pub(crate) fn check_shared_attempts(first: &Version, second: &Version, url: &str, name: &str) {
     let attempt = |version, most| run(version, url, &format!("run --tick a --max-attempts {most} NAME false"), name);
 
@@ -76,26 +76,15 @@ pub(crate) fn check_shared_attempts(first: &Version, second: &Version, url: &str
     attempt(second, 4).expect(1);
 }
 
-/// Checks that the release reads a record that has the token of a crashed tick. The lock must be free after a crash.
-pub(crate) fn check_crash(url: &str, name: &str) {
-    let [released, current] = both_versions();
-    current.run(url, &["run", "--tick", "a", name, "sh", "-c", "kill -9 $PPID"]);
-    run(&current, url, "run --tick b NAME true", name).expect(0);
+/// Checks that `second` reads a record that has the token of a crashed tick. The lock must be free after a crash.
+pub(crate) fn check_crash(first: &Version, second: &Version, url: &str, name: &str) {
+    first.hold(url, &["--tick", "a", name]).crash();
+    run(first, url, "run --tick b NAME true", name).expect(0);
 
-    run(&released, url, "run --tick a NAME true", name).expect(75);
-    run(&released, url, "run --tick b NAME false", name).expect(0);
-    run(&released, url, "run --tick c NAME true", name).expect(0);
-    run(&current, url, "run --tick a NAME true", name).expect(75);
-}
-
-/// The other direction of [`check_crash`]. Since 0.1.6, the release writes such tokens itself.
-pub(crate) fn check_crash_of_release(url: &str, name: &str) {
-    let [released, current] = both_versions();
-    released.run(url, &["run", "--tick", "a", name, "sh", "-c", "kill -9 $PPID"]);
-    run(&released, url, "run --tick b NAME true", name).expect(0);
-
-    run(&current, url, "run --tick a NAME true", name).expect(75);
-    run(&current, url, "run --tick b NAME false", name).expect(0);
-    run(&current, url, "run --tick a --retry-failed NAME true", name).expect(0);
-    run(&released, url, "run --tick a --retry-failed NAME false", name).expect(0);
+    run(second, url, "run --tick a NAME true", name).expect(75);
+    run(second, url, "run --tick b NAME false", name).expect(0);
+    run(second, url, "run --tick c NAME true", name).expect(0);
+    run(first, url, "run --tick a NAME true", name).expect(75);
+    run(second, url, "run --tick a --retry-failed NAME true", name).expect(0);
+    run(first, url, "run --tick a --retry-failed NAME false", name).expect(0);
 }

@@ -14,7 +14,12 @@ use crate::context::{Ctx, STEP_TIMEOUT};
 pub(super) const CASES: &[Case] = &[
     test_case("all", "sorted_and_without_duplicates", &["mutex"], sorted_and_without_duplicates),
     test_case("all", "all_or_nothing", &["mutex"], all_or_nothing),
-    test_case("all", "one_deadline_for_all", &["mutex"], timeout_at_a_later_lock_frees_the_earlier),
+    test_case(
+        "all",
+        "timeout_at_a_later_lock_frees_the_earlier",
+        &["mutex"],
+        timeout_at_a_later_lock_frees_the_earlier,
+    ),
     test_case("all", "opposite_orders_do_not_deadlock", &["mutex"], opposite_orders_do_not_deadlock),
     test_case("all", "later_locks_are_free_during_a_wait", &["mutex"], later_locks_are_free_during_a_wait),
     test_case("all", "one_of_two_attempts_wins", &["mutex"], one_of_two_attempts_wins),
@@ -66,7 +71,6 @@ fn all_or_nothing(ctx: &Ctx) {
     one.all(&[&a, &b, &c]).take().release();
 }
 
-/// The case keeps its released name, by which a backend may select it.
 fn timeout_at_a_later_lock_frees_the_earlier(ctx: &Ctx) {
     let one = ctx.client();
     let other = ctx.client();

@@ -63,10 +63,6 @@ pub use text::printable;
 pub(crate) use timing::operation_timeout;
 pub use timing::{OPERATION_LIMIT, SHORT_OUTAGE, before_timeout, drift, next_pause, operation_limit};
 
-// Clearer names for the same items.
-#[doc(no_inline)]
-pub use self::{Holding as BackendHold, Inspection as LockInfo, Outcome as AcquireOutcome, Released as ReleaseReply};
-
 /// The boxed future that the methods of [`Backend`] return.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 

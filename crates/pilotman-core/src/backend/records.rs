@@ -45,7 +45,6 @@ pub struct RecordVersion {
 
 /// A *placeholder* is written only to test the permission, and counts as no record. Any run replaces this version.
 const PLACEHOLDER_VERSION: RecordVersion = RecordVersion { token: 0, revision: 0 };
-/// Releases before 0.1.5 read this as a job that has never run.
 const PLACEHOLDER_VALUE: &str = "withdrawn placeholder";
 
 /// A stored record.

@@ -1,7 +1,6 @@
 //! Whether this process leads.
 
 use std::future::pending;
-use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::pin::pin;
 
 use tokio::sync::watch;
@@ -19,10 +18,6 @@ pub struct LeaderStatus {
     /// The token of the term that `changed` reported last.
     reported: Option<u64>,
 }
-
-// The receiver lacks these traits if any crate in the program turns on tokio's feature `parking_lot`.
-impl UnwindSafe for LeaderStatus {}
-impl RefUnwindSafe for LeaderStatus {}
 
 impl LeaderStatus {
     pub(super) fn new(current: &CurrentTerm) -> Self {

@@ -138,7 +138,7 @@ impl Hold {
             if self.is_released_by(&status, epoch) {
                 return (HoldState::Released, None);
             }
-            // A `HoldHandle` must still see the loss after the guard is dropped.
+            // A `Held` must still see the loss after the guard is dropped.
             if let Some(reason) = &status.loss {
                 return (HoldState::Lost, Some(reason.clone()));
             }

@@ -7,7 +7,7 @@
 //! withdrawn pid 8 on web-2  5000  failed pid 7 on web-1 deploy=blue  tick=c …
 //! ```
 //!
-//! Releases before 0.1.3 read the first word, and take the rest for the owner. A record has an age but no date, so
+//! The words after the two spaces are optional, and unknown ones are ignored. A record has an age but no date, so
 //! earlier times are milliseconds before the record's start.
 
 use std::time::Duration;
@@ -236,7 +236,7 @@ impl History {
         }
     }
 
-    /// Returns the record of a job that `owner` retires. Earlier releases read it as a withdrawn start.
+    /// Returns the record of a job that `owner` retires.
     pub(super) fn text_retired(&self, owner: &str) -> String {
         // A run without fields has no separator yet.
         let gap = if self.text.contains(SEPARATOR) { "" } else { " " };
@@ -252,7 +252,7 @@ pub fn is_job_record_needed(text: &str, age: Duration) -> bool {
     !history.is_retired && history.schedule.is_some_and(|schedule| age < schedule.keep)
 }
 
-/// Adds to the record of an end that its run began `offset` before the record did. Releases before 0.1.6 ignore that.
+/// Adds to the record of an end that its run began `offset` before the record did.
 pub(super) fn with_earlier_start(text: &str, offset: Duration) -> String {
     format!("{text}{EARLIER_START}{}", millis(offset))
 }
@@ -263,7 +263,7 @@ fn split_earlier_start(value: &str) -> Option<(&str, Duration)> {
     Some((text, parse_millis(offset)?))
 }
 
-/// A word such as `t41` is the token of the crashed tick before it. Releases before 0.1.6 ignore it.
+/// A word such as `t41` is the token of the crashed tick before it.
 fn parse_start_tokens(fields: &str) -> Vec<(String, u64)> {
     let mut tokens = Vec::new();
     let mut crashed = None;
@@ -301,7 +301,7 @@ fn name_field(name: &Name) -> Option<String> {
     (!is_plain && !name.is_physical()).then(|| format!("name={}", escape(text)))
 }
 
-/// The number of attempts is a word of its own, which releases before 0.1.5 ignore.
+/// The number of attempts is a word of its own.
 fn earlier_field(tick: &str, run: &LastRun) -> String {
     let field = format!("{}:{}:{tick} ", letter(run.state), millis(run.ago));
     if run.attempts > 1 { format!("{field}x{} ", run.attempts) } else { field }

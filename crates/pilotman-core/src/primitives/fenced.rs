@@ -28,7 +28,6 @@ use crate::{Fence, Release, Result};
 /// # pollster::block_on(example()).unwrap();
 /// ```
 #[derive(Debug, Clone)]
-#[doc(alias = "FencedLock")]
 pub struct Fenced(pub(crate) Lock);
 
 impl Fenced {

@@ -191,7 +191,6 @@ impl fmt::Debug for Guard {
 /// # pollster::block_on(example()).unwrap();
 /// ```
 #[derive(Clone)]
-#[doc(alias = "HoldHandle")]
 pub struct Held {
     hold: Arc<Hold>,
     /// Distinguishes this handle's owner from later owners of the same hold, after local hand-offs.

@@ -88,12 +88,6 @@ impl Lock {
         self.with_options(|options| options.retry = Some(pause))
     }
 
-    /// An alias of [`retry`](Self::retry).
-    #[must_use]
-    pub fn max_poll_interval(self, pause: Duration) -> Self {
-        self.retry(pause)
-    }
-
     /// Limits how long a holder may keep the lock. After that time the hold is lost for the reason
     /// [`HoldLimit`](crate::LossReason::HoldLimit), and the lock is released. There is no limit by default.
     #[must_use]
@@ -400,12 +394,6 @@ impl Mutex {
         Self(self.0.retry(pause))
     }
 
-    /// An alias of [`retry`](Self::retry).
-    #[must_use]
-    pub fn max_poll_interval(self, pause: Duration) -> Self {
-        self.retry(pause)
-    }
-
     /// See [`Lock::hold_at_most`].
     #[must_use]
     pub fn hold_at_most(self, limit: Duration) -> Self {
@@ -448,12 +436,6 @@ impl Semaphore {
     #[must_use]
     pub fn retry(self, pause: Duration) -> Self {
         Self { lock: self.lock.retry(pause), ..self }
-    }
-
-    /// An alias of [`retry`](Self::retry).
-    #[must_use]
-    pub fn max_poll_interval(self, pause: Duration) -> Self {
-        self.retry(pause)
     }
 
     /// See [`Lock::hold_at_most`].

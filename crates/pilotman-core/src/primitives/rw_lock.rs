@@ -73,12 +73,6 @@ impl RwLock {
         self.with_options(|options| options.retry = Some(pause))
     }
 
-    /// An alias of [`retry`](Self::retry).
-    #[must_use]
-    pub fn max_poll_interval(self, pause: Duration) -> Self {
-        self.retry(pause)
-    }
-
     /// See [`Lock::hold_at_most`].
     #[must_use]
     pub fn hold_at_most(self, limit: Duration) -> Self {

@@ -1,7 +1,7 @@
 //! Translates what other schedulers accept.
 //!
-//! A job's record holds its schedule, and 0.1.4 must be able to parse it. So these forms are rewritten, and the parser
-//! itself accepts nothing new.
+//! A job's record holds its schedule, and other machines parse it. So these forms are rewritten, and a record has only
+//! the one dialect that every release reads.
 
 const WEEKDAYS: [&str; 7] = ["sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday"];
 const MONTHS: [&str; 12] = [

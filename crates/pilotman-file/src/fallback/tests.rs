@@ -99,7 +99,7 @@ fn locks_in_both_directories_exclude_locks_in_either() {
             block_on(guard.release()).unwrap();
         }
     }
-    // Older versions use only the main directory.
+    // A client without the option `fallback` uses only the main directory.
     let guard = block_on(main_only.mutex("a").acquire()).unwrap();
     assert!(block_on(with_home.mutex("a").try_acquire()).unwrap().is_none());
     assert!(

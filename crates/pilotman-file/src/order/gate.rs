@@ -84,8 +84,8 @@ impl Gate {
         if let Some(file) = &state.file
             && matches!(GateRecord::of(file), GateRecord::LastAttempt(_))
         {
-            // Clear the timestamp. Older versions of pilotman write no timestamp, so a leftover one would make their
-            // writers look stopped.
+            // A writer that may only read this file, as on a read-only mount, can't replace a leftover timestamp. It
+            // would look stopped, and readers would pass it for ever.
             let _ = sys::set_len(file.fd(), 0);
         }
         self.unlock(&mut state);

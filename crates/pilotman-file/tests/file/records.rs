@@ -50,13 +50,13 @@ fn write_is_refused_if_either_directory_has_a_newer_record() {
 
 #[test]
 fn write_by_physical_name_is_refused_if_either_file_has_a_newer_record() {
-    for is_from_old_version in [false, true] {
+    for is_in_second_file in [false, true] {
         let directory = tempfile::tempdir().unwrap();
         let store = backend(directory.path());
         let path = store.physical_name(&target("a", Primitive::Mutex)).unwrap();
         let key = RecordKey { name: Name::physical(path.as_str()).unwrap(), kind: RecordKind::Job };
-        // Older versions treat a physical name as an ordinary one.
-        assert!(write(&*store, &job(if is_from_old_version { &path } else { "a" }), 3).unwrap());
+        // The second file is named as if the path were an ordinary name.
+        assert!(write(&*store, &job(if is_in_second_file { &path } else { "a" }), 3).unwrap());
         assert_eq!((write(&*store, &key, 2).unwrap(), stored_token(&*store, &key)), (false, 3));
     }
 }

@@ -240,7 +240,7 @@ fn running_writer_blocks_readers_although_a_stopped_writer_has_the_gate() {
         let _watch = pollster::block_on(writer.backend.watch(&writer.attempt(true))).unwrap();
         !new_reader.is_free()
     });
-    // The writers of older versions write no timestamp, and one from another writer would make them look stopped.
+    // A writer on a read-only mount writes no timestamp, and one from another writer would make it look stopped.
     std::fs::write(&path, "").unwrap();
     drop(pollster::block_on(writer.backend.watch(&writer.attempt(true))).unwrap());
     assert_eq!(std::fs::read(&path).unwrap(), b"");

@@ -118,7 +118,7 @@ fn stopped_writer_blocks_readers_only_briefly_on_a_full_disk() {
     eventually("the stopped writer no longer blocks readers", || reader.is_free());
     drop(watch);
     let gate = path_of(&reader).with_extension("gate");
-    assert_eq!(std::fs::read(gate).unwrap(), b"", "a leftover would make writers of older versions look stopped");
+    assert_eq!(std::fs::read(gate).unwrap(), b"", "a leftover would make a writer on a read-only mount look stopped");
 }
 
 /// Runs `work` on a thread for which the system call `call` fails with `EPERM`.

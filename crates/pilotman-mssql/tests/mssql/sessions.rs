@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use pilotman_connect::{CertificateCheck, Certificates, Host, Source, connect_any};
 use pilotman_core::clock::{Clock, SystemClock};
 use pilotman_core::{ErrorKind, Locks, Result};
 use pilotman_mssql::{SessionOptions, TlsMode};
-use pilotman_session::{CertificateCheck, Certificates, Host, Source, connect_any};
 use pilotman_testkit_mssql::{Fault, SqlError, StandIn};
 
 use crate::common::{TIMEOUT, assert_error, locks, locks_with, options, server, with_timeout};

@@ -86,21 +86,10 @@ pub enum SessionState {
     /// The server rejected the call, but the session is still usable.
     Usable,
     /// The session has ended, or its state is unknown.
-    Over,
+    Lost,
     /// The state of the session is unknown, because a call timed out.
-    Late,
+    TimedOut,
 }
-
-#[allow(non_upper_case_globals, reason = "aliases of variants, whose released names must stay importable")]
-impl SessionState {
-    /// An alias for [`Self::Over`]. Prefer this name.
-    pub const Lost: Self = Self::Over;
-    /// An alias for [`Self::Late`]. Prefer this name.
-    pub const TimedOut: Self = Self::Late;
-}
-
-/// Another name for [`SessionState`].
-pub use SessionState as After;
 
 /// Why a call failed.
 #[derive(Debug, Clone)]
@@ -126,16 +115,6 @@ impl Failure {
     /// Creates a failure for a call that timed out.
     pub fn timed_out() -> Self {
         Self { after: SessionState::TimedOut, ..Self::session_lost("the database did not respond in time") }
-    }
-
-    /// The former name of [`Self::session_lost`].
-    pub fn over(message: impl Into<String>) -> Self {
-        Self::session_lost(message)
-    }
-
-    /// The former name of [`Self::timed_out`].
-    pub fn late() -> Self {
-        Self::timed_out()
     }
 
     pub(crate) fn is_session_usable(&self) -> bool {

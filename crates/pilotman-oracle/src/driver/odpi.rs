@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use oracle::Connector;
 use oracle::sql_type::{OracleType, ToSql};
+use pilotman_connect::Source;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
-use pilotman_session::Source;
 
 use super::{Bind, Call, Connection, Driver, Failure, Value};
 use crate::options::Oracle;

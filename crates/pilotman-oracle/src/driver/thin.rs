@@ -17,9 +17,9 @@ use std::time::Duration;
 use oracledb::{
     Cursor, DB_TYPE_CURSOR, DB_TYPE_NUMBER, DB_TYPE_VARCHAR, DbType, ErrorKind, OracleNumber, Row, ToDbValue,
 };
+use pilotman_connect::Source;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
-use pilotman_session::Source;
 
 use super::{Bind, Call, Connection, Driver, Failure, Value, connect_string};
 use crate::options::Oracle;

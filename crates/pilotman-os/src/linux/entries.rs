@@ -309,8 +309,7 @@ impl Process {
 
 /// Returns whether a waiter has gone so long without an attempt that it is considered stopped.
 pub(super) fn is_stalled(entry: &TableEntry) -> bool {
-    entry.limit.load(Ordering::Relaxed) == SINCE_IS_LAST_ATTEMPT
-        && now().abs_diff(entry.since.load(Ordering::Relaxed)) > STALLED_WAITER_MS
+    now().abs_diff(entry.since.load(Ordering::Relaxed)) > STALLED_WAITER_MS
 }
 
 /// Returns whether an entry belongs to this key.

@@ -29,7 +29,7 @@ pub(crate) const WAITING: u32 = 2;
 /// The waiter was notified that it can try again.
 pub(crate) const NOTIFIED: u32 = 3;
 
-/// Stored in a waiter's [`TableEntry::limit`] to indicate that [`TableEntry::since`] is the time of its last attempt.
+/// Stored in a waiter's [`TableEntry::limit`]. Without it, 0.1.11 would never take that waiter for stopped.
 pub(crate) const SINCE_IS_LAST_ATTEMPT: u32 = u32::MAX;
 
 /// Kinds of an entry.
@@ -91,8 +91,7 @@ pub(crate) struct Member {
     /// The id of the thread that claimed this slot. It is set before the other fields, and cleared after them.
     pub(crate) claimed: AtomicU32,
     /// The value of `generation` when the labels were written. If the two differ, the labels belong to an earlier
-    /// process. That happens if the process that now occupies the slot runs pilotman's first version, which neither
-    /// writes nor clears labels.
+    /// process. That happens if the process that now occupies the slot has no labels.
     pub(crate) labels_generation: AtomicU32,
     /// The labels of the process, padded with zeros.
     pub(crate) labels: [AtomicU32; LABEL_BYTES / 4],
@@ -143,15 +142,13 @@ pub(crate) struct TableEntry {
     pub(crate) state: AtomicU32,
     /// The token of a hold, or the queue position of a wait.
     pub(crate) token: AtomicU64,
-    /// Milliseconds since 1970 at which the hold or wait began. For a wait with [`SINCE_IS_LAST_ATTEMPT`] as `limit`,
-    /// the time of its last attempt.
+    /// Milliseconds since 1970 at which the hold began. For a wait, the time of its last attempt.
     pub(crate) since: AtomicU64,
     /// The attempt's id, high 64 bits first.
     pub(crate) attempt: [AtomicU64; 2],
     /// The length of `name`, in bytes.
     pub(crate) length: AtomicU32,
-    /// A semaphore's number of permits. For a wait, [`SINCE_IS_LAST_ATTEMPT`] if `since` is the time of its last
-    /// attempt. pilotman's first version doesn't set that marker.
+    /// A semaphore's number of permits. For a wait, [`SINCE_IS_LAST_ATTEMPT`].
     pub(crate) limit: AtomicU32,
     pub(crate) name: [AtomicU64; NAME_BYTES / 8],
 }

@@ -55,7 +55,7 @@ impl TablePath {
         let file = if shared {
             format!("{FILE_PREFIX}shared")
         } else {
-            // Older versions use the uid inside the user namespace too. Another name would not exclude them.
+            // The last release uses the uid inside the user namespace too. Another name would not exclude them.
             format!("{FILE_PREFIX}{}", rustix::process::geteuid().as_raw())
         };
         let path = directory.join(&file);
@@ -149,7 +149,7 @@ impl Table {
             match table.compare_context(context) {
                 ContextMatch::Match => return Ok(Some(table)),
                 // The table was just reset or is in use, so its contents are from this boot. If it has no boot id,
-                // store the current one. Other processes, including those of older versions, then find their own.
+                // store the current one. Other processes then find their own.
                 ContextMatch::UnknownBoot => {
                     let boot = &table.header.boot;
                     let _ = boot.compare_exchange(UNKNOWN_BOOT, context.boot, Ordering::SeqCst, Ordering::SeqCst);

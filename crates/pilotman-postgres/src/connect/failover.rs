@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use pilotman_connect::Host;
 use pilotman_core::Result;
 use pilotman_core::clock::Time;
-use pilotman_session::Host;
 use tokio_postgres::Client;
 use tokio_postgres::error::SqlState;
 

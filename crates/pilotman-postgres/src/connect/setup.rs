@@ -5,10 +5,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{join3, try_join};
+use pilotman_connect::Host;
 use pilotman_core::backend::within;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::Host;
 use pilotman_session::sql::SERVER_KIND;
 use tokio_postgres::Client;
 

@@ -306,7 +306,7 @@ async fn address_without_a_listener_does_not_make_a_refused_login_retryable() {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
     let results = [Error::unavailable("nothing listens"), Error::misconfigured("wrong password")].map(Err::<(), _>);
     let error =
-        pilotman_session::first_success(&clock, results, TIMEOUT, std::future::ready).await.unwrap().unwrap_err();
+        pilotman_connect::first_success(&clock, results, TIMEOUT, std::future::ready).await.unwrap().unwrap_err();
     assert_eq!((error.kind(), error.is_retryable()), (ErrorKind::Misconfigured, false));
 }
 

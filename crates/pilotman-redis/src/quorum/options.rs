@@ -83,11 +83,6 @@ impl Redlock {
         self
     }
 
-    /// An alias of [`longest_lease`](Self::longest_lease).
-    pub fn max_lease(self, lease: Duration) -> Self {
-        self.longest_lease(lease)
-    }
-
     /// Sets whether a node is quarantined after a restart, a promotion, a flush or a clock step. Default: `true`.
     /// Without quarantine, such a node can grant a lock a second time, so that two holders each have a majority. Turn
     /// quarantine off only if the nodes keep every write (`appendfsync always`, no failover) and their clocks are never

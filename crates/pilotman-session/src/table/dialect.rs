@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use pilotman_connect::STANDBY_ADVICE;
 use pilotman_core::Error;
 use pilotman_core::backend::printable;
 
+use crate::ObjectNames;
 use crate::client::{Database, Request};
-use crate::{ObjectNames, STANDBY_ADVICE};
 
 pub(super) const LOCKED: &str = "another session has locked the lock table, or the server's cluster can't commit";
 pub(super) const LOCKED_ADVICE: &str = "run mysqldump and mariadb-dump with --single-transaction; \

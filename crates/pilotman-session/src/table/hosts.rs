@@ -6,14 +6,13 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use pilotman_connect::{Resolver, connect_timed_out};
+use pilotman_connect::{Host, Resolver, connect_timed_out};
 use pilotman_core::backend::{Finding, printable, within};
 use pilotman_core::clock::Clock;
 use pilotman_core::{Error, Result};
 
 use super::own_pool::Connect;
 use super::reply::Status;
-use crate::Host;
 use crate::client::{Client, Database, Failure, Rows};
 use crate::sql::ON_PRIMARY;
 

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pilotman_connect::{ConnectTimeout, PoolLookups, connect_any_within};
+use pilotman_connect::{ConnectTimeout, Host, PoolLookups, connect_any};
 use pilotman_core::backend::{Backend, Budget, Environment, Finding, printable};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
@@ -16,8 +16,8 @@ use super::hosts::compare_hosts;
 use super::reply::Status;
 use super::requests::{Connections, MAX_CONNECTIONS};
 use super::store::backend;
+use crate::SessionOptions;
 use crate::client::{Client, Failure, Request, Rows};
-use crate::{Host, SessionOptions};
 
 /// How long the pool doesn't grow after a failed connect, as on a server at its connection limit.
 const GROWTH_PAUSE: Duration = Duration::from_secs(1);
@@ -160,7 +160,7 @@ impl<C: Connect> Inner<C> {
         let (hosts, _) = self.connector.hosts();
         let inner = self.clone();
         let open = move |host, address| inner.clone().open_primary(host, address);
-        let connect = connect_any_within(&environment.clock, hosts, self.connector.connect_timeout(), open);
+        let connect = connect_any(&environment.clock, hosts, self.connector.connect_timeout(), open);
         let opened = self.lookups.count(connect).await;
         let mut state = self.state();
         let now = environment.clock.now();

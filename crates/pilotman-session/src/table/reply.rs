@@ -2,9 +2,9 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use pilotman_connect::STANDBY_ADVICE;
 use pilotman_core::{Error, Result};
 
-use crate::STANDBY_ADVICE;
 use crate::client::Rows;
 
 const STATUS_COLUMNS: usize = 2;

@@ -9,10 +9,6 @@ mod guard;
 mod lock;
 mod neighbours;
 mod open_transaction;
-#[path = "../../../../testing/compat/clients/sqlx.rs"]
-mod released;
-#[path = "../../../../testing/compat/clients/sqlx_v0_1_3.rs"]
-mod released_v0_1_3;
 mod service;
 mod table;
 

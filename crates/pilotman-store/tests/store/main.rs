@@ -4,6 +4,7 @@ mod batches;
 mod clocks;
 mod holds;
 mod memory;
+mod outside_store;
 mod records;
 mod retries;
 mod rounds;

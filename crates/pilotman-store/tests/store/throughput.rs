@@ -50,7 +50,7 @@ fn count_holds(seed: u64, lease: Duration) -> u32 {
 
 #[test]
 fn locks_stay_busy_while_waiters_come_and_go() {
-    // The protocol of 0.1.2, which has no rounds, gets about 2140 with either lease.
+    // Without rounds, the protocol gets about 2140 with either lease.
     let holds = [count_holds(0, ms(3000)), count_holds(1, ms(30_000))];
     assert!(holds.iter().sum::<u32>() / 2 >= 2100, "{holds:?}");
 }

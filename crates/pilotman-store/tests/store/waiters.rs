@@ -17,8 +17,7 @@ fn record(store: &Memory) -> Value {
 }
 
 fn waiters(store: &Memory) -> usize {
-    let record = record(store);
-    usize::from(record["next"].is_object()) + record["queue"].as_array().map_or(0, Vec::len)
+    record(store)["queue"].as_array().map_or(0, Vec::len)
 }
 
 /// Returns a guard of the mutex `x`, behind which `count` waiters have died.
@@ -29,7 +28,7 @@ async fn hold_before_the_dead(store: &Memory, count: u64) -> Guard {
             "since": index, "token": 0, "limit": 1 })
     };
     let mut record = record(store);
-    (record["next"], record["queue"]) = (entry(0), (1..count).map(entry).collect());
+    record["queue"] = (0..count).map(entry).collect();
     store.server().write("mutex/x", &record.to_string(), None);
     guard
 }
@@ -47,10 +46,10 @@ async fn waiters_keep_their_order_when_the_queue_is_dropped_in_real_time() {
         tasks.push(start_waiter(&store));
         until(|| waiters(&store) == count).await;
     }
-    // Only the first live waiter stays, as after a write of 0.1.2.
-    let mut old = record(&store);
-    old["next"] = old.as_object_mut().unwrap().remove("queue").unwrap()[0].take();
-    store.server().write("mutex/x", &old.to_string(), None);
+    // Only the first live waiter stays.
+    let mut shortened = record(&store);
+    shortened["queue"] = json!([shortened["queue"][1]]);
+    store.server().write("mutex/x", &shortened.to_string(), None);
     until(|| waiters(&store) == 5).await;
     drop(guard);
     // A waiter that went out of turn would keep the lock.
@@ -117,7 +116,7 @@ async fn a_writer_renews_its_place_only_if_no_hand_off_has() {
         for step in 0..10 {
             if has_hand_offs {
                 let mut record = record();
-                record["next"]["renewal"] = step.to_string().into();
+                record["queue"][0]["renewal"] = step.to_string().into();
                 store.server().write("rw/x", &record.to_string(), None);
             }
             requests_so_far.extend(requests(&store));
@@ -131,7 +130,7 @@ async fn a_writer_renews_its_place_only_if_no_hand_off_has() {
         requests_so_far
     };
     let observer = async {
-        until(|| record()["next"].is_object()).await;
+        until(|| record()["queue"].is_array()).await;
         requests(&store);
         assert!(!pass_time(true).await.contains(&"put"));
         assert!(pass_time(false).await.contains(&"put"));
@@ -211,5 +210,5 @@ async fn dead_waiters_keep_no_attempt_from_a_free_permit() {
     store.server().write("semaphore/x", &record.to_string(), None);
     let attempt = async || store.locks().semaphore("x", 3).try_acquire().await.unwrap();
     assert!(matches!(tokio::join!(attempt(), attempt(), attempt()), (Some(_), Some(_), Some(_))));
-    assert!(!store.server().objects["semaphore/x"].body.contains("next"));
+    assert!(!store.server().objects["semaphore/x"].body.contains("queue"));
 }

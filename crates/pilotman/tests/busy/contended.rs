@@ -25,7 +25,7 @@ pub(crate) fn free_locks_are_granted(server: &Server) {
         let first = take("first").await;
         let mut waiters = JoinSet::new();
         for name in names() {
-            let mutex = locks.mutex(name).max_poll_interval(wait::LIMIT);
+            let mutex = locks.mutex(name).retry(wait::LIMIT);
             waiters.spawn(async move { mutex.acquire().await });
         }
         // The first round queues behind the waiters' first attempts. The later ones meet their waits and pauses.

@@ -355,6 +355,15 @@ fn config_is_deserialized_and_hides_secrets() {
     assert_eq!(config.build().unwrap().default_options().lease, Some(Duration::from_secs(2)));
 }
 
+#[cfg(feature = "serde")]
+#[test]
+fn fence_keeps_its_json() {
+    let fence = pilotman::Fence::new("invoice:42", "redis/mutex", 7).unwrap().with_epoch(2);
+    let json = r#"{"lock":"invoice:42","source":"redis/mutex","epoch":2,"token":7}"#;
+    assert_eq!(serde_json::to_string(&fence).unwrap(), json);
+    assert_eq!(serde_json::from_str::<pilotman::Fence>(json).unwrap(), fence);
+}
+
 #[test]
 fn path_with_another_url_or_a_password_is_refused() {
     let schemes =

@@ -2,7 +2,6 @@
 //! open.
 
 mod addresses;
-mod aliases;
 #[cfg(all(
     target_os = "linux",
     feature = "file",
@@ -12,6 +11,9 @@ mod aliases;
     feature = "schedule"
 ))]
 mod broken_log;
+mod builder;
+#[cfg(all(target_os = "linux", feature = "redis", feature = "schedule"))]
+mod claims;
 #[cfg(all(target_os = "linux", feature = "redis", feature = "zookeeper"))]
 mod corrected_clock;
 #[cfg(all(target_os = "linux", feature = "zookeeper"))]
@@ -40,14 +42,6 @@ mod redis;
 #[cfg(all(target_os = "linux", feature = "redis"))]
 mod refused_writers;
 mod registry;
-#[cfg(feature = "kubernetes")]
-#[path = "../../../../testing/compat/clients/kubernetes.rs"]
-mod released_kubernetes;
-#[cfg(feature = "mongodb")]
-#[path = "../../../../testing/compat/clients/mongodb.rs"]
-mod released_mongodb;
-#[cfg(all(target_os = "linux", feature = "redis", feature = "schedule"))]
-mod released_on_servers;
 #[cfg(all(unix, feature = "file", feature = "postgres", feature = "redis", feature = "schedule"))]
 mod replicas;
 #[cfg(all(target_os = "linux", feature = "redis", feature = "schedule"))]

@@ -35,3 +35,12 @@ async fn injected_random_source_determines_owner_ids() {
     assert_eq!(owner(1).await, owner(1).await);
     assert_ne!(owner(1).await, owner(2).await);
 }
+
+#[test]
+fn election_takes_an_owned_name_with_the_provider_trait_in_scope() {
+    use pilotman::LockProvider;
+
+    let (locks, shard) = (pilotman::Locks::memory(), 1);
+    assert_eq!(locks.election(format!("shard-{shard}")).name(), "shard-1");
+    assert_eq!(LockProvider::election(&locks, "a").name(), "a");
+}

@@ -1,8 +1,14 @@
 //! Tests that the registry and the documented options match the backends.
 
 use std::collections::BTreeSet;
+use std::process::Command;
 
 use pilotman::{Locks, backends, plain_url};
+
+/// Panics if the backend is not listed.
+fn is_built(kind: &str) -> bool {
+    backends().iter().find(|backend| backend.kind == kind).unwrap().built
+}
 
 #[test]
 fn registry_has_the_schemes_of_each_backend() {
@@ -19,6 +25,34 @@ fn registry_has_the_schemes_of_each_backend() {
             assert!(forms.contains(&format!("{scheme}://")), "{scheme}:// is not documented");
         }
     }
+}
+
+#[test]
+fn each_scheme_has_one_backend_whose_example_begins_with_its_first() {
+    let mut schemes = BTreeSet::new();
+    for backend in backends() {
+        assert!(backend.example_url.starts_with(&format!("{}://", backend.schemes[0])), "{}", backend.example_url);
+        for scheme in backend.schemes {
+            assert!(schemes.insert(*scheme), "two backends have {scheme}://");
+        }
+    }
+}
+
+/// Users choose features for what they bring along. The tests have more of them, so this asks cargo.
+#[test]
+fn features_bring_only_their_documented_backends() {
+    let backend_crates = |features: &[&str]| {
+        let mut cargo = Command::new(env!("CARGO"));
+        cargo.args(["tree", "--offline", "--package=pilotman", "--edges=normal", "--prefix=none", "--depth=1"]);
+        let output = cargo.args(features).current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let tree = String::from_utf8(output.stdout).unwrap();
+        let crates = tree.lines().filter_map(|line| line.strip_prefix("pilotman-")?.split(' ').next());
+        Vec::from_iter(crates.filter(|name| *name != "core")).join(" ")
+    };
+    assert_eq!(backend_crates(&["--no-default-features", "--features=file"]), "file");
+    assert_eq!(backend_crates(&[]), "file os");
+    assert_eq!(backend_crates(&["--features=full"]), "azure etcd file mssql mysql os postgres redis s3 zookeeper");
 }
 
 #[test]
@@ -41,8 +75,8 @@ fn table_has_a_scheme_for_each_built_database() {
 }
 
 #[test]
-fn mongodb_is_listed_only_if_it_is_built_and_otherwise_names_its_feature() {
-    assert_eq!(backends().iter().any(|backend| backend.kind == "mongodb"), cfg!(feature = "mongodb"));
+fn mongodb_opens_if_it_is_built_and_otherwise_names_its_feature() {
+    assert_eq!(is_built("mongodb"), cfg!(feature = "mongodb"));
     // Opening a URL looks up no name.
     for url in ["mongodb://127.0.0.1/shop", "mongodb+srv://cluster.db.invalid/shop"] {
         match Locks::open(url) {
@@ -58,8 +92,8 @@ fn mongodb_is_listed_only_if_it_is_built_and_otherwise_names_its_feature() {
 }
 
 #[test]
-fn etcd_is_listed_only_if_it_is_built_and_otherwise_names_its_feature() {
-    assert_eq!(backends().iter().any(|backend| backend.kind == "etcd"), cfg!(feature = "etcd"));
+fn etcd_opens_if_it_is_built_and_otherwise_names_its_feature() {
+    assert_eq!(is_built("etcd"), cfg!(feature = "etcd"));
     for url in ["etcd://127.0.0.1", "etcds://127.0.0.1/app"] {
         let opened = Locks::open(url);
         assert_eq!(opened.is_ok(), cfg!(feature = "etcd"), "{opened:?}");

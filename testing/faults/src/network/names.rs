@@ -59,7 +59,7 @@ pub(super) fn silent_server_gets_no_extra_time(target: &Target<'_>) -> Result<St
     let machine = target.machine()?;
     machine.link.fail(Outage::Silent)?;
     let (time, log) = fail_to_connect(&machine)?;
-    // The times of 0.1.7, in which a lookup had no limit of its own.
+    // The limit for lookups must not lengthen these times.
     let expected = Duration::from_secs(if target.backend.name == "etcd" { 8 } else { 5 });
     ensure!(time < expected + SLACK, "run gave up only after {time:.1?}\n{log}");
     ensure!(!log.contains("DNS"), "the error blames DNS\n{log}");

@@ -207,8 +207,7 @@ fn complaint(call: &Call) -> Option<String> {
 fn pages(directory: &Path) -> Vec<PathBuf> {
     let is_skipped = |path: &PathBuf| {
         let name = path.file_name().unwrap().to_string_lossy();
-        // The released programs' pages never change.
-        name.starts_with('.') || name == "target" || name == "node_modules" || path.ends_with("testing/compat")
+        name.starts_with('.') || name == "target" || name == "node_modules"
     };
     let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).filter(|path| !is_skipped(path));
     let all = paths.flat_map(|path| if path.is_dir() { pages(&path) } else { vec![path] });

@@ -64,8 +64,7 @@ impl Assignment {
                 grace: duration("grace")?,
             },
             acquired: Time::from_nanos(fields["acquired"].as_u64()?),
-            // A daemon up to version 0.1.6 doesn't send it.
-            resets_hangup: fields["resets_hangup"].as_bool().unwrap_or(false),
+            resets_hangup: fields["resets_hangup"].as_bool()?,
         })
     }
 }

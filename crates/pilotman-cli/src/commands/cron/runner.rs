@@ -40,9 +40,8 @@ pub(super) fn command(shell: &Path, line: &str) -> std::io::Result<Command> {
 
 /// Forks, and returns in both processes. The daemon's link is the standard input.
 pub(crate) fn run(arguments: &[OsString]) -> Result<Ending, Failure> {
-    // A daemon of version 0.1.5, which may start this program after an update, passes the line as an argument.
-    let mut command = arguments.to_vec();
-    command.extend(std::env::var_os(LINE_VARIABLE));
+    let line = std::env::var_os(LINE_VARIABLE).ok_or_else(not_from_cron)?;
+    let command = [arguments, &[line]].concat();
 
     let link = take_link().map_err(|error| Failure::system("can't take over the standard input", error))?;
     let mut host = match Host::for_jobs()? {

@@ -28,14 +28,19 @@ fn only_the_job_has_its_command_line() {
     assert!(!scratch.read("variables").contains(&word));
 }
 
+/// After an update, the running daemon starts the new program as its runner.
 #[test]
-fn runner_serves_a_daemon_of_0_1_5() {
+fn runner_serves_a_daemon_of_the_last_release() {
     let (mut link, runners_end) = UnixStream::pair().unwrap();
-    let assignment =
-        json!({ "name": "job", "quiet": false, "json": false, "on_lost": "kill", "grace": 0, "acquired": 0 });
-    writeln!(link, "{assignment}\n{}", json!({ "at_risk": false })).unwrap();
-    let mut runner = pilotman_command(&["--cron-runner", "/bin/sh", "-c", "echo ran"]);
-    let output = runner.stdin(OwnedFd::from(runners_end)).output().unwrap();
+    let assignment = json!({
+        "name": "job", "quiet": false, "json": false, "on_lost": "kill", "lease": null, "url_limit": null,
+        "at_most": null, "grace": 0, "acquired": 0, "resets_hangup": false,
+    });
+    let report = json!({ "deadline": null, "at_risk": false, "lost": null, "cause": null });
+    writeln!(link, "{assignment}\n{report}").unwrap();
+    let mut runner = pilotman_command(&["--cron-runner", "/bin/sh", "-c"]);
+    runner.env("PILOTMAN_CRON_LINE", "echo ran").stdin(OwnedFd::from(runners_end));
+    let output = runner.output().unwrap();
     assert_eq!((code(&output), out(&output).as_str()), (0, "ran\n"), "{output:?}");
 }
 

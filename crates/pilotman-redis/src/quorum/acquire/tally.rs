@@ -115,12 +115,7 @@ impl QuorumAcquire<'_> {
     /// Returns the age from which a grant can't belong to a single attempt that is about to give up. It is more than
     /// half the length of an attempt, so two attempts can't each take the other for the holder.
     fn min_hold_age(&self) -> Duration {
-        // While a node hangs, an attempt of pilotman 0.1.1 keeps its grants for the whole limit.
-        let may_hang = self.nodes.iter().zip(&self.quorum.members).any(|(node, member)| {
-            let has_own_timeout = member.node.spec.is_existing() || member.node.spec.response_timeout.is_some();
-            node.in_flight.is_some() || has_own_timeout && node.error.is_some()
-        });
-        if may_hang { self.limit * 13 / 12 } else { self.limit * 2 / 3 }
+        self.limit * 2 / 3
     }
 
     /// Returns whether old grants and silent nodes together rule out a quorum. The owner of such a grant is taken to

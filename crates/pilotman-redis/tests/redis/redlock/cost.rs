@@ -47,7 +47,7 @@ async fn uncontended_acquire_and_release_take_the_fast_path() {
     mutex.try_acquire().await.unwrap().unwrap().release().await.unwrap();
     // The fast paths call EXISTS once for the acquire and once for the release. The slow paths would add calls.
     assert!(stats().contains("cmdstat_exists:calls=2,") && stats().contains("cmdstat_mget:calls=1,"), "{}", stats());
-    // Locking must work without `MGET`, because older pilotman versions didn't need that permission.
+    // Locking must work without `MGET`, because that permission is optional.
     node.cli(&["ACL", "SETUSER", "default", "-mget"]).unwrap();
     drop(mutex.try_acquire().await.unwrap().unwrap());
     eventually("the release", LONG, || get(node, "m").is_none()).await;

@@ -6,10 +6,6 @@ mod diesel_example;
 mod guard;
 mod pools;
 mod projects;
-#[path = "../../../../../testing/compat/clients/diesel.rs"]
-mod released_diesel;
-#[path = "../../../../../testing/compat/clients/sqlx08.rs"]
-mod released_sqlx08;
 #[path = "../../../../../crates/pilotman-sqlx/tests/sqlx/service.rs"]
 mod service;
 mod table;

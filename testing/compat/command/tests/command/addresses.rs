@@ -6,7 +6,7 @@ use crate::backends;
 use crate::command::{Scratch, encoded};
 use crate::page::{code, tables};
 
-const PAGE: &str = include_str!("../../../released/url-options.md");
+const PAGE: &str = include_str!("documented/url-options.md");
 const PEM: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/command/pem");
 
 /// A secret that is base 64, as an account's key must be.
@@ -59,7 +59,7 @@ fn expand(address: &str, files: &Path, expanded: &mut Vec<String>) {
 }
 
 #[test]
-fn every_released_address_is_accepted() {
+fn every_documented_address_is_accepted() {
     let scratch = Scratch::new();
     for (name, content) in
         [("secret", SECRET), ("sas", SIGNATURE), ("connection-string", CONNECTION_STRING), ("tnsnames.ora", TNSNAMES)]

@@ -8,10 +8,9 @@ use serde_json::Value;
 use crate::command::Scratch;
 use crate::schema;
 
-/// What each backend of the release was able to do. MySQL's `list` is left out: only 0.1.4 claimed it, and that broke
-/// older programs on servers with default settings.
+/// What each backend of the release was able to do.
 static CLAIMS: LazyLock<BTreeMap<String, Value>> =
-    LazyLock::new(|| serde_json::from_str(include_str!("../../../released/claims.json")).unwrap());
+    LazyLock::new(|| serde_json::from_str(include_str!("documented/claims.json")).unwrap());
 
 /// Not among the default features.
 const OPTIONAL: [&str; 2] = ["mongodb", "oracle"];
@@ -34,11 +33,6 @@ fn required() -> Vec<String> {
 
 fn is_built(kind: &str) -> bool {
     BACKENDS.get(kind).is_some_and(|backend| backend["built"] == true)
-}
-
-/// The backends that `pilotman backends` must show. It has always left MongoDB out if that was not built.
-fn listed() -> impl Iterator<Item = (&'static String, &'static Value)> {
-    CLAIMS.iter().filter(|(kind, _)| *kind != "mongodb" || is_built(kind))
 }
 
 /// The backends of the release that are tested: those that must be there, and those that are.
@@ -64,14 +58,14 @@ fn the_default_backends_are_built() {
         assert!(CLAIMS.contains_key(&kind), "the release has no backend {kind:?}");
         assert!(is_built(&kind), "{kind} is missing from {:?}", BACKENDS.keys());
     }
-    for (kind, _) in listed() {
+    for kind in CLAIMS.keys() {
         assert!(BACKENDS.contains_key(kind), "{kind} is not listed, not even as one that was not built");
     }
 }
 
 #[test]
 fn backends_keep_their_schemes() {
-    for (kind, claims) in listed() {
+    for (kind, claims) in CLAIMS.iter() {
         let schemes = BACKENDS[kind]["schemes"].as_array().unwrap();
         for scheme in claims["schemes"].as_array().unwrap() {
             assert!(schemes.contains(scheme), "{kind} has lost the scheme {scheme}");

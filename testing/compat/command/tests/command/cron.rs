@@ -1,10 +1,10 @@
-//! `cron`, which 0.1.5 added: its file, its options and its events.
+//! `cron`: its file, its options and its events.
 
 use serde_json::{Value, json};
 
 use crate::command::{Scratch, Started, signal, until, variables};
 use crate::schema::{assert_type, document, events};
-use crate::v0_1_4::{distant_hour, run};
+use crate::schedules::{distant_hour, run};
 
 /// Returns a directory that has these lines in the file `crontab`.
 fn with_crontab(lines: &[&str]) -> Scratch {

@@ -1,7 +1,7 @@
-//! The command, used as scripts have used it in each release.
+//! The command, used as its documentation tells scripts to use it.
 //!
-//! `PILOTMAN_COMMAND` names the program under test. These tests hold what users rely on, so they are never edited to suit a
-//! change of the command: a new flag, field or event passes, a missing or different one fails.
+//! `PILOTMAN_COMMAND` names the program under test. A new flag, field or event passes, and a missing or different one
+//! fails. Adapt a test only to a change that has its step in `docs/upgrading.md`.
 //!
 //! A build with few backends is tested with `PILOTMAN_COMMAND_BACKENDS=file,memory,os`, which lists what it must have.
 
@@ -16,15 +16,15 @@ mod environment;
 mod events;
 mod exit_status;
 mod inspection;
+mod job_rules;
+mod jobs_and_elections;
 mod limits;
 mod manual;
 mod names;
 mod options;
 mod page;
+mod records;
+mod reloads;
+mod schedules;
 mod schema;
-mod v0_1_1;
-mod v0_1_2;
-mod v0_1_3;
-mod v0_1_4;
-mod v0_1_5;
-mod v0_1_6;
+mod ticks;

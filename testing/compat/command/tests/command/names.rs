@@ -4,7 +4,7 @@ use crate::backends;
 use crate::command::Scratch;
 
 /// What `pilotman --backend URL name [-s|-x|--permits 3] NAME` of the release printed.
-const RECORDED: &str = include_str!("../../../released/names.json");
+const RECORDED: &str = include_str!("documented/names.json");
 
 #[test]
 fn names_keep_their_physical_names() {

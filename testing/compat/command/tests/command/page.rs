@@ -1,4 +1,4 @@
-//! Reads the tables of the inventory's Markdown pages.
+//! Reads the tables of the pages in `documented`.
 
 /// A table and the heading that it stands under.
 #[derive(Debug)]

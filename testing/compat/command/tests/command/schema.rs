@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::page::{self, Table};
 
-static TABLES: LazyLock<Vec<Table>> = LazyLock::new(|| page::tables(include_str!("../../../released/json.md")));
+static TABLES: LazyLock<Vec<Table>> = LazyLock::new(|| page::tables(include_str!("documented/json.md")));
 
 /// Asserts that a document has the type `kind`, which is a table's heading or a type in a table.
 #[track_caller]

@@ -1,14 +1,12 @@
 //! Tests split votes: a free lock goes to one of the clients that try at once, even while nodes are silent.
 
-use std::time::Instant;
-
 use futures_util::future::join_all;
 use pilotman_core::{ErrorKind, Guard, Lock, LockOptions, Locks};
 use pilotman_redis::RedlockBackend;
 use pilotman_testkit::proxy::{Flow, Proxy};
 
-use crate::common::{LONG, assert_error, at, eventually, get, ms, within};
-use crate::redlock::quorum::{Proxies, TestNodes, checked, quorum_locks, redlock};
+use crate::common::{LONG, assert_error, eventually, get, ms, within};
+use crate::redlock::quorum::{Proxies, TestNodes, checked};
 
 #[derive(Debug, Clone, Copy)]
 enum Silence {
@@ -136,12 +134,7 @@ async fn holder_whose_quorum_includes_a_silent_node_is_contention() {
             rw.read().await.unwrap(),
         ];
         silence.begin(&mut quorum, 2);
-        let mut locks = vec![mutex(&rival), rival.rw_lock("rw").writer().clone()];
-        match silence {
-            Silence::Down => locks.push(Lock::clone(&rival.mutex("plain"))),
-            // A hold that is this new is recognised just before the attempt's deadline, which a busy machine can miss.
-            Silence::Hung => assert!(!matches!(locks[0].try_acquire().await, Ok(Some(_)))),
-        }
+        let locks = [mutex(&rival), rival.rw_lock("rw").writer().clone(), Lock::clone(&rival.mutex("plain"))];
         for result in join_all(locks.iter().map(Lock::try_acquire)).await {
             assert!(matches!(result, Ok(None)), "{silence:?}: {result:?}");
         }
@@ -149,22 +142,6 @@ async fn holder_whose_quorum_includes_a_silent_node_is_contention() {
         assert!(matches!(result, Ok(None)), "{silence:?}: {result:?}");
     };
     tokio::join!(trial(Silence::Down), trial(Silence::Hung));
-}
-
-/// Until then, the grant could belong to an attempt of pilotman 0.1.1 that is about to report contention too.
-#[tokio::test(flavor = "multi_thread")]
-async fn short_response_timeout_does_not_make_a_new_grant_a_hold_while_a_node_hangs() {
-    let mut quorum = TestNodes::start_initialized(3).await;
-    let proxies = quorum.proxies();
-    let holder = proxies.ready().await;
-    let [first, second, third] = quorum.ports()[..] else { panic!("three nodes") };
-    let rival = checked(quorum_locks(redlock([at(first), at(second), at(third).response_timeout(ms(200))]))).await;
-    proxies.cut(1);
-    let start = Instant::now();
-    let _guard = holder.mutex("m").acquire().await.unwrap();
-    Silence::Hung.begin(&mut quorum, 2);
-    let result = rival.mutex("m").try_acquire().await;
-    assert!(!matches!(result, Ok(Some(_))) && start.elapsed() >= ms(1500), "{result:?} after {:?}", start.elapsed());
 }
 
 /// The attempt gives up its grant before the slow node answers, but that answer still counts.

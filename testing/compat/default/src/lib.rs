@@ -1,1 +1,0 @@
-//! Programs with the default features of `pilotman`; see `tests`.

@@ -1,1 +1,0 @@
-//! A program with one backend and no async runtime of its own; see `tests`.
