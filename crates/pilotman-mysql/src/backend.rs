@@ -16,7 +16,7 @@ use crate::names::LockName;
 use crate::options::MySql;
 use crate::request::MySqlRequest;
 use crate::statements::check_session;
-use crate::{doctor, failure, inspect, list, records};
+use crate::{doctor, failure, inspect, list, prune, records};
 
 /// The MySQL and MariaDB backend, based on `GET_LOCK`. See the [crate documentation](crate).
 ///
@@ -211,7 +211,11 @@ impl Backend for MySqlBackend {
     }
 
     fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(self.sessions.prune_records(older_than, is_dry_run))
+        Box::pin(async move {
+            let mut leftovers = self.sessions.prune_records(older_than, is_dry_run).await?;
+            leftovers.extend(prune::prune_tokens(&self.sessions, older_than, is_dry_run).await?);
+            Ok(leftovers)
+        })
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {

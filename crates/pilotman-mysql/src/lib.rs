@@ -60,6 +60,7 @@
 // - `session`: the state of one session, and its calls to the server
 // - `locking`: the acquire, wait and release operations that the session pool calls
 // - `tokens`: fencing tokens
+// - `prune`: removes old tokens
 // - `list`: all locks of the server
 // - `records`: records of elections and jobs
 // - `table`: leases in a table
@@ -80,6 +81,7 @@ mod locking;
 mod login;
 mod options;
 mod proxy;
+mod prune;
 mod records;
 mod request;
 mod session;

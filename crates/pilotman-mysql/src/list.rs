@@ -65,7 +65,7 @@ pub(crate) async fn list(session: &mut MySqlSession) -> Result<Vec<Inspection>> 
 }
 
 /// Returns the name that this client would use for a lock, unless it was hashed.
-fn logical_name(mysql: &MySql, physical: &str) -> Option<String> {
+pub(crate) fn logical_name(mysql: &MySql, physical: &str) -> Option<String> {
     let hash_digits = physical.bytes().rev().take_while(|byte| matches!(byte, b'a'..=b'z' | b'2'..=b'7')).count();
     let is_unchanged = match mysql.names {
         NameRule::Exact => true,

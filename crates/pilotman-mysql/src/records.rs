@@ -1,6 +1,4 @@
 //! The statements for the table with the records of elections and jobs.
-//!
-//! Pruning keeps the rows of the token table: without its row, version 0.1.0 would start a lock's tokens at 1 again.
 
 use mysql_async::Row;
 use pilotman_core::backend::{NewRecord, RecordVersion};
@@ -11,11 +9,8 @@ use pilotman_session::{from_hex, hex};
 use crate::failure;
 use crate::names::LockName;
 use crate::session::MySqlSession;
-use crate::statements::{self, is_on, literal, number, text};
+use crate::statements::{self, fits_mysql, is_on, literal, number, text};
 use crate::tokens::NOW_MICROS;
-
-/// The longest lock name that MySQL accepts, in characters.
-const MAX_MYSQL_CHARS: usize = 64;
 
 /// Runs statements in one round trip. Returns the rows of the last one, or the first error and the index of its
 /// statement. Unless the session `is_checked`, they run only if it is still on the primary.
@@ -50,7 +45,6 @@ fn parse_row(row: &Row) -> record_table::Row {
 
 /// Returns an SQL condition: the mutex with this name is free, under every rule.
 fn is_free(name: &str, is_mariadb: bool) -> String {
-    let fits_mysql = |name: &str| name.chars().count() <= MAX_MYSQL_CHARS && name.chars().all(|c| c.len_utf16() == 1);
     let locks = [NameRule::DotNet, NameRule::Strict, NameRule::Exact].map(|rule| LockName::new(name, rule));
     let names = locks.iter().flatten().map(|lock| lock.on_server(is_mariadb));
     let names = names.filter(|name| is_mariadb || fits_mysql(name));

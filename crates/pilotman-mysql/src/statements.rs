@@ -11,6 +11,9 @@ use pilotman_session::hex;
 /// The connection attribute with a program's labels.
 pub(crate) const LABELS_ATTRIBUTE: &str = "pilotman_labels";
 
+/// The longest lock name that MySQL accepts, in characters.
+const MAX_MYSQL_CHARS: usize = 64;
+
 /// The `GET_LOCK` timeout: one year, the maximum that both MySQL and MariaDB accept. When the timeout expires, the
 /// wait restarts.
 const MAX_WAIT_SECONDS: u32 = 31_536_000;
@@ -27,6 +30,11 @@ pub(crate) const IS_READ_ONLY: &str = "CONCAT(@@global.read_only) NOT IN ('0','O
 /// The placeholder for a lock name in a prepared statement. The name is hex-encoded, so the connection's character set
 /// can't alter it.
 pub(crate) const NAME_PARAMETER: &str = "CONVERT(UNHEX(?) USING utf8mb4)";
+
+/// Returns whether MySQL accepts this lock name. MariaDB accepts more.
+pub(crate) fn fits_mysql(name: &str) -> bool {
+    name.chars().count() <= MAX_MYSQL_CHARS && name.chars().all(|c| c.len_utf16() == 1)
+}
 
 /// Returns a name as a literal that doesn't depend on the server's settings.
 pub(crate) fn literal(name: &str) -> String {

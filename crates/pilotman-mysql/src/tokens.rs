@@ -18,6 +18,9 @@ use crate::statements::{literal, number, text};
 /// The server's time in microseconds since 1970. It uses UTC, because local time goes back once a year.
 pub(crate) const NOW_MICROS: &str = "CAST(TIMESTAMPDIFF(MICROSECOND,'1970-01-01',UTC_TIMESTAMP(6)) AS UNSIGNED)";
 
+/// A missing row counts as pruned if its token is an hour old. Crashes and failovers lose younger ones.
+const PRUNED_AFTER_MICROS: u64 = 3_600_000_000;
+
 /// Returns a new token for a lock that this session holds. This is a durable write.
 pub(crate) async fn next(session: &mut MySqlSession, name: &str) -> Result<u64> {
     let table = session.mysql().quoted_token_table();
@@ -201,7 +204,8 @@ pub(crate) async fn has_transactions(session: &mut MySqlSession) -> mysql_async:
 /// again, and the two waits could outlast the heartbeat.
 async fn check_for_lost_tokens(session: &mut MySqlSession) -> Result<()> {
     let Some((name, last)) = session.tokens().last() else { return Ok(()) };
-    let is_intact = match read(session, "SELECT", &name).await {
+    let select = format!("SELECT IFNULL(MAX(token),{NOW_MICROS}-{PRUNED_AFTER_MICROS})");
+    let is_intact = match read(session, &select, &name).await {
         Ok(token) => token >= Some(last),
         Err(error) if failure::is_lock_timeout(&error) => return Err(failure::statement_error(error)),
         Err(error) => !failure::is_missing_table(&error),
@@ -245,17 +249,17 @@ pub(crate) fn create_table_advice(table: &str) -> String {
 pub(crate) async fn last(session: &mut MySqlSession, name: &str) -> Option<u64> {
     let select = if session.is_mariadb() {
         // Versions before 10.1.2 skip the comment.
-        "/*M!100102 SET STATEMENT lock_wait_timeout=0 FOR */ SELECT"
+        "/*M!100102 SET STATEMENT lock_wait_timeout=0 FOR */ SELECT token"
     } else {
         // MySQL's shortest `lock_wait_timeout` is a second.
-        "SELECT /*+ MAX_EXECUTION_TIME(250) */"
+        "SELECT /*+ MAX_EXECUTION_TIME(250) */ token"
     };
     read(session, select, name).await.ok().flatten()
 }
 
 async fn read(session: &mut MySqlSession, select: &str, name: &str) -> mysql_async::Result<Option<u64>> {
     let table = session.mysql().quoted_token_table();
-    let rows = session.rows(&format!("{select} token FROM {table} WHERE name={}", binary_literal(name))).await?;
+    let rows = session.rows(&format!("{select} FROM {table} WHERE name={}", binary_literal(name))).await?;
     Ok(rows.first().and_then(|row| number(row, 0)))
 }
 

@@ -17,6 +17,7 @@ mod prepared;
 mod prototypes;
 mod proxy;
 mod proxysql;
+mod prune;
 mod races;
 mod records;
 mod sessions;

@@ -14,14 +14,14 @@ use crate::common::{
 };
 use crate::proxy::start_rewriting_proxy;
 
-async fn next_token(locks: &Locks, name: &str) -> u64 {
+pub(crate) async fn next_token(locks: &Locks, name: &str) -> u64 {
     let guard = with_timeout("it is free", locks.mutex(name).fenced().unwrap().acquire()).await.unwrap();
     let token = guard.token();
     guard.release().await.unwrap();
     token
 }
 
-async fn has_token_warning(locks: &Locks) -> bool {
+pub(crate) async fn has_token_warning(locks: &Locks) -> bool {
     let findings = locks.diagnose().await.unwrap();
     findings.iter().any(|finding| finding.about == "tokens" && finding.severity == Severity::Warning)
 }
