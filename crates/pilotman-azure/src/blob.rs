@@ -20,6 +20,9 @@ use crate::answer::{self, require_lease, require_service_reply};
 
 /// The metadata key that marks a blob as created for a lock, as in the .NET library. Keys are case-insensitive.
 pub(crate) const MARKER_KEY: &str = "__DistributedLock";
+/// The metadata key that takes the place of [`MARKER_KEY`] on a blob that a release must not delete. Without it, the
+/// blob of a token can't be told from a user's empty blob that was locked.
+pub(crate) const CREATED_KEY: &str = "pilotman_created";
 /// The metadata key that names the process that last wrote the blob. `pilotman status` shows its value.
 pub(crate) const OWNER_KEY: &str = "pilotman_owner";
 /// The metadata key for the last fencing token.

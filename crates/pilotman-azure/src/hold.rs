@@ -15,7 +15,7 @@ use pilotman_core::backend::AttemptId;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 
-use crate::blob::{Blob, MARKER_KEY, Metadata, OWNER_KEY, Properties, TOKEN_KEY};
+use crate::blob::{Blob, CREATED_KEY, MARKER_KEY, Metadata, OWNER_KEY, Properties, TOKEN_KEY};
 use crate::lease::BlobLease;
 use crate::retry::{RetryResult, retry};
 use crate::store::Store;
@@ -136,11 +136,11 @@ async fn grant_with_token(store: &Store, blob: &Blob, id: &str, lease: BlobLease
 /// Creates the blob. Returns `None` if it already exists.
 async fn create(store: &Store, blob: &Blob, wants_token: bool) -> Result<Option<Properties>> {
     let mut metadata = Metadata::from([(OWNER_KEY.to_owned(), store.owner())]);
+    // With `MARKER_KEY`, a later holder would delete the blob and its token counter.
+    let mark = if wants_token || store.keeps_blobs() { CREATED_KEY } else { MARKER_KEY };
+    metadata.insert(mark.to_owned(), to_rfc3339(&OffsetDateTime::now_utc()));
     if wants_token {
-        // Omit `MARKER_KEY`, or a later holder would delete the blob and its token counter.
         metadata.insert(TOKEN_KEY.to_owned(), "0".to_owned());
-    } else if !store.keeps_blobs() {
-        metadata.insert(MARKER_KEY.to_owned(), to_rfc3339(&OffsetDateTime::now_utc()));
     }
     let RetryResult { answer, is_uncertain, .. } = retry(store, || blob.create(metadata.clone())).await;
     match answer {

@@ -1,6 +1,6 @@
 //! Issues fencing tokens from a counter in the blob's metadata. Only the holder of the lease writes the counter.
 //!
-//! A deletion, an upload or a failover can remove the counter or roll it back. To keep tokens increasing even then, the
+//! A prune, an upload or a failover can remove the counter or roll it back. To keep tokens increasing even then, the
 //! counter is raised to the time at which the service granted the lease, in microseconds since 1970.
 
 use std::sync::atomic::Ordering;
@@ -9,7 +9,7 @@ use azure_core::time::OffsetDateTime;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
 
-use crate::blob::{Blob, MARKER_KEY, Properties, TOKEN_KEY};
+use crate::blob::{Blob, CREATED_KEY, MARKER_KEY, Properties, TOKEN_KEY};
 use crate::failure;
 use crate::lease::BlobLease;
 use crate::retry::retry;
@@ -18,7 +18,9 @@ use crate::store::Store;
 /// The maximum number of tries to write a token. A try fails if the application writes the blob under the same lease
 /// meanwhile.
 const MAX_TRIES: u32 = 3;
-const MICROS_PER_SECOND: u64 = 1_000_000;
+pub(crate) const MICROS_PER_SECOND: u64 = 1_000_000;
+/// A missing counter counts as pruned if it is an hour old. Uploads and failovers lose younger ones.
+const PRUNED_AFTER_SECONDS: u64 = 3600;
 
 /// Returns the next token of a held lease. Takes one request, or two if the properties of the blob are unknown.
 pub(crate) async fn next_token(store: &Store, blob: &Blob, id: &str, lease: &BlobLease) -> Result<u64> {
@@ -29,16 +31,20 @@ pub(crate) async fn next_token(store: &Store, blob: &Blob, id: &str, lease: &Blo
             None => read_properties(store, blob).await?,
         };
         let mut token = next_value(&properties)?;
-        if let Some(seen) =
-            store.cached_properties(&blob.name).as_ref().and_then(last_token).filter(|seen| *seen >= token)
-        {
+        let seen = store.cached_properties(&blob.name).as_ref().and_then(last_token);
+        let is_old = |seen: u64| seen / MICROS_PER_SECOND + PRUNED_AFTER_SECONDS < lease.granted_at;
+        let is_pruned = last_token(&properties).is_none() && seen.is_some_and(is_old);
+        if let Some(seen) = seen.filter(|seen| *seen >= token && !is_pruned) {
             logs::warn!(seen, lock.backend = "azure", "the fencing token counter went back; raising it");
             store.has_lost_tokens.store(true, Ordering::Relaxed);
             token = seen.saturating_add(1);
         }
         let local_micros = u64::try_from(OffsetDateTime::now_utc().unix_timestamp_nanos() / 1000).unwrap_or(0);
         let token = raise_to_clock(token, lease.granted_at, local_micros);
-        properties.set(MARKER_KEY, None);
+        if let Some(created) = properties.value(MARKER_KEY).map(str::to_owned) {
+            properties.set(MARKER_KEY, None);
+            properties.set(CREATED_KEY, Some(created));
+        }
         properties.set(TOKEN_KEY, Some(token.to_string()));
         match lease.write(store, blob, id, properties).await {
             Ok(()) => return Ok(token),

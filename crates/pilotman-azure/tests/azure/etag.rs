@@ -110,7 +110,7 @@ async fn leases_and_etags_neither_exclude_nor_list_nor_prune_each_other() {
     wait_until("the free record is old", async || !etags.prunable(Duration::from_secs(2)).await.unwrap().is_empty())
         .await;
     leases.prune(Duration::ZERO).await.unwrap();
-    assert_eq!(blob_names(&container).await, ["app/a", "app/job", records[0]]);
+    assert_eq!(blob_names(&container).await, ["app/a", records[0]]);
     assert_eq!(lease.release().await.unwrap(), Release::Released);
 }
 

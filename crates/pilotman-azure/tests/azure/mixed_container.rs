@@ -61,7 +61,7 @@ async fn prune_skips_a_blob_with_a_snapshot() {
 
         wait_until("the younger blob is pruned", async || {
             let pruned = locks.prune(Duration::ZERO).await.unwrap();
-            assert!(pruned.len() <= 1, "{pruned:?}");
+            assert!(pruned.iter().all(|leftover| leftover.physical != pattern.replace("NAME", "a")), "{pruned:?}");
             !blob("b").exists().await.unwrap()
         })
         .await;

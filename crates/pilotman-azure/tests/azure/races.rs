@@ -14,6 +14,7 @@ use pilotman_testkit::wait::{LIMIT, until};
 use crate::common::{azurite, key_options, locks_with, new_container, wait_until};
 use crate::middlebox::with_policy;
 use crate::records::job_runs;
+use crate::tokens::token_of;
 
 /// Holds back the requests that have one method.
 #[derive(Debug)]
@@ -120,6 +121,30 @@ async fn prune_spares_a_lock_that_is_taken_after_the_listing() {
     let ((), guard) = tokio::join!(gate.prune(&pruner), gate.overtake(async { mutex.acquire().await.unwrap() }));
     assert!(pruner.mutex("a").try_acquire().await.unwrap().is_none(), "two holders");
     guard.finish().await.unwrap();
+}
+
+#[tokio::test]
+async fn prune_spares_a_counter_that_is_used_after_its_read() {
+    for is_released in [false, true] {
+        let (endpoint, gate) = (azurite(), Gate::new(Method::Delete));
+        let (container, name) = new_container(&endpoint, "race").await;
+        let pruner = locks_with(AzureBlob::container_client(with_policy(&container, gate.clone())));
+        let locks = locks_with(key_options(&endpoint, &name));
+        token_of(&locks, "a").await;
+        let arrive = async {
+            if is_released {
+                token_of(&locks, "a").await;
+                return None;
+            }
+            // Without a token, the client that wrote the blob last leaves its ETag unchanged.
+            Some(locks.mutex("a").try_acquire().await.unwrap().expect("the lock is free"))
+        };
+        let ((), guard) = tokio::join!(gate.prune(&pruner), gate.overtake(arrive));
+        assert!(container.blob_client("a").exists().await.unwrap(), "released: {is_released}");
+        if let Some(guard) = guard {
+            guard.finish().await.unwrap();
+        }
+    }
 }
 
 #[tokio::test]

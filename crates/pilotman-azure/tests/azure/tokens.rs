@@ -98,8 +98,8 @@ async fn invalid_counter_is_an_error() {
 }
 
 /// Acquires and releases the lock, and returns the fencing token of that hold.
-async fn token(locks: &Locks) -> u64 {
-    let guard = locks.mutex("a").fenced().unwrap().acquire().await.unwrap();
+pub(crate) async fn token_of(locks: &Locks, name: &str) -> u64 {
+    let guard = locks.mutex(name).fenced().unwrap().acquire().await.unwrap();
     let token = guard.token();
     guard.release().await.unwrap();
     token
@@ -109,10 +109,10 @@ async fn token(locks: &Locks) -> u64 {
 #[ignore = "long: it restarts a server"]
 async fn tokens_increase_after_server_is_killed_and_loses_its_data() {
     let mut server = Azurite::start(Mode::Plain).unwrap();
-    let before = token(&locks(&server.endpoint(), "locks")).await;
+    let before = token_of(&locks(&server.endpoint(), "locks"), "a").await;
     server.kill().unwrap();
     server.restart().unwrap();
-    assert!(token(&locks(&server.endpoint(), "locks")).await > before);
+    assert!(token_of(&locks(&server.endpoint(), "locks"), "a").await > before);
 }
 
 #[tokio::test]
@@ -124,15 +124,15 @@ async fn tokens_increase_after_counter_is_deleted_or_rolled_back() {
         blob.set_metadata(&[("pilotman_token".to_owned(), value.to_string())].into(), None).await.unwrap();
     };
     let doctor_reports_tokens = async || ours.diagnose().await.unwrap().iter().any(|finding| finding.about == "tokens");
-    let first = token(&ours).await;
+    let first = token_of(&ours, "a").await;
     set_counter(0).await;
-    assert!(token(&locks(&endpoint, &name)).await > first);
+    assert!(token_of(&locks(&endpoint, &name), "a").await > first);
     // A lost counter restarts from the service's clock. If the counter was ahead of that clock, tokens keep increasing
     // only because the client remembers its last token.
     set_counter(first * 2).await;
-    let ahead = token(&ours).await;
+    let ahead = token_of(&ours, "a").await;
     assert!(!doctor_reports_tokens().await);
     blob.delete(None).await.unwrap();
-    assert!(token(&ours).await > ahead);
+    assert!(token_of(&ours, "a").await > ahead);
     assert!(doctor_reports_tokens().await);
 }

@@ -96,7 +96,7 @@ fn postgres_prunes_many_pages_and_keeps_rows_of_unknown_locks() {
 }
 
 #[test]
-fn mysql_prunes_its_own_prefix_and_keeps_token_rows() {
+fn mysql_prunes_the_records_and_tokens_of_its_own_prefix() {
     let server = MySql::start(Flavour::MariaDb, &[]).unwrap();
     let (url, other) = (with_option(&server.url(), "prefix=app:"), with_option(&server.url(), "prefix=other:"));
     assert_eq!(prune(&url, "1d"), 0, "there is no table yet");
@@ -104,9 +104,9 @@ fn mysql_prunes_its_own_prefix_and_keeps_token_rows() {
     let old = "USE locks;INSERT INTO pilotman_record SELECT CONCAT('job:',SHA2(CONCAT('app:',seq),256)),\
                CONCAT('app:',seq),1,1,1,'succeeded' FROM seq_1_to_450";
     server.sql(old).unwrap();
-    assert_eq!([prune(&url, "1d"), prune(&url, "0s")], [450, 1]);
+    assert_eq!([prune(&url, "1d"), prune(&url, "0s")], [450, 2]);
+    assert_eq!(server.sql("SELECT name FROM locks.pilotman_fencing_token").unwrap().trim(), "other:a");
     assert_eq!(run_job(&other, "a"), None);
-    assert_eq!(server.sql("SELECT COUNT(*) FROM locks.pilotman_fencing_token").unwrap().trim(), "2");
 }
 
 #[test]
