@@ -1,7 +1,5 @@
 //! Tests the statements that many locks share on PostgreSQL's lock table.
 
-use std::future::poll_fn;
-use std::pin::pin;
 use std::time::Duration;
 
 use pilotman::{ErrorKind, Guard, HoldState, Locks, Primitive, Release, Result};
@@ -145,7 +143,7 @@ async fn releases_in_a_dropped_table_are_losses() {
 
 /// The engine admits only some of these callers at once, and each batch ends all of those together.
 #[tokio::test(flavor = "multi_thread")]
-async fn one_turn_in_a_busy_pool_serves_a_whole_crowd_in_real_time() {
+async fn one_turn_in_a_busy_pool_serves_a_whole_crowd_under_load_in_real_time() {
     let server = Postgres::start(&[]).unwrap();
     let process = Process::start(&server);
     take(&process.locks, "warm").await.finish().await.unwrap();
@@ -154,7 +152,7 @@ async fn one_turn_in_a_busy_pool_serves_a_whole_crowd_in_real_time() {
     let (busy_thread, mut crowd) = (LocalSet::new(), JoinSet::new());
     for number in 0..800 {
         let mutex = process.locks.mutex(format!("crowd:{number}")).lease(SECOND * 12);
-        crowd.spawn_local_on(polled_slowly(async move { mutex.acquire().await }), &busy_thread);
+        crowd.spawn_local_on(then_busy(async move { mutex.acquire().await }), &busy_thread);
     }
     busy_thread.run_until(sleep(SECOND * 4)).await;
 
@@ -164,14 +162,11 @@ async fn one_turn_in_a_busy_pool_serves_a_whole_crowd_in_real_time() {
     assert_all_held(&Vec::from_iter(attempts.into_iter().map(Result::unwrap)));
 }
 
-/// On a busy machine, a woken task doesn't run at once.
-async fn polled_slowly<F: Future>(work: F) -> F::Output {
-    let mut work = pin!(work);
-    poll_fn(|cx| {
-        std::thread::sleep(Duration::from_micros(300));
-        work.as_mut().poll(cx)
-    })
-    .await
+/// Keeps its thread busy after `work`, so that the task which that has woken doesn't run at once.
+async fn then_busy<F: Future>(work: F) -> F::Output {
+    let output = work.await;
+    std::thread::sleep(Duration::from_micros(150));
+    output
 }
 
 /// Locks the rows of eight holds among 500, and those of `leaders` among eight, for two leases.
