@@ -19,7 +19,7 @@ fn start(scratch: &Scratch) -> Started {
 
 /// Waits for the first event of this kind.
 #[track_caller]
-fn event(daemon: &Started, kind: &str) -> Value {
+pub(crate) fn event(daemon: &Started, kind: &str) -> Value {
     let mut found = None;
     until(kind, || {
         let log = daemon.stderr();

@@ -6,6 +6,7 @@ use std::time::SystemTime;
 use serde_json::{Value, json};
 
 use crate::command::{Scratch, Started, signal, until};
+use crate::cron::event;
 use crate::schema::{assert_type, document};
 use crate::schedules::run;
 
@@ -29,20 +30,6 @@ fn start(scratch: &Scratch, lines: &[&str]) -> Started {
 fn stop(daemon: Started) -> String {
     signal("TERM", daemon.id());
     daemon.wait().expect(0)
-}
-
-/// Waits for the first event of this kind.
-#[track_caller]
-fn event(daemon: &Started, kind: &str) -> Value {
-    let mut found = None;
-    until(kind, || {
-        let log = daemon.stderr();
-        let complete = log.split_inclusive('\n').filter(|line| line.ends_with('\n'));
-        let mut events = complete.map(|line| serde_json::from_str::<Value>(line).unwrap());
-        found = events.find(|event| event["event"] == kind);
-        found.is_some()
-    });
-    found.unwrap()
 }
 
 /// Makes the daemon's first successful reload, and returns the added, changed and removed jobs.
