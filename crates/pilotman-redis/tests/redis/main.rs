@@ -20,6 +20,7 @@ mod fence;
 mod foreign;
 mod free_turns;
 mod full;
+mod healthy;
 mod hung;
 mod incidents;
 mod late_messages;

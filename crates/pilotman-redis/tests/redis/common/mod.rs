@@ -2,6 +2,7 @@
 
 pub(crate) mod gate;
 pub(crate) mod layouts;
+pub(crate) mod setups;
 
 use std::future::Future;
 use std::sync::Arc;

@@ -35,9 +35,17 @@ impl Cluster {
     ///
     /// Fails if Redis is not installed or the cluster doesn't start.
     pub fn start(extra: &[&str]) -> io::Result<Self> {
+        Self::start_version(super::ServerVersion::Debian, extra)
+    }
+
+    /// Starts a cluster of this version, which must be 7.0 or newer.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the server is not installed or the cluster doesn't start.
+    pub fn start_version(version: super::ServerVersion, extra: &[&str]) -> io::Result<Self> {
         let temp_dir = super::temp_dir()?;
-        let setup = Setup::new(super::program(&super::REDIS)?).args(extra.iter().copied());
-        launch(setup, temp_dir.path(), Some(temp_dir.clone()))
+        launch(version.setup(extra)?, temp_dir.path(), Some(temp_dir.clone()))
     }
 
     /// Returns a URL that lists all nodes: `redis-cluster://HOST:PORT,HOST:PORT,…`.
