@@ -127,8 +127,10 @@ impl Backend {
 
     /// Creates the locks, without any traffic.
     pub(crate) fn open(&self) -> Result<Locks, Failure> {
+        let waivers = pilotman::unstable::waivers_from_env()?;
         let open = |url: &str| {
-            let locks = Locks::builder().use_url(url).labels(self.labels.clone()).build();
+            let builder = waivers.iter().copied().fold(Locks::builder(), pilotman::Builder::allow);
+            let locks = builder.use_url(url).labels(self.labels.clone()).build();
             locks
                 .map_err(|error| Failure::from(advise_install(error, url, &install_source(|name| env::var(name).ok()))))
         };

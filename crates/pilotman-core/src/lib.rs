@@ -70,6 +70,7 @@ pub mod testing;
 #[doc(hidden)]
 pub mod unstable;
 mod votes;
+mod waiver;
 
 use unstable::logs;
 
@@ -93,3 +94,4 @@ pub use provider::LockProvider;
 pub use schedule::Schedule;
 pub use target::{LockOptions, Primitive, Target};
 pub use votes::{NodeVote, Verdict, Vote, Votes};
+pub use waiver::Waiver;

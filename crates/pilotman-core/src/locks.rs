@@ -93,8 +93,7 @@ impl LocksBuilder {
 
     /// Creates the locks. The backend doesn't connect until it is first used.
     pub fn build(self) -> Locks {
-        let timeout = self.options.operation_timeout;
-        let engine = Engine::new(self.backend, self.clock, self.random, self.runtime, self.labels, timeout);
+        let engine = Engine::new(self.backend, self.clock, self.random, self.runtime, self.labels, &self.options);
         Locks { engine, options: self.options, are_names_physical: false }
     }
 }

@@ -1,10 +1,11 @@
 //! Describes what to acquire: a name, a primitive, and options.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::num::NonZeroU32;
 use std::time::Duration;
 
-use crate::Name;
+use crate::{Name, Waiver};
 
 /// The kind of lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -84,6 +85,8 @@ pub struct LockOptions {
     ///
     /// It measures the server's silence, so it doesn't end a wait behind this process's other requests.
     pub operation_timeout: Option<Duration>,
+    /// The unsafe setups that are accepted. Only the value given to the builder counts, and it applies to all locks.
+    pub allow: BTreeSet<Waiver>,
     /// Whether the caller goes on to wait if a single attempt fails. Such an attempt yields as a waiter does, for
     /// example during a [free turn](crate::backend::FreeTurns).
     pub will_wait: bool,

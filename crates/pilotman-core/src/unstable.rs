@@ -18,3 +18,4 @@ pub use crate::job::{JobClaim, JobNotice, MissCause, NoRun, RunEnd, Ticks, WorkE
 #[cfg(feature = "schedule")]
 pub use crate::job::{OverrunWarning, Scheduler, SchedulerStep};
 pub use crate::loop_retries::LoopRetries;
+pub use crate::waiver::parse_waivers;

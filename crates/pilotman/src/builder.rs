@@ -1,5 +1,6 @@
 //! A builder for configuring a backend with typed options.
 
+use std::collections::BTreeSet;
 use std::env::VarError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,9 +8,20 @@ use std::time::Duration;
 use pilotman_core::backend::Backend;
 use pilotman_core::clock::Clock;
 use pilotman_core::random::Random;
-use pilotman_core::{Error, Labels, LockOptions, Result};
+use pilotman_core::unstable::parse_waivers;
+use pilotman_core::{Error, Labels, LockOptions, Result, Waiver};
 
 use crate::{Locks, registry};
+
+/// Returns the waivers in the environment variable `PILOTMAN_ALLOW`.
+///
+/// # Errors
+///
+/// `Misconfigured` for an unknown name.
+pub fn waivers_from_env() -> Result<BTreeSet<Waiver>> {
+    let names = std::env::var_os(crate::ALLOW_VARIABLE).unwrap_or_default();
+    parse_waivers(&names.to_string_lossy(), &format!("the environment variable {}", crate::ALLOW_VARIABLE))
+}
 
 /// Sets up [`Locks`] on exactly one backend.
 ///
@@ -61,14 +73,23 @@ impl Builder {
             self.options.operation_timeout = self.options.operation_timeout.or(operation_timeout);
             self.options.token |= token;
             self.options.without_token |= without_token;
+            self.options.allow.extend(options.allow);
             backend
         });
         self.backends.push(backend);
         self
     }
 
-    /// Uses the backend whose URL is in the environment variable `PILOTMAN_BACKEND`.
+    /// Uses the backend whose URL is in the environment variable `PILOTMAN_BACKEND`, and the waivers in
+    /// `PILOTMAN_ALLOW`.
     pub fn use_env(mut self) -> Self {
+        match waivers_from_env() {
+            Ok(waivers) => self.options.allow.extend(waivers),
+            Err(error) => {
+                self.backends.push(Err(error));
+                return self;
+            }
+        }
         let why = match std::env::var(crate::BACKEND_VARIABLE) {
             Ok(url) if !crate::plain_url(&url).is_empty() => return self.use_url(&url),
             Ok(_) => "is empty",
@@ -216,6 +237,12 @@ impl Builder {
     /// [`LocksBuilder::runtime`](pilotman_core::LocksBuilder::runtime).
     pub fn runtime(mut self, runtime: tokio::runtime::Handle) -> Self {
         self.runtime = Some(runtime);
+        self
+    }
+
+    /// Accepts an unsafe setup that pilotman would refuse. It adds to the waivers in the URL.
+    pub fn allow(mut self, waiver: Waiver) -> Self {
+        self.options.allow.insert(waiver);
         self
     }
 

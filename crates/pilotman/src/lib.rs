@@ -13,10 +13,10 @@
 //!     let locks = Locks::connect("memory://").await?;
 //!
 //!     // Waits for the lock, does the work, and releases the lock. If the lock is lost, the work is dropped.
-//!     locks.mutex("invoice:42").run(async |_| println!("sending invoice 42")).await?;
+//!     locks.mutex("send-invoice:42").run(async |_| println!("sending invoice 42")).await?;
 //!
 //!     // Or keep a guard, and skip the work if somebody else has the lock.
-//!     if let Some(guard) = locks.mutex("invoice:43").try_acquire().await? {
+//!     if let Some(guard) = locks.mutex("send-invoice:43").try_acquire().await? {
 //!         println!("sending invoice 43");
 //!         guard.finish().await?; // releases the lock; fails if it was lost, or if the server doesn't answer
 //!     }
@@ -131,7 +131,7 @@ pub use pilotman_core::{
     Capabilities, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, Fencing, Guard, Held, HoldState, Labels,
     LeaseBounds, LeaseId, Lock, LockOptions, LockProvider, LossReason, Lost, MultiGuard, Mutex, Name, NameRule,
     NodeVote, Primitive, Release, Result, RwLock, Semaphore, Target, UpgradeableGuard, Verdict, Vote, Votes, Waiting,
-    address, backend, clock, memory, random, testing,
+    Waiver, address, backend, clock, memory, random, testing,
 };
 
 // `no_inline` leaves their pages in the modules.
@@ -186,7 +186,7 @@ mod registry;
 pub use builder::Builder;
 #[cfg(feature = "serde")]
 pub use config::Config;
-pub use locks::{BACKEND_VARIABLE, Locks};
+pub use locks::{ALLOW_VARIABLE, BACKEND_VARIABLE, Locks};
 pub use registry::{BackendInfo, backends, plain_url};
 
 /// What only the command needs. Nothing here is part of the stable API.
@@ -194,6 +194,7 @@ pub use registry::{BackendInfo, backends, plain_url};
 pub mod unstable {
     pub use pilotman_core::unstable::*;
 
+    pub use crate::builder::waivers_from_env;
     pub use crate::registry::{find as url_format, hosts_in_path, is_local_url, missing_feature, mount_warning};
 }
 

@@ -11,6 +11,10 @@ use crate::Builder;
 /// The environment variable that contains the backend's URL.
 pub const BACKEND_VARIABLE: &str = "PILOTMAN_BACKEND";
 
+/// The environment variable that lists [waivers](crate::Waiver), like the URL option `allow`. It lets you share a URL
+/// with programs that reject that option, such as psql.
+pub const ALLOW_VARIABLE: &str = "PILOTMAN_ALLOW";
+
 /// The entry point: creates locks on a backend that is chosen at run time. Cheap to clone.
 ///
 /// Its methods are those of [`pilotman_core::Locks`], to which it dereferences.
@@ -18,7 +22,7 @@ pub const BACKEND_VARIABLE: &str = "PILOTMAN_BACKEND";
 /// ```
 /// # async fn example() -> pilotman::Result<()> {
 /// let locks = pilotman::Locks::connect("memory://").await?;
-/// let guard = locks.mutex("invoice:42").acquire().await?;
+/// let guard = locks.mutex("send-invoice:42").acquire().await?;
 /// guard.finish().await?;
 /// # Ok(())
 /// # }
@@ -53,7 +57,8 @@ impl Locks {
         Self::builder().use_url(url).build()
     }
 
-    /// Opens the backend whose URL is in the `PILOTMAN_BACKEND` environment variable.
+    /// Opens the backend whose URL is in the `PILOTMAN_BACKEND` environment variable, with the [waivers](crate::Waiver)
+    /// in `PILOTMAN_ALLOW`.
     ///
     /// # Errors
     ///

@@ -28,6 +28,8 @@ Show who holds a lock:
 const ENVIRONMENT: &str = "\
 PILOTMAN_BACKEND
     The URL of the backend, unless --backend is given.
+PILOTMAN_ALLOW
+    The unsafe setups to accept, such as eviction, in addition to those in the URL option allow.
 PILOTMAN_NAME, PILOTMAN_OWNER, PILOTMAN_TOKEN, PILOTMAN_BACKEND_KIND
     Set for the job: the lock's name, the id of this hold, its fencing token if it has one, and the kind of
     backend.

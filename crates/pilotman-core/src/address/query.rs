@@ -6,6 +6,7 @@ use std::time::Duration;
 use url::Url;
 
 use super::{UrlOption, parse_duration};
+use crate::waiver::parse_waivers;
 use crate::{Error, LockOptions, NameRule, Result};
 
 crate::url_options! {
@@ -21,6 +22,8 @@ crate::url_options! {
     TOKENS = "tokens", default "on if they need no extra request";
     /// How long a server may take to answer one request. etcd, Kubernetes and MongoDB have longer defaults.
     OPERATION_TIMEOUT = "operation-timeout", default "a sixth of the lease, 2 s at most";
+    /// The unsafe setups to accept, separated by commas: `eviction`, `cluster`, `read-only`, `other-database`, `mount`.
+    ALLOW = "allow";
 }
 
 /// The options of one URL. A backend consumes those it supports, and [`finish`](Self::finish) rejects any others.
@@ -190,6 +193,7 @@ impl Query {
             options.token = tokens;
             options.without_token = !tokens;
         }
+        options.allow = parse_waivers(&self.take(ALLOW).unwrap_or_default(), "the option 'allow'")?;
         Ok(options)
     }
 

@@ -1,12 +1,13 @@
 //! Notifications from a backend to the engine.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::AttemptId;
+use super::{AttemptId, Holding};
 use crate::clock::Time;
-use crate::{LossReason, Name};
+use crate::{LockOptions, LossReason, Name, Waiver};
 
 /// A handle through which a backend reports on its holds. Cheap to clone. No method blocks, but [`Self::lost`] calls a
 /// [local](super::LocalBackend) backend's `release` synchronously, so don't call `lost` while holding a
@@ -17,8 +18,9 @@ pub struct Events {
     /// The program's labels. They are stored here because a new field in [`Environment`](super::Environment) would
     /// break users' struct literals.
     labels: Arc<str>,
-    /// The program's setting, stored here for the same reason.
+    /// The program's settings, stored here for the same reason.
     pub(super) operation_timeout: Option<Duration>,
+    pub(super) waivers: BTreeSet<Waiver>,
 }
 
 /// What has become of an attempt's request.
@@ -41,17 +43,18 @@ pub(crate) trait Sink: Send + Sync {
     fn unsettled(&self, name: &Name, at_most: Duration) -> AttemptId;
     fn settled(&self, name: &Name, id: AttemptId);
     fn exit_delay(self: Arc<Self>) -> Option<Box<dyn Send + Sync>>;
+    fn holds(&self, at_most: usize) -> Vec<Arc<Holding>>;
     fn reconnected(&self);
     fn pruned(&self, leftovers: usize);
 }
 
 impl Events {
     pub(crate) fn new(sink: Weak<dyn Sink>, labels: &str) -> Self {
-        Self { sink, labels: labels.into(), operation_timeout: None }
+        Self { sink, labels: labels.into(), operation_timeout: None, waivers: BTreeSet::new() }
     }
 
-    pub(crate) fn with_operation_timeout(self, operation_timeout: Option<Duration>) -> Self {
-        Self { operation_timeout, ..self }
+    pub(crate) fn with_settings(self, operation_timeout: Duration, options: &LockOptions) -> Self {
+        Self { operation_timeout: Some(operation_timeout), waivers: options.allow.clone(), ..self }
     }
 
     pub(crate) fn labels(&self) -> &str {
@@ -155,6 +158,11 @@ impl Events {
     #[must_use]
     pub fn delay_exit(&self) -> impl Send + Sync + use<> {
         self.sink.upgrade().and_then(Sink::exit_delay)
+    }
+
+    /// Returns up to this many of the holds that are neither lost nor released, in no order.
+    pub fn holds(&self, at_most: usize) -> Vec<Arc<Holding>> {
+        self.sink.upgrade().map_or_else(Vec::new, |sink| sink.holds(at_most))
     }
 
     /// Reports a reconnect or a change of server. The server may have lost holds or shortened their leases. The engine

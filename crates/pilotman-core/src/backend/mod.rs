@@ -9,7 +9,8 @@
 //! - **Futures may be dropped at any point.** The outcome of an attempt is unknown if its future was dropped, or failed
 //!   with an error whose [`has_no_effect`](crate::Error::has_no_effect) is `false`. The engine then calls
 //!   [`Backend::abandon`] with the id, and the backend must release any grant, even one that arrives later.
-//! - **A renewal never re-creates a hold**, and a release removes only the hold of its own id.
+//! - **A renewal never re-creates a hold**, and a release removes only the hold of its own id. The engine also
+//!   releases a lost hold, once its guard is dropped. So a backend can keep such a lock blocked until then.
 //! - **An outage is not contention.** Report [`Outcome::Contended`] or [`Events::contended`] only if the server said
 //!   that the lock is taken. Report a transient failure, including a wait that the server cancelled, as a retryable
 //!   `Unavailable` error. The engine restarts such a wait with a new attempt.
@@ -30,7 +31,7 @@ use std::time::Duration;
 
 use crate::clock::{Clock, Time};
 use crate::random::Random;
-use crate::{Capabilities, Error, LockOptions, LossReason, Primitive, Result, Target, Votes};
+use crate::{Capabilities, Error, LockOptions, LossReason, Primitive, Result, Target, Votes, Waiver};
 
 mod diagnosis;
 mod events;
@@ -226,6 +227,11 @@ impl Environment {
     /// exceed `limit` bytes, the labels are truncated with `...` or left out.
     pub fn labelled(&self, name: &str, limit: usize) -> String {
         crate::labels::join(name, self.labels(), limit)
+    }
+
+    /// Returns whether the program accepts this unsafe setup, so that the backend must not refuse it.
+    pub fn allows(&self, waiver: Waiver) -> bool {
+        self.events.waivers.contains(&waiver)
     }
 
     /// Returns an ASCII description of this process, such as `pid 4711 on web-1 deploy=blue`.

@@ -67,7 +67,7 @@ use foldhash::HashMap;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, OnceCell, watch};
 
-use crate::backend::{Attempt, AttemptId, Backend, Environment, Events, Report, Spec, operation_timeout};
+use crate::backend::{Attempt, AttemptId, Backend, Environment, Events, Holding, Report, Spec, operation_timeout};
 use crate::calls::budget::Pace;
 use crate::calls::{admission, deadlines};
 use crate::clock::{Clock, Time};
@@ -157,7 +157,7 @@ impl Engine {
         random: Arc<dyn Random>,
         runtime: Option<Handle>,
         labels: Labels,
-        operation_timeout: Option<Duration>,
+        options: &LockOptions,
     ) -> Arc<Self> {
         crate::fork::start_counting();
         crate::metrics::describe();
@@ -176,7 +176,7 @@ impl Engine {
             releaser: releaser::Releaser::default(),
             registry: registry::Registry::new(clock.clone()),
             pace: Pace::new(clock.clone()),
-            operation_timeout,
+            operation_timeout: options.operation_timeout,
             clock,
             random,
             runtime,
@@ -203,7 +203,7 @@ impl Engine {
         engine.backend.start(Environment {
             clock: engine.clock.clone(),
             random: engine.random.clone(),
-            events: Events::new(sink, engine.labels.as_str()).with_operation_timeout(Some(engine.operation_timeout())),
+            events: Events::new(sink, engine.labels.as_str()).with_settings(engine.operation_timeout(), options),
         });
         engine
     }
@@ -405,6 +405,12 @@ impl crate::backend::Sink for Engine {
 
     fn pruned(&self, leftovers: usize) {
         self.prune_progress.fetch_add(leftovers, Ordering::Relaxed);
+    }
+
+    fn holds(&self, at_most: usize) -> Vec<Arc<Holding>> {
+        let holds: Vec<_> = lock(&self.subscribed_holds).values().take(at_most).cloned().collect();
+        // Dropping the last reference to a hold locks other mutexes, so the upgrades come afterwards.
+        holds.iter().filter_map(Weak::upgrade).map(|hold| hold.holding().clone()).collect()
     }
 
     fn reconnected(&self) {

@@ -265,7 +265,7 @@ mod tests {
                 Arc::new(SystemRandom::new()),
                 None,
                 crate::Labels::new(),
-                None,
+                &crate::LockOptions::default(),
             ),
         )
     }
