@@ -69,11 +69,11 @@ fn workers_share_three_permits_across_processes() {
 #[test]
 fn set_nx_and_pilotman_exclude_each_other() {
     let expected = [
-        "plain client: SET invoice:42 … NX PX 30000 -> Some(\"OK\")",
+        "plain client: SET send-invoice:42 … NX PX 30000 -> Some(\"OK\")",
         "pilotman:     the lock is free: false",
         "plain client: releases the lock",
         "pilotman:     has the lock",
-        "plain client: SET invoice:42 … NX PX 30000 -> None",
+        "plain client: SET send-invoice:42 … NX PX 30000 -> None",
     ];
     assert_eq!(run(env!("CARGO_BIN_EXE_set_nx"), &[]), expected);
 }

@@ -18,38 +18,31 @@ use pilotman_core::{Error, Name, Primitive, Result, Target};
 
 use crate::keys::Keys;
 use crate::options::RedisNode;
-use crate::scripts::{COMMON, RELEASED, Script};
+use crate::scripts::{self, COMMON, RELEASED, SHARED_NOTES, Script, scripts};
 use crate::slots;
 
-const KEYS: &str = "local READERS, WRITER, WAITERS, COUNTER, DETAILS, DONE = unpack(KEYS)\n";
+const KEYS: &str = "local READERS, WRITER, WAITERS, COUNTER, DETAILS, NOTES, DUE, DONE = unpack(KEYS)\n";
 /// The Lua functions that read this layout. The quorum scripts use them too.
 pub(crate) const RW: &str = include_str!("scripts/dotnet/rw.lua");
 const READERS_SUFFIX: &str = ".readers";
 const WRITER_SUFFIX: &str = ".writer";
 
-macro_rules! scripts {
-    ($($name:ident = $file:literal $(with $more:expr)?;)*) => {
-        $(
-            #[doc = concat!("`dotnet/", $file, ".lua`.")]
-            pub(crate) static $name: LazyLock<Script> = LazyLock::new(|| {
-                let body = include_str!(concat!("scripts/dotnet/", $file, ".lua"));
-                Script::new(concat!("dotnet_", $file), &[KEYS, $($more,)? COMMON, RW, body])
-            });
-        )*
-
-        /// Returns the scripts that a new connection loads.
-        pub(crate) fn all() -> Vec<&'static Script> {
-            vec![$(&$name,)* &RENEW]
-        }
-    };
+fn script(name: &'static str, body: &[&str]) -> Script {
+    Script::new(name, &[KEYS, COMMON, SHARED_NOTES, RW, &body.concat()])
 }
 
 scripts! {
-    ACQUIRE = "acquire";
-    RELEASE = "release" with RELEASED;
-    NEXT_TOKEN = "next_token";
-    INSPECT = "inspect";
-    BREAK = "break";
+    ACQUIRE = script("dotnet_acquire", &[include_str!("scripts/dotnet/acquire.lua")]).for_acquires();
+    RELEASE = script("dotnet_release", &[RELEASED, include_str!("scripts/dotnet/release.lua")]);
+    NEXT_TOKEN = script("dotnet_next_token", &[include_str!("scripts/dotnet/next_token.lua")]);
+    WRITE_BACK = script("dotnet_write_back", &[scripts::WRITE_BACK, include_str!("scripts/dotnet/write_back.lua")]);
+    INSPECT = script("dotnet_inspect", &[include_str!("scripts/dotnet/inspect.lua")]);
+    BREAK = script("dotnet_break", &[include_str!("scripts/dotnet/break.lua")]);
+}
+
+/// Returns the scripts that a new connection loads.
+pub(crate) fn all() -> [&'static Script; 7] {
+    [&ACQUIRE, &RELEASE, &NEXT_TOKEN, &WRITE_BACK, &INSPECT, &BREAK, &RENEW]
 }
 
 /// `dotnet/renew.lua`, which renews a batch of locks.

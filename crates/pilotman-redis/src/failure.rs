@@ -89,6 +89,16 @@ pub(crate) fn is_misdirected(error: &RedisError) -> bool {
     matches!(code(error), Some("READONLY" | "MASTERDOWN"))
 }
 
+/// Returns whether the server is still loading its data, as after a restart.
+pub(crate) fn is_loading(error: &RedisError) -> bool {
+    code(error) == Some("LOADING")
+}
+
+/// Returns whether the server lacks a command, or the user may not run it.
+pub(crate) fn is_forbidden(error: &RedisError) -> bool {
+    matches!(code(error), Some("NOPERM" | "NOCOMMAND"))
+}
+
 /// Returns whether a cluster error is likely to clear in a moment.
 pub(crate) fn is_transient(error: &RedisError) -> bool {
     matches!(code(error), Some("TRYAGAIN" | "CLUSTERDOWN" | "MOVED" | "ASK"))
@@ -292,14 +302,6 @@ pub(crate) fn hide_doubtful_host(spec: &RedisNode, error: Error) -> Error {
     Error::unavailable("can't connect to Redis at the host after the URL's @, which may be part of a password")
         .with_advice("write a connection string without a scheme; in a URL, write each comma before the @ as %2C")
         .no_effect(true)
-}
-
-/// Returns the error for a key that appears to hold data rather than a lock. The value is never shown.
-pub(crate) fn not_a_lock(key: &str) -> Error {
-    Error::misconfigured(format!("the key '{key}' holds data that is not a lock")).with_advice(
-        "use another name, or a prefix for all of them (prefix=app:); if it is the lock of a program that sets no \
-         expiry, set foreign=no-expiry",
-    )
 }
 
 pub(crate) fn unknown_service(service: &str) -> Error {

@@ -11,6 +11,10 @@
 //! | a mutex's waiters and their expiry | `pilotman:queue:mutex:{n}`, `pilotman:waiters:mutex:{n}` |
 //! | the same for other locks | as for a mutex, with `rw` or `semaphore` in place of `mutex` |
 //! | the token counter | `pilotman:token`; in a cluster one per slot: `pilotman:token:{1234}` |
+//! | the mark that reveals a flush | `pilotman:mark`; in a cluster `pilotman:mark:{1234}` |
+//! | the notes of all mutexes, on a server that can evict | `pilotman:notes`; in a cluster one per slot |
+//! | the notes of another lock | `pilotman:notes:rw:{n}`, `pilotman:notes:semaphore:{n}` |
+//! | the keys that a sweep will delete | `pilotman:due`; in a cluster one per slot |
 //! | a short-lived record of a release, in a cluster | `pilotman:token:{1234}:released:…` |
 //! | queues and counters on a quorum node | `pilotman:quorum:queue:…`, and so on |
 //! | the node's quorum membership | `pilotman:quorum` |
@@ -72,6 +76,14 @@ impl KeyFormat {
     /// Returns the full prefix of internal keys and channels.
     pub(crate) fn internal_prefix(&self) -> String {
         [&self.prefix, INTERNAL].concat()
+    }
+
+    /// Returns an internal key that all locks share. In a cluster, each slot has its own.
+    pub(crate) fn shared_key(&self, purpose: &str, cluster_slot: Option<u16>) -> String {
+        match cluster_slot {
+            Some(slot) => format!("{}{INTERNAL}{purpose}:{{{}}}", self.prefix, slots::tag(slot)),
+            None => [&self.prefix, INTERNAL, purpose].concat(),
+        }
     }
 
     /// A pattern that matches the keys of all locks, for `SCAN`.
@@ -215,6 +227,12 @@ impl Keys {
         format!("{internal}record:{kind}:{}", tagged.map_or(self.lock.as_str(), |(_, tagged)| tagged))
     }
 
+    /// Returns the key of the notes of a reader-writer lock or a semaphore.
+    pub(crate) fn shared_notes(&self, format: &KeyFormat) -> String {
+        let (prefix, rest) = self.waiters.split_at(format.prefix.len());
+        [prefix, &rest.replacen("waiters:", "notes:", 1)].concat()
+    }
+
     /// Returns the short-lived key that records the release of a hold.
     pub(crate) fn released(&self, id: AttemptId) -> String {
         format!("{}:released:{}", self.counter, id.public())
@@ -320,7 +338,9 @@ mod tests {
             for primitive in PRIMITIVES {
                 let keys = Keys::new(&format, true, &name, primitive);
                 for keys in [keys.clone(), keys.on_quorum(&format)] {
-                    for key in all(&keys).into_iter().chain([&*keys.released(AttemptId(7)), &*keys.record(&format, "job")]) {
+                    let notes = format.shared_key("notes", Some(keys.slot));
+                    let others = [keys.released(AttemptId(7)), keys.record(&format, "job"), keys.shared_notes(&format), notes];
+                    for key in all(&keys).into_iter().chain(others.iter().map(String::as_str)) {
                         prop_assert_eq!(slots::slot(key), keys.slot, "{}", key);
                     }
                 }

@@ -15,7 +15,7 @@
 //! async fn send_invoice() -> pilotman_core::Result<()> {
 //!     let options = RedisNode::from_url("redis://127.0.0.1:6379?prefix=app:")?;
 //!     let locks = Locks::new(RedisBackend::new(options)?);
-//!     let guard = locks.mutex("invoice:42").acquire().await?;
+//!     let guard = locks.mutex("send-invoice:42").acquire().await?;
 //!     // Send the invoice.
 //!     guard.finish().await // fails if the lock was lost meanwhile
 //! }
@@ -25,7 +25,7 @@
 //!
 //! [`RedisNode`] has the options. These matter most:
 //!
-//! - [`key_format`](RedisNode::key_format), or `prefix` in a URL, keeps the keys of locks apart from your other data.
+//! - [`prefix`](RedisNode::prefix) keeps the keys of locks apart from your other data.
 //! - [`wait_on_disk`](RedisNode::wait_on_disk) lets locks survive a crash of the server, and
 //!   [`wait_replicas`](RedisNode::wait_replicas) a failover.
 //! - [`connection`](RedisNode::connection) uses a connection that your program already has.
@@ -33,9 +33,9 @@
 //! # What can give two holders
 //!
 //! Redis forgets a lock if it evicts the key, restarts without its data, or fails over to a replica that lacks the key.
-//! Another process can then take the lock, and the holder finds out only at its next renewal, within a third of the
-//! lease. So set `maxmemory-policy noeviction` on the server. A holder that is paused for longer than its lease also
-//! overlaps with the next one. The module [`fence`] makes Redis reject the writes of such holders.
+//! The holder then reports its loss, and the lock stays blocked until its guard is dropped. But a process that has just
+//! started can beat the holder to a restarted server. A holder that is paused for longer than its lease also overlaps
+//! with the next one. The module [`fence`] makes Redis reject the writes of such holders.
 //!
 //! The [crate's README](https://crates.io/crates/pilotman-redis) lists every such case, and has the permissions and
 //! the limits.

@@ -28,31 +28,43 @@ use crate::sync::lock;
 mod batch;
 mod batcher;
 mod call;
+mod check;
 mod cluster;
 mod confirm;
 mod connect;
 mod connector;
+mod continuity;
 mod dispatch;
+mod eviction;
 mod existing;
 mod failover;
 mod health;
+mod identity;
 mod router;
 mod sentinel;
 mod silence;
 mod socket;
 mod survey;
+mod sweep;
+mod trust;
 mod unanswered;
+mod watcher;
 
 pub(crate) use call::{Answer, ScriptCall};
 use cluster::{Cluster, Replacement};
 use confirm::Confirmer;
+use continuity::Continuity;
 use dispatch::Dispatcher;
+use eviction::Eviction;
+pub(crate) use eviction::{Policy, Use};
 use health::Health;
 use silence::Silence;
 pub(crate) use survey::{Login, Primary, ServerConnection};
+use trust::Trust;
 use unanswered::{AcquireGuard, UnansweredAcquires};
+use watcher::{SlotOf, Watcher};
 
-/// The minimum interval between health checks. An idle server isn't checked.
+/// The interval between checks of a server that gets requests, or on which this process has holds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The connection to one Redis deployment. The connection is reopened on demand.
@@ -69,6 +81,12 @@ pub(crate) struct Node {
     generation: AtomicU64,
     has_connected: AtomicBool,
     health: Health,
+    continuity: Continuity,
+    watcher: Watcher,
+    trust: Trust,
+    eviction: Eviction,
+    /// When the next sweep is due, in nanoseconds.
+    next_sweep: AtomicU64,
     unanswered: UnansweredAcquires,
     /// The server-side identity of the latest connection.
     last_session: Mutex<Option<Session>>,
@@ -80,6 +98,8 @@ pub(crate) struct Node {
     sentinel_watched: AtomicBool,
     /// Notified at each health check, to wake the task that watches the Sentinels.
     health_checked: Arc<Notify>,
+    /// Notified when a Sentinel reports a failover, so that a connection attempt doesn't wait for the old primary.
+    primary_switched: Notify,
     /// The runtime that drives the connections. Callers may run on a different runtime, or on none.
     runtime: OnceLock<Handle>,
     /// The scripts to preload on each new connection.
@@ -96,6 +116,8 @@ pub(crate) enum Notice {
     Connected,
     /// An incident, including a disconnect.
     Incident(IncidentKind),
+    /// The primary may have been replaced, and no other can be found.
+    CutOff,
 }
 
 /// The result of a connection attempt, shared by all callers that wait for it.
@@ -138,19 +160,23 @@ enum Conn {
         forwarder: Forwarder,
         /// The last argument of each script, if the scripts check which server they run on.
         expected_server: Option<String>,
+        /// Whether the server has loaded the scripts. If it then lacks one, it may be another server.
+        has_scripts: bool,
     },
 }
 
 /// A connection to a single server.
 trait Exchange: Sync {
-    /// Whether the backend opened the connection, and so may change its state.
-    const IS_OURS: bool;
+    /// Returns whether the backend itself opens the connection, so that it sees it end and may change its state.
+    fn is_ours(&self) -> bool;
 
     fn request(&self, cmd: &Cmd) -> impl Future<Output = RedisResult<Value>> + Send;
 }
 
 impl Exchange for MultiplexedConnection {
-    const IS_OURS: bool = true;
+    fn is_ours(&self) -> bool {
+        true
+    }
 
     async fn request(&self, cmd: &Cmd) -> RedisResult<Value> {
         self.clone().send_packed_command(cmd).await
@@ -192,6 +218,21 @@ impl Live {
         matches!(&self.conn, Conn::SingleServer(dispatcher) if dispatcher.is_batching())
     }
 
+    /// Returns the [shard](continuity) of a slot.
+    fn shard(&self, slot: u16) -> u16 {
+        if let Conn::Cluster(cluster) = &self.conn { cluster.shard(slot) } else { 0 }
+    }
+
+    fn is_check_due(&self, now: Time) -> bool {
+        now >= Time::from_nanos(self.last_check.load(Ordering::Relaxed)).after(CHECK_INTERVAL)
+    }
+
+    /// Returns whether the caller should check the server in full.
+    fn claim_full_check(&self, now: Time) -> bool {
+        let postpone = |last| (now >= Time::from_nanos(last).after(CHECK_INTERVAL)).then_some(now.as_nanos());
+        self.last_check.fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok()
+    }
+
     fn expected_server(&self) -> Option<&str> {
         if let Conn::Existing { expected_server, .. } = &self.conn { expected_server.as_deref() } else { None }
     }
@@ -210,12 +251,18 @@ impl Node {
             generation: AtomicU64::new(0),
             has_connected: AtomicBool::new(false),
             health: Health::default(),
+            continuity: Continuity::default(),
+            watcher: Watcher::default(),
+            trust: Trust::default(),
+            eviction: Eviction::default(),
+            next_sweep: AtomicU64::new(0),
             unanswered: UnansweredAcquires::default(),
             last_session: Mutex::default(),
             replacement: Mutex::default(),
             closed: watch::Sender::new(false),
             sentinel_watched: AtomicBool::new(false),
             health_checked: Arc::default(),
+            primary_switched: Notify::new(),
             runtime: OnceLock::new(),
             scripts,
             on_notice: OnceLock::new(),
@@ -227,11 +274,13 @@ impl Node {
         &self,
         environment: Environment,
         process: String,
+        slot_of: SlotOf,
         on_lost: impl Fn(AttemptId) + Send + Sync + 'static,
     ) {
         self.pushes.set_loss_callback(on_lost);
         // A backend belongs to one engine, so later calls are ignored.
         let _ = self.process.set(process);
+        let _ = self.watcher.slot_of.set(slot_of);
         let _ = self.environment.set(environment);
     }
 
@@ -349,6 +398,9 @@ impl Node {
                 result = node.connect() => result,
                 _ = closed.wait_for(|is_closed| *is_closed) => Err(closed_error()),
             };
+            if result.is_err() {
+                node.record_break();
+            }
             if let Ok(live) = &result {
                 *lock(&node.live) = Some(live.clone());
                 node.has_connected.store(true, Ordering::Relaxed);
@@ -381,11 +433,35 @@ impl Node {
         let mut live = lock(&self.live);
         let is_current = live.as_ref().is_some_and(|live| live.generation == generation);
         if is_current {
+            // Record the break first. Otherwise a new connection could come before it.
+            self.record_break();
             live.take();
             drop(live);
+            self.watcher.wake.notify_one();
             self.pushes.wake_all();
         }
         is_current
+    }
+
+    /// Records that a connection has ended, or couldn't be opened.
+    fn record_break(&self) {
+        self.continuity.record_break((!self.spec.is_clustered()).then_some(0), self.now());
+    }
+
+    /// Records a break if a request about this slot has failed in a way that a restart or a failover could explain.
+    fn record_failure(&self, live: &Live, slot: u16, error: &RedisError) {
+        let is_gone = failure::is_broken(error) || failure::is_misdirected(error) || failure::is_loading(error);
+        match &live.conn {
+            // The cluster driver reconnects by itself.
+            Conn::Cluster(cluster) => {
+                if is_gone || cluster::is_unanswered(error) || failure::code(error) == Some("CLUSTERDOWN") {
+                    self.continuity.record_break(Some(cluster.shard(slot)), self.now());
+                    self.watcher.wake.notify_one();
+                }
+            }
+            Conn::SingleServer(_) | Conn::Existing { .. } if is_gone => self.drop_connection(live, error),
+            Conn::SingleServer(_) | Conn::Existing { .. } => {}
+        }
     }
 
     /// Sends one request, and watches the connection for silence.
@@ -412,6 +488,7 @@ impl Node {
         let guard = AcquireGuard::new(self, live, Some(acquirer));
         let replies = self.watched(live, dispatcher.pipeline(commands)).await;
         guard.end(&replies);
+        self.follow_reply(live, 0, self.now());
         replies.map_err(|error| {
             self.drop_connection(live, &error);
             failure::failed(error)
@@ -503,6 +580,7 @@ impl Node {
     pub(crate) fn close(&self) {
         self.closed.send_replace(true);
         lock(&self.replacement).take();
+        self.trust.close();
         lock(&self.live).take();
     }
 }

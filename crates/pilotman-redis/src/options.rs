@@ -47,7 +47,7 @@ pub(crate) enum Topology {
 /// let one = RedisNode::endpoint("127.0.0.1:6379")?;
 /// let azure = RedisNode::endpoint("contoso.redis.cache.windows.net:6380")?.password("access key").tls(true);
 /// let followed = RedisNode::sentinel(["10.0.0.1:26379", "10.0.0.2:26379", "10.0.0.3:26379"], "mymaster")?;
-/// let cluster = RedisNode::cluster(["10.0.1.1:6379", "10.0.1.2:6379"])?.key_format("locks:{}")?;
+/// let cluster = RedisNode::cluster(["10.0.1.1:6379", "10.0.1.2:6379"])?.prefix("locks:")?;
 /// # Ok(())
 /// # }
 /// ```
@@ -63,6 +63,8 @@ pub struct RedisNode {
     pub(crate) response_timeout: Option<Duration>,
     pub(crate) client_name: Option<String>,
     pub(crate) key_format: KeyFormat,
+    /// Whether an option says that other programs lock the same keys; see [`crate::common::foreign`].
+    pub(crate) shares_keys: bool,
     pub(crate) confirm: Option<Confirm>,
     pub(crate) observer: Option<Observer>,
     pub(crate) foreign_without_expiry: bool,
@@ -124,6 +126,7 @@ impl RedisNode {
             response_timeout: None,
             client_name: None,
             key_format: KeyFormat::default(),
+            shares_keys: false,
             confirm: None,
             observer: None,
             foreign_without_expiry: false,
@@ -317,11 +320,25 @@ impl RedisNode {
     /// Sets the template that maps lock names to keys. It must contain one placeholder, `{}` or `{0}`. The default,
     /// `{}`, matches the .NET library DistributedLock; RedLock.net uses `redlock:{}`.
     ///
+    /// Setting a format also says that other programs lock these keys. Any string with an expiry then counts as a holder,
+    /// and a force release deletes it. If you only want to keep the keys apart from your data, use [`Self::prefix`].
+    ///
     /// # Errors
     ///
     /// `Misconfigured` without exactly one placeholder, or with a lone brace before it.
     pub fn key_format(mut self, format: impl AsRef<str>) -> Result<Self> {
         self.key_format = KeyFormat::parse(format.as_ref())?;
+        self.shares_keys = true;
+        Ok(self)
+    }
+
+    /// Puts a prefix such as `app:` before all keys. Default: none.
+    ///
+    /// # Errors
+    ///
+    /// `Misconfigured` if it has a placeholder or a lone brace.
+    pub fn prefix(mut self, prefix: impl AsRef<str>) -> Result<Self> {
+        self.key_format = KeyFormat::parse(&format!("{}{{}}", prefix.as_ref()))?;
         Ok(self)
     }
 
@@ -460,6 +477,15 @@ impl RedisNode {
         let has_known_address =
             |node: &Self| !matches!(node.topology, Topology::ClusterClient(_) | Topology::Existing(_));
         has_known_address(self) && has_known_address(other) && self.canonical_address() == other.canonical_address()
+    }
+
+    /// Returns the internal key with this purpose that the locks of a slot share.
+    pub(crate) fn shared_key(&self, purpose: &str, slot: u16) -> String {
+        self.key_format.shared_key(purpose, self.is_clustered().then_some(slot))
+    }
+
+    pub(crate) fn is_sentinel(&self) -> bool {
+        matches!(self.topology, Topology::Sentinel { .. })
     }
 
     pub(crate) fn is_clustered(&self) -> bool {

@@ -11,7 +11,7 @@
 //! async fn send_invoice() -> pilotman_core::Result<()> {
 //!     let options = Redlock::from_url("redlock://10.0.0.1,10.0.0.2,10.0.0.3")?;
 //!     let locks = Locks::new(RedlockBackend::new(options)?);
-//!     let guard = locks.mutex("invoice:42").acquire().await?;
+//!     let guard = locks.mutex("send-invoice:42").acquire().await?;
 //!     // Send the invoice.
 //!     guard.finish().await // fails if the lock was lost meanwhile
 //! }

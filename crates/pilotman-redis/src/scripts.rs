@@ -12,6 +12,8 @@ pub(crate) struct Script {
     pub(crate) hash: String,
     /// Whether the script is safe to retry when its outcome is unknown.
     pub(crate) repeatable: bool,
+    /// Whether the script may grant a lock on one Redis, so that it must wait while acquires are paused.
+    pub(crate) is_acquire: bool,
     /// The script that runs several calls of this one at once, if any.
     pub(crate) batch: Option<&'static BatchScript>,
     /// The result of [`Self::with_server_check`].
@@ -41,7 +43,11 @@ impl Script {
     pub(crate) fn new(name: &'static str, parts: &[&str]) -> Self {
         let body = parts.concat();
         let hash = redis::Script::new(&body).get_hash().to_owned();
-        Self { name, body, hash, repeatable: true, batch: None, checked: OnceLock::new() }
+        Self { name, body, hash, repeatable: true, is_acquire: false, batch: None, checked: OnceLock::new() }
+    }
+
+    pub(crate) fn for_acquires(self) -> Self {
+        Self { is_acquire: true, ..self }
     }
 
     /// Returns this script, preceded by `check_server.lua`.
@@ -84,58 +90,83 @@ pub(crate) const SHOWN: &str = include_str!("scripts/shown.lua");
 pub(crate) const RELEASED: &str = include_str!("scripts/released.lua");
 pub(crate) const COMMON: &str = include_str!("scripts/common.lua");
 pub(crate) const RELEASE_BATCH: &str = include_str!("scripts/mutex_release_batch.lua");
-const ACQUIRE_BATCH: &str = include_str!("scripts/mutex_acquire_batch.lua");
-const MUTEX_KEYS: &str = "local LOCK, QUEUE, WAITERS, COUNTER, TURN, DONE = unpack(KEYS)\n";
-const MUTEX_HAND_OFF: &str = include_str!("scripts/mutex_hand_off.lua");
-const SHARED_KEYS: &str = "local HOLDERS, QUEUE, WAITERS, COUNTER, DETAILS, DONE = unpack(KEYS)\n";
-const SHARED_HAND_OFF: &str = include_str!("scripts/shared_hand_off.lua");
+/// What the write-backs of all layouts share.
+pub(crate) const WRITE_BACK: &str = include_str!("scripts/write_back.lua");
+pub(crate) const SHARED_NOTES: &str = include_str!("scripts/shared_notes.lua");
 
-/// Defines the mutex scripts. `after` names a fast path that runs first, and `with` adds helper code. `batch` gives the
-/// arguments' letters for [`Script::with_batch`], and the parts of the batch script's fast path.
-macro_rules! mutex {
-    ($(
-        $name:ident = $file:literal $(after $fast:literal)? $(with $more:ident)?
-        $(, batch $columns:literal $batch:expr)?;
-    )*) => {$(
-        #[doc = concat!("`", $file, ".lua`.")]
-        pub(crate) static $name: LazyLock<Script> = LazyLock::new(|| {
-            let fast = concat!($(include_str!(concat!("scripts/", $fast, ".lua")))?);
-            let body = include_str!(concat!("scripts/", $file, ".lua"));
-            Script::new($file, &[fast, MUTEX_KEYS, $($more,)? SHOWN, COMMON, MUTEX_HAND_OFF, body])
-                $(.with_batch("nnn1n", $columns, &$batch))?
-        });
+macro_rules! lua {
+    ($name:literal) => {
+        include_str!(concat!("scripts/", $name, ".lua"))
+    };
+}
+
+/// Returns a script for mutexes. `fast` runs first, and may return before the costly function definitions.
+fn mutex(name: &'static str, fast: &str, body: &[&str]) -> Script {
+    let keys = "local LOCK, QUEUE, WAITERS, COUNTER, TURN, NOTES, DONE = unpack(KEYS)\n";
+    Script::new(name, &[fast, keys, SHOWN, COMMON, lua!("mutex_notes"), lua!("mutex_hand_off"), &body.concat()])
+}
+
+/// Returns a script for locks that can have several holders: reader-writer locks and semaphores.
+fn shared(name: &'static str, body: &[&str]) -> Script {
+    let keys = "local HOLDERS, QUEUE, WAITERS, COUNTER, DETAILS, NOTES, DUE, DONE = unpack(KEYS)\n";
+    Script::new(name, &[keys, COMMON, SHARED_NOTES, lua!("shared_hand_off"), &body.concat()])
+}
+
+/// A mutex script whose calls can be merged. Calls with notes have one more key, so they need batches of their own.
+pub(crate) struct Batchable {
+    without_notes: Script,
+    with_notes: Script,
+}
+
+impl Batchable {
+    /// `arguments` and `run_all` are those of [`Script::with_batch`].
+    fn new(script: impl Fn() -> Script, arguments: &str, run_all: &[&str]) -> Self {
+        Self {
+            without_notes: script().with_batch("nnn1n", arguments, run_all),
+            with_notes: script().with_batch("nnn1n1", arguments, run_all),
+        }
+    }
+
+    pub(crate) fn get(&self, takes_notes: bool) -> &Script {
+        if takes_notes { &self.with_notes } else { &self.without_notes }
+    }
+}
+
+pub(crate) static MUTEX_ACQUIRE: LazyLock<Batchable> = LazyLock::new(|| {
+    let script = || mutex("mutex_acquire", lua!("mutex_acquire_fast"), &[lua!("mutex_acquire")]).for_acquires();
+    Batchable::new(script, "n111n", &["local COUNTER = KEYS[3 * N + 1]\n", COMMON, lua!("mutex_acquire_batch")])
+});
+pub(crate) static MUTEX_ACQUIRE_NO_TOKEN: LazyLock<Batchable> = LazyLock::new(|| {
+    let script = || mutex("mutex_acquire", lua!("mutex_acquire_no_token"), &[lua!("mutex_acquire")]).for_acquires();
+    Batchable::new(script, "n111n", &["local function next_token() return '0' end\n", lua!("mutex_acquire_batch")])
+});
+pub(crate) static MUTEX_RELEASE: LazyLock<Batchable> = LazyLock::new(|| {
+    let script = || mutex("mutex_release", lua!("mutex_release_fast"), &[RELEASED, lua!("mutex_release")]);
+    Batchable::new(script, "n", &["local IDS_OFFSET, NOTES = 0, KEYS[4 * N + 2]\n", RELEASE_BATCH])
+});
+
+/// Defines a static for each script.
+macro_rules! scripts {
+    ($($name:ident = $script:expr;)*) => {$(
+        pub(crate) static $name: std::sync::LazyLock<Script> = std::sync::LazyLock::new(|| $script);
     )*};
 }
+pub(crate) use scripts;
 
-/// Defines the scripts of locks that can have several holders: reader-writer locks and semaphores.
-macro_rules! shared {
-    ($($name:ident = $file:literal $(with $more:expr)?;)*) => {$(
-        #[doc = concat!("`", $file, ".lua`.")]
-        pub(crate) static $name: LazyLock<Script> = LazyLock::new(|| {
-            let body = include_str!(concat!("scripts/", $file, ".lua"));
-            Script::new($file, &[SHARED_KEYS, $($more,)? COMMON, SHARED_HAND_OFF, body])
-        });
-    )*};
-}
-
-mutex! {
-    MUTEX_ACQUIRE = "mutex_acquire" after "mutex_acquire_fast",
-        batch "n111n" ["local COUNTER = KEYS[3 * N + 1]\n", COMMON, ACQUIRE_BATCH];
-    MUTEX_ACQUIRE_NO_TOKEN = "mutex_acquire" after "mutex_acquire_no_token",
-        batch "n111n" ["local function next_token() return '0' end\n", ACQUIRE_BATCH];
-    MUTEX_RELEASE = "mutex_release" after "mutex_release_fast" with RELEASED,
-        batch "n" ["local IDS_OFFSET = 0\n", RELEASE_BATCH];
-    MUTEX_NEXT_TOKEN = "mutex_next_token";
-    MUTEX_BREAK = "mutex_break";
-    MUTEX_INSPECT = "mutex_inspect";
-}
-
-shared! {
-    SHARED_ACQUIRE = "shared_acquire";
-    SHARED_RELEASE = "shared_release" with RELEASED;
-    SHARED_NEXT_TOKEN = "shared_next_token";
-    SHARED_BREAK = "shared_break";
-    SHARED_INSPECT = "shared_inspect";
+scripts! {
+    MUTEX_NEXT_TOKEN = mutex("mutex_next_token", "", &[lua!("mutex_next_token")]);
+    MUTEX_WRITE_BACK = mutex("mutex_write_back", "", &[WRITE_BACK, lua!("mutex_write_back")]);
+    MUTEX_DETACH = mutex("mutex_detach", "", &[lua!("mutex_detach")]);
+    MUTEX_BREAK = mutex("mutex_break", "", &[lua!("mutex_break")]);
+    MUTEX_INSPECT = mutex("mutex_inspect", "", &[lua!("mutex_inspect")]);
+    SHARED_ACQUIRE = shared("shared_acquire", &[lua!("shared_acquire")]).for_acquires();
+    SHARED_RELEASE = shared("shared_release", &[RELEASED, lua!("shared_release")]);
+    SHARED_NEXT_TOKEN = shared("shared_next_token", &[lua!("shared_next_token")]);
+    SHARED_WRITE_BACK = shared("shared_write_back", &[WRITE_BACK, lua!("shared_write_back")]);
+    SHARED_BREAK = shared("shared_break", &[lua!("shared_break")]);
+    SHARED_INSPECT = shared("shared_inspect", &[lua!("shared_inspect")]);
+    SWEEP = Script::new("sweep", &[lua!("sweep")]);
+    SWEEP_KEYS = Script::new("sweep_keys", &[lua!("sweep_keys")]);
 }
 
 /// `mutex_renew.lua`, which renews a batch of locks.
@@ -146,19 +177,21 @@ pub(crate) static SHARED_RENEW: LazyLock<Script> =
     LazyLock::new(|| Script::new("shared_renew", &[include_str!("scripts/shared_renew.lua")]));
 
 /// Returns the scripts that a new connection loads.
-pub(crate) fn all() -> [&'static Script; 13] {
+pub(crate) fn all() -> [&'static Script; 15] {
     [
-        &MUTEX_ACQUIRE,
-        &MUTEX_ACQUIRE_NO_TOKEN,
-        &MUTEX_RELEASE,
+        MUTEX_ACQUIRE.get(false),
+        MUTEX_ACQUIRE_NO_TOKEN.get(false),
+        MUTEX_RELEASE.get(false),
         &MUTEX_RENEW,
         &MUTEX_NEXT_TOKEN,
+        &MUTEX_WRITE_BACK,
         &MUTEX_BREAK,
         &MUTEX_INSPECT,
         &SHARED_ACQUIRE,
         &SHARED_RELEASE,
         &SHARED_RENEW,
         &SHARED_NEXT_TOKEN,
+        &SHARED_WRITE_BACK,
         &SHARED_BREAK,
         &SHARED_INSPECT,
     ]

@@ -83,9 +83,10 @@ pilotman_core::url_options! {
     KEY_FILE = "key-file";
     /// The name that the server's certificate must have. It applies to all servers and Sentinels.
     SERVER_NAME = "server-name", default "the host";
-    /// How lock names become keys. RedLock.net uses `redlock:{}`.
+    /// How lock names become keys. RedLock.net uses `redlock:{}`. With any format, even `{}`, every string with an expiry
+    /// counts as another program's lock.
     KEY_FORMAT = "key-format", default "`{}`";
-    /// `prefix=app:` is short for `key-format=app:{}`.
+    /// A text before all keys, such as `app:`. The keys are those of `key-format=app:{}`.
     PREFIX = "prefix";
     /// The share of time for which a contended mutex stays free for programs that poll, such as `20%`.
     LEAVE_FREE = "leave-free", default "0";
@@ -286,9 +287,9 @@ fn with_tls(mut node: RedisNode, is_tls: bool, query: &mut Query) -> Result<Redi
 fn with_key_format(node: RedisNode, query: &mut Query) -> Result<RedisNode> {
     match (query.take(KEY_FORMAT), query.take(PREFIX)) {
         (Some(_), Some(_)) => Err(Error::misconfigured("key-format and prefix are both given")
-            .with_advice("prefix=app: is short for key-format=app:{}")),
+            .with_advice("prefix=app: gives the same keys as key-format=app:{}")),
         (Some(format), None) => node.key_format(format),
-        (None, Some(prefix)) => node.key_format(format!("{prefix}{{}}")),
+        (None, Some(prefix)) => node.prefix(prefix),
         (None, None) => Ok(node),
     }
 }

@@ -8,7 +8,7 @@ use pilotman::Locks;
 async fn main() -> pilotman::Result<()> {
     // The URL of any backend works here, such as redis://127.0.0.1:6379.
     let locks = Locks::connect("file:///tmp/billing-locks").await?;
-    let mutex = locks.mutex("invoice:42");
+    let mutex = locks.mutex("send-invoice:42");
 
     // Wait until no other process holds the lock.
     let guard = mutex.acquire().await?;

@@ -6,7 +6,7 @@ use pilotman::blocking::Locks;
 
 fn main() -> pilotman::Result<()> {
     let locks = Locks::connect("file:///tmp/billing-locks")?;
-    match locks.mutex("invoice:42").try_acquire_for(Duration::from_secs(10))? {
+    match locks.mutex("send-invoice:42").try_acquire_for(Duration::from_secs(10))? {
         Some(_guard) => println!("sending invoice 42"),
         None => println!("invoice 42 is in use"),
     }

@@ -7,7 +7,7 @@ use pilotman::Locks;
 #[tokio::main]
 async fn main() -> pilotman::Result<()> {
     let locks = Locks::connect("memory://").await?;
-    let mutex = locks.mutex("invoice:42");
+    let mutex = locks.mutex("send-invoice:42");
 
     // Wait for the lock. Dropping the guard releases it.
     let guard = mutex.acquire().await?;

@@ -21,7 +21,7 @@ use crate::Builder;
 /// ```
 /// # fn main() -> pilotman::Result<()> {
 /// let locks = pilotman::blocking::Locks::connect("memory://")?;
-/// let guard = locks.mutex("invoice:42").acquire()?;
+/// let guard = locks.mutex("send-invoice:42").acquire()?;
 /// guard.finish()?;
 /// # Ok(())
 /// # }

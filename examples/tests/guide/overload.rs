@@ -12,7 +12,7 @@ handler!();
 async fn handler_reports_a_conflict_only_if_pilotman_has_found_one() {
     let locks = Locks::memory();
     assert_eq!(handler(locks.clone(), 42).await, StatusCode::OK);
-    let _holder = locks.mutex("invoice:42").acquire().await.unwrap();
+    let _holder = locks.mutex("send-invoice:42").acquire().await.unwrap();
 
     // tokio's time stands still while this task doesn't yield.
     let mut request = Box::pin(handler(locks.clone(), 42));

@@ -8,6 +8,9 @@ use std::time::{Duration, Instant};
 
 use crate::servers::redis::{Client, Node, Reply};
 
+/// Looks like the random id of a lock library, so that pilotman doesn't take it for cached data.
+const VALUE: &str = "fedcba9876543210fedcba9876543210";
+
 /// How long [`PlainLock::poll`] holds the lock each time.
 const HOLD_TIME: Duration = Duration::from_millis(20);
 /// The range of the pause between two attempts, in seconds. Pauses are uniformly distributed.
@@ -57,7 +60,7 @@ impl PlainLock {
             Self::Redis(nodes, key) => {
                 let mut taken = Vec::new();
                 for node in nodes.iter_mut() {
-                    let set = node.call(&["SET", key, "plain", "NX", "PX", "30000"])?;
+                    let set = node.call(&["SET", key, VALUE, "NX", "PX", "30000"])?;
                     taken.push(set != Reply::Nil);
                 }
                 let has_quorum = taken.iter().filter(|taken| **taken).count() > nodes.len() / 2;
@@ -75,11 +78,11 @@ impl PlainLock {
     ///
     /// Fails if a server or the file system fails.
     pub fn release(&mut self) -> io::Result<()> {
-        const SCRIPT: &str = "return redis.call('GET', KEYS[1]) == 'plain' and redis.call('DEL', KEYS[1])";
+        const SCRIPT: &str = "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('DEL', KEYS[1])";
         match self {
             Self::File(file) => file.unlock(),
             Self::Redis(nodes, key) => {
-                nodes.iter_mut().try_for_each(|node| node.call(&["EVAL", SCRIPT, "1", key]).map(drop))
+                nodes.iter_mut().try_for_each(|node| node.call(&["EVAL", SCRIPT, "1", key, VALUE]).map(drop))
             }
         }
     }

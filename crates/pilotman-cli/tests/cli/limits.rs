@@ -220,7 +220,7 @@ fn several_locks_with_full_leases_do_not_wait_for_a_renewal_in_real_time() {
         return;
     }
     let server = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
-    server.cli(&["SET", "b", "other", "PX", "3100"]).unwrap();
+    server.cli(&["SET", "b", "fedcba9876543210fedcba9876543210", "PX", "3100"]).unwrap();
     let url = format!("{}?lease=12s", server.url());
     let arguments = ["--backend", &url, "run", "-w", "3.6s", "--grace", "6s", "--all", "a,b", "--", "true"];
     let output = pilotman_command(&arguments).output().unwrap();

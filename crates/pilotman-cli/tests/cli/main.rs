@@ -84,6 +84,8 @@ mod process_group;
 mod prune;
 #[cfg(all(unix, feature = "redis"))]
 mod redis;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
+mod redis_faults;
 #[cfg(all(unix, feature = "redis"))]
 mod redlock;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "azure", feature = "zookeeper"))]

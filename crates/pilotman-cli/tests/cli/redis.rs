@@ -155,7 +155,7 @@ fn wait_survives_a_short_restart() {
         return;
     }
     let mut server = Node::start(&[]).unwrap();
-    server.cli(&["SET", "x", "other", "EX", "600"]).unwrap();
+    server.cli(&["SET", "x", "fedcba9876543210fedcba9876543210", "EX", "600"]).unwrap();
     let commands = |server: &Node| server.info("total_commands_processed").unwrap().parse::<u64>().unwrap();
     let waiter = Waiter::start(command_for(&server.url(), &["wait", "x"]));
     // Each check adds one command of its own, so require more than that.

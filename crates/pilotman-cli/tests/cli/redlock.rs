@@ -60,7 +60,7 @@ fn job_is_skipped_for_a_holder_but_not_for_a_split_vote_while_a_node_is_down() {
     assert_ends(start_job(&url, &["-n"], "held"), 75, "");
 
     // A rival has one of the two live nodes, and gives up once the job has been granted the other.
-    nodes[0].cli(&["SET", "split", "a rival", "PX", "600000"]).unwrap();
+    nodes[0].cli(&["SET", "split", "fedcba9876543210fedcba9876543210", "PX", "600000"]).unwrap();
     let job = start_job(&url, &TICK, "split");
     let counter = "pilotman:quorum:token:mutex:{split}";
     until("the job has a grant", || nodes[1].cli(&["EXISTS", counter]).unwrap().integer() == Some(1));
@@ -68,7 +68,7 @@ fn job_is_skipped_for_a_holder_but_not_for_a_split_vote_while_a_node_is_down() {
     assert_ends(job, 0, "ran\n");
 
     // This rival stays. A call that may wait outlasts the attempt that fails.
-    nodes[0].cli(&["SET", "unclear", "a rival", "PX", "600000"]).unwrap();
+    nodes[0].cli(&["SET", "unclear", "fedcba9876543210fedcba9876543210", "PX", "600000"]).unwrap();
     let waiting = start_job(&url, &[], "unclear");
     assert_ends(start_job(&url, &TICK, "unclear"), 69, "");
     nodes[0].cli(&["DEL", "unclear"]).unwrap();

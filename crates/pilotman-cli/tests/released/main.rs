@@ -14,6 +14,7 @@ mod command;
 mod cron;
 mod crowd;
 mod jobs;
+mod notes;
 mod records;
 mod schedules;
 mod ticks;

@@ -11,11 +11,6 @@ use crate::process;
 use crate::push::parse_id;
 use crate::values::text;
 
-/// Returns whether the displayed value of a mutex appears to be data rather than a lock.
-pub(crate) fn is_data(shown: &str) -> bool {
-    shown.starts_with("data:")
-}
-
 /// Parses a time to live. Returns `None` for a malformed reply, and `Some(None)` for a negative number (no expiry).
 fn remaining(ms_left: &Value) -> Option<Option<Duration>> {
     match ms_left {
@@ -78,6 +73,8 @@ pub(crate) fn shared_holder(hold: &Value) -> Option<Holder> {
     };
     let (token, owner) = details.split_once(':')?;
     let owner = match owner {
+        // The server has evicted the details.
+        "" if parse_id(id).is_some() => "an unknown process".to_owned(),
         // The hash distinguishes this holder from later ones, so that a forced release doesn't end a later holder's
         // hold.
         "" => format!("another program ({:.12})", redis::Script::new(&member).get_hash()),

@@ -31,8 +31,12 @@ pub(crate) enum HolderKind {
     OtherClient,
     /// Another program.
     OtherProgram,
-    /// The key appears to hold data rather than a lock.
+    /// A value that neither expires nor looks like a lock.
     Data,
+    /// A value that expires, but doesn't look like a lock.
+    Cached,
+    /// No holder, but the waiter's queue entry has vanished. The server may have lost a holder too.
+    Vanished,
     /// No holder: during a free turn, only single attempts can acquire the lock.
     Nobody,
 }
@@ -44,12 +48,24 @@ impl HolderKind {
             Value::Int(2) => Self::Data,
             Value::Int(3) => Self::Nobody,
             Value::Int(4) => Self::OtherClient,
+            Value::Int(5) => Self::Cached,
+            Value::Int(6) => Self::Vanished,
+            _ => Self::Queued,
+        }
+    }
+
+    /// Returns the kind of a holder that an inspection reports; see `shown.lua`.
+    pub(crate) fn of_shown(shown: &str) -> Self {
+        match shown.split_once(':') {
+            Some(("lock", _)) => Self::OtherProgram,
+            Some(("data", _)) => Self::Data,
+            Some(("cache", _)) => Self::Cached,
             _ => Self::Queued,
         }
     }
 
     /// Returns whether the holder releases without notifying our waiters.
     pub(crate) fn is_foreign(self) -> bool {
-        matches!(self, Self::OtherProgram | Self::Data)
+        matches!(self, Self::OtherProgram | Self::Data | Self::Cached)
     }
 }

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use pilotman_core::{Name, Primitive, Result, Target};
-use redis::Value;
+use redis::{Cmd, Value};
 
 use crate::common::scan::scan;
 use crate::common::timeout::with_admin_timeout;
 use crate::dotnet;
 use crate::keys::untagged;
 use crate::node::Node;
+use crate::values::text;
 
 /// Returns the locks that seem to be held on the node, each once. A key doesn't show the permits of a semaphore, or
 /// which side of a reader-writer lock is held. The value of a mutex begins with `id_prefix`; other strings are data.
@@ -33,6 +34,17 @@ pub(crate) async fn held_locks(node: &Arc<Node>, id_prefix: &str) -> Result<Vec<
     }
     // `SCAN` may return a key twice.
     Ok(distinct(found))
+}
+
+/// Returns the mutexes that have a note. One whose key was evicted is still held.
+pub(crate) async fn noted_mutexes(node: &Arc<Node>) -> Result<Vec<Target>> {
+    if !node.takes_notes() {
+        return Ok(Vec::new());
+    }
+    let keys = with_admin_timeout(node, node.command(&Cmd::hkeys(node.spec.shared_key("notes", 0)))).await?;
+    let name = |key| Name::new(node.spec.key_format.name_of(&text(key)?)?).ok();
+    let names = keys.as_sequence().unwrap_or_default().iter().filter_map(name);
+    Ok(names.map(|name| Target { name, primitive: Primitive::Mutex }).collect())
 }
 
 pub(crate) fn distinct(mut targets: Vec<Target>) -> Vec<Target> {

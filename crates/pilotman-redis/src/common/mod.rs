@@ -1,5 +1,6 @@
 //! The parts of locking that are the same on one Redis and on each node of a quorum.
 
+pub(crate) mod foreign;
 pub(crate) mod free_turns;
 pub(crate) mod holders;
 pub(crate) mod kind;

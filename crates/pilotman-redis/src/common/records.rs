@@ -3,21 +3,23 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, NewRecord, Record, RecordKey, RecordVersion};
+use pilotman_core::backend::{AttemptId, NewRecord, Record, RecordKey, RecordKind, RecordVersion};
 use pilotman_core::{Primitive, Result, Target};
 use redis::Value;
 
 use crate::failure::unexpected_reply;
 use crate::keys::Keys;
-use crate::node::Node;
+use crate::node::{Node, Use};
 use crate::push::format_id;
 use crate::scripts::Script;
-use crate::values::millis;
+use crate::values::{millis, text};
 
 static READ: LazyLock<Script> =
     LazyLock::new(|| Script::new("record_read", &[include_str!("../scripts/record_read.lua")]));
 static WRITE: LazyLock<Script> =
     LazyLock::new(|| Script::new("record_write", &[include_str!("../scripts/record_write.lua")]));
+static EXPORT: LazyLock<Script> =
+    LazyLock::new(|| Script::new("record_export", &[include_str!("../scripts/record_export.lua")]));
 static WATCH: LazyLock<Script> = LazyLock::new(|| {
     Script::new(
         "record_watch",
@@ -89,11 +91,37 @@ fn parse(record: &[u8], now: &[u8]) -> Option<Record> {
 }
 
 pub(crate) async fn write(node: &Arc<Node>, key: &RecordKey, record: &NewRecord) -> Result<bool> {
-    let (key, observers, lock_keys) = record_keys(node, key)?;
     let NewRecord { version: RecordVersion { token, revision }, value, keep } = record;
     let numbers = [token.to_string(), revision.to_string(), keep.map_or(0, millis).min(LONGEST_EXPIRY).to_string()];
     let arguments = [&numbers[0], &numbers[1], value, &numbers[2], node.publish_command()];
-    let answer = node.run(&WRITE, lock_keys.slot, &[&key, &observers], &arguments).await?;
+    write_arguments(node, key, &arguments).await
+}
+
+/// Copies a record to a node of a quorum that lacks it. The copy keeps the record's age and expiry.
+pub(crate) async fn copy(from: &Arc<Node>, to: &Arc<Node>, key: &RecordKey) -> Result<()> {
+    let (record, _, lock_keys) = record_keys(from, key)?;
+    let due = from.spec.shared_key("due", lock_keys.slot);
+    let exported = from.run(&EXPORT, lock_keys.slot, &[&record, &due], &[]).await?.value;
+    let fields: Vec<_> = exported.as_sequence().unwrap_or_default().iter().filter_map(text).collect();
+    match &fields[..] {
+        [] => Ok(()),
+        [token, revision, value, keep, since] => {
+            write_arguments(to, key, &[token, revision, value, keep, to.publish_command(), since]).await.map(drop)
+        }
+        _ => Err(unexpected_reply("a record", &exported)),
+    }
+}
+
+async fn write_arguments(node: &Arc<Node>, key: &RecordKey, arguments: &[&str]) -> Result<bool> {
+    if key.kind == RecordKind::Job {
+        node.ensure_safe_from_eviction(Use::Jobs).await?;
+    }
+    // Only a connection shows whether the server can evict.
+    node.live().await?;
+    let (key, observers, lock_keys) = record_keys(node, key)?;
+    let due = node.takes_notes().then(|| node.spec.shared_key("due", lock_keys.slot));
+    let keys: Vec<&str> = [&key, &observers].into_iter().chain(&due).map(String::as_str).collect();
+    let answer = node.run(&WRITE, lock_keys.slot, &keys, arguments).await?;
     node.confirm(&answer.live).await?;
     match answer.value {
         Value::Int(written) => Ok(written == 1),

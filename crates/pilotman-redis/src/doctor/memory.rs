@@ -2,16 +2,18 @@
 
 use pilotman_core::backend::Finding;
 
+use super::Role;
 use super::server_info::ServerInfo;
+use crate::node::Policy;
 
 /// The percentage of used memory that causes a warning.
 const NEARLY_FULL_PERCENT: u64 = 90;
 
-pub(super) fn check(server_info: &ServerInfo) -> Vec<Finding> {
+pub(super) fn check(role: Role, server_info: &ServerInfo) -> Vec<Finding> {
     let (Some(limit), Some(policy)) = (server_info.number("maxmemory"), server_info.info("maxmemory_policy")) else {
         return Vec::new();
     };
-    let mut findings = vec![eviction(limit, policy)];
+    let mut findings = vec![eviction(role, limit, policy)];
     let uncounted = server_info.number("mem_not_counted_for_evict").unwrap_or(0);
     if limit > 0
         && let Some(used) = server_info.number("used_memory")
@@ -21,29 +23,25 @@ pub(super) fn check(server_info: &ServerInfo) -> Vec<Finding> {
     findings
 }
 
-fn eviction(limit: u64, policy: &str) -> Finding {
-    let advice = "set maxmemory-policy noeviction (CONFIG SET, or the parameters of a managed service), or give locks a \
-                  server of their own";
-    match (policy, limit) {
-        ("noeviction", _) => Finding::fine("eviction", "no lock is evicted: maxmemory-policy is noeviction"),
-        (_, 0) => Finding::note(
-            "eviction",
-            format!("maxmemory-policy is {policy}: as soon as a maxmemory is set, locks can be evicted"),
-        )
-        .advice(advice),
-        _ => {
-            let reason = if policy.starts_with("volatile") { " (their keys have a TTL)" } else { "" };
-            Finding::problem(
-                "eviction",
-                format!(
-                    "maxmemory-policy is {policy}: when {} are used, locks are evicted{reason}, and others \
-                     can acquire them",
-                    size(limit)
-                ),
-            )
-            .advice(advice)
-        }
-    }
+fn eviction(role: Role, limit: u64, policy: &str) -> Finding {
+    // What the policy would do with a limit.
+    let harm = match (Policy::new("1", policy), role) {
+        (Policy::Nothing, _) => return Finding::fine("eviction", "no lock is evicted: maxmemory-policy is noeviction"),
+        (Policy::AnyKey, _) => "any lock can be evicted, so locks and jobs are refused",
+        (Policy::Volatile, Role::Single) => "a holder can be stopped, but nobody else gets its lock before then",
+        (Policy::Volatile | Policy::Unknown, _) => "locks are evicted, and others can acquire them",
+        (Policy::RarelyUsed, _) => "records and idle locks are evicted, so jobs are refused",
+    };
+    let message = match limit {
+        0 => format!("maxmemory-policy is {policy}: once a maxmemory is set and used, {harm}"),
+        _ => format!("maxmemory-policy is {policy}: when {} are used, {harm}", size(limit)),
+    };
+    let is_safe = limit == 0 || role == Role::Single && Policy::new("1", policy) == Policy::Volatile;
+    let finding = if is_safe { Finding::note("eviction", message) } else { Finding::problem("eviction", message) };
+    finding.advice(
+        "set maxmemory-policy noeviction (CONFIG SET, or the parameters of a managed service), or give locks a server \
+         of their own",
+    )
 }
 
 /// Reports the used memory. `refuses_when_full` means that a full server refuses writes instead of evicting keys.
@@ -81,11 +79,23 @@ mod tests {
     use super::*;
 
     fn severities(info: &str) -> Vec<(&'static str, Severity)> {
-        check(&ServerInfo::from_parts(info, &[])).iter().map(|found| (found.about, found.severity)).collect()
+        severities_as(Role::QuorumMember, info)
+    }
+
+    fn severities_as(role: Role, info: &str) -> Vec<(&'static str, Severity)> {
+        check(role, &ServerInfo::from_parts(info, &[])).iter().map(|found| (found.about, found.severity)).collect()
     }
 
     #[test]
-    fn only_noeviction_keeps_locks() {
+    fn one_server_is_safe_under_the_volatile_policies() {
+        for (policy, severity) in [("volatile-lru", Note), ("allkeys-lru", Problem), ("allkeys-random", Problem)] {
+            let info = format!("maxmemory:1000 maxmemory_policy:{policy}");
+            assert_eq!(severities_as(Role::Single, &info), [("eviction", severity)], "{policy}");
+        }
+    }
+
+    #[test]
+    fn only_noeviction_keeps_the_locks_of_a_quorum() {
         for policy in ["allkeys-lru", "volatile-lru", "volatile-ttl", "allkeys-random"] {
             let info = format!("maxmemory:1000 used_memory:1 maxmemory_policy:{policy}");
             assert_eq!(severities(&info), [("eviction", Problem), ("memory", Fine)], "{policy}");

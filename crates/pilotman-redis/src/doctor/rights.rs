@@ -80,6 +80,8 @@ const COMMON_COMMANDS: &[RequiredCommand] = &[
     // No client has this address, so nothing is killed.
     only_for("closing a silent connection", &["CLIENT", "KILL", "ID", "2147483647", "ADDR", "none"]),
     only_for("faster acquires and releases", &["MGET", KEY]),
+    only_for("faster acquires and releases", &["HMGET", KEY, "f"]),
+    only_for("removing old notes", &["HSCAN", KEY, "0"]),
     // The script would stay in the server's cache.
     with_side_effect(only_for("preloading scripts", &["SCRIPT", "LOAD", "return 1"])),
 ];
@@ -91,6 +93,7 @@ const OUTSIDE_CLUSTER: &[RequiredCommand] = &[
     only_for("naming our connections", &["CLIENT", "SETNAME", "pilotman-doctor"]),
     only_for("listing locks", &["SCAN", "0", "COUNT", "1"]),
     only_for("listing locks", &["TYPE", KEY]),
+    only_for("listing locks", &["HKEYS", KEY]),
     only_for("listing locks", &["GETRANGE", KEY, "0", "0"]),
 ];
 

@@ -107,11 +107,16 @@ impl ServerInfo {
     pub(super) fn refused_checks(&self, role: Role) -> Vec<Finding> {
         let mut findings = Vec::new();
         if self.info.is_empty() {
-            let message = "INFO is forbidden or missing: restarts and promotions go unnoticed, and version, eviction, \
-                        persistence and replicas were not checked";
+            let message = "INFO is forbidden or missing: a dropped connection pauses acquires for a second, and version, \
+                           eviction, persistence and replicas were not checked";
             let finding = match role {
                 // Without `INFO`, a node that lost its locks in a restart would go on voting.
-                Role::QuorumMember | Role::MemberWithoutQuarantine => Finding::problem("info", message),
+                Role::QuorumMember => {
+                    Finding::problem("info", "INFO is forbidden or missing: the quorum refuses this node's votes")
+                }
+                Role::MemberWithoutQuarantine => {
+                    Finding::problem("info", "INFO is forbidden or missing: restarts and promotions go unnoticed")
+                }
                 Role::Single => Finding::note("info", message),
             };
             findings.push(finding.advice("allow this user +info, or check them yourself"));

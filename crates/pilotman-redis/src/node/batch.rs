@@ -145,7 +145,7 @@ mod tests {
         for text in requests.split_whitespace() {
             let (kind, key) = text.split_at(1);
             let reply = oneshot::channel().0;
-            let script = if kind == "-" { &MUTEX_RELEASE } else { &MUTEX_ACQUIRE };
+            let script = if kind == "-" { MUTEX_RELEASE.get(false) } else { MUTEX_ACQUIRE.get(false) };
             let keys = [key, key, key, "counter", key];
             let arguments = [text, if kind == "*" { "9" } else { "30" }];
             match kind {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use pilotman_core::Result;
 use pilotman_core::backend::{Attempt, Budget, before_timeout};
 use pilotman_core::clock::Time;
@@ -24,6 +25,12 @@ pub(crate) struct ScriptCall<'a> {
     pub(crate) slot: u16,
     pub(crate) keys: &'a [&'a str],
     pub(crate) arguments: &'a [&'a str],
+}
+
+impl Live {
+    fn has_scripts_behind_existing(&self) -> bool {
+        matches!(self.conn, Conn::Existing { has_scripts: true, .. })
+    }
 }
 
 impl<'a> ScriptCall<'a> {
@@ -83,20 +90,37 @@ impl Node {
             // If this is a retry, the earlier request may have been executed.
             let live =
                 self.live().await.map_err(|error| if repeated { error.may_have_taken_effect() } else { error })?;
-            let guard = AcquireGuard::new(self, &live, acquirer);
-            let mut result = self.send_by_hash(&live, &script.hash, call).await;
-            if let Err(error) = &result
-                && failure::code(error) == Some("NOSCRIPT")
-            {
-                logs::debug!(script = script.name, server = live.server, "loading a script");
-                result = Box::pin(self.send_alone(&live, "EVAL", &script.body, call)).await;
+            let mut result = Ok(Value::Nil);
+            if script.is_acquire && self.continuity.may_have_obstacle() {
+                // Boxed, because every request's future would contain it.
+                result = self.clear_obstacles(&live, call.slot).boxed().await.map(|()| Value::Nil);
             }
-            guard.end(&result);
+            if result.is_ok() {
+                let guard = AcquireGuard::new(self, &live, acquirer);
+                result = self.send_by_hash(&live, &script.hash, call).await;
+                if let Err(error) = &result
+                    && failure::code(error) == Some("NOSCRIPT")
+                {
+                    // The program's connection may have come back to a restarted server without a word.
+                    if script.is_acquire && retries_left > 0 && live.has_scripts_behind_existing() {
+                        guard.end(&result);
+                        self.invalidate(live.generation);
+                        retries_left -= 1;
+                        continue;
+                    }
+                    logs::debug!(script = script.name, server = live.server, "loading a script");
+                    result = Box::pin(self.send_alone(&live, "EVAL", &script.body, call)).await;
+                }
+                guard.end(&result);
+            }
             let error = match result {
                 Ok(value) => {
                     Budget::current().restart();
                     let received = self.now();
-                    self.check_if_due(&live, received);
+                    self.follow_reply(&live, call.slot, received);
+                    if acquirer.is_some() {
+                        self.sweep_if_due(call.slot, received);
+                    }
                     return Ok(Answer { value, repeated, received, live });
                 }
                 Err(error) => error,
@@ -107,6 +131,7 @@ impl Node {
             {
                 return Err(cause.may_have_taken_effect());
             }
+            self.record_failure(&live, call.slot, &error);
             if let Some(retry_until) = retry_until
                 && failure::is_transient(&error)
             {

@@ -22,7 +22,8 @@ use redis::{Arg, Cmd, ConnectionAddr, PushInfo, PushKind, RedisError, RedisResul
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{sleep, timeout};
 
-use super::health::text;
+use super::eviction::Policy;
+use super::identity::{field, text};
 use super::router::{Dialer, Router};
 use super::silence::{PROBE_TIMEOUT, Silence};
 use super::survey::parse_ranges;
@@ -52,6 +53,8 @@ pub(super) struct Cluster {
     /// Each primary's lane for renewals, by the first slot of each of its ranges. A command waits in its *lane* before
     /// it waits for a permit, so that thousands of commands in one lane don't hold up those in another.
     renewal_lanes: Mutex<BTreeMap<u16, Arc<Semaphore>>>,
+    /// For each shard, lets one task identify its primary after a break.
+    checking: Mutex<HashMap<u16, Arc<tokio::sync::Mutex<()>>>>,
     /// The lane for all other commands.
     main_lane: Arc<Semaphore>,
     /// Each server's address, with the `CLIENT INFO` of our command connection to it.
@@ -124,6 +127,24 @@ impl Cluster {
         let ConnectionAddr::Tcp(host, port) = server else { return false };
         let routing = RoutingInfo::SingleNode(SingleNodeRoutingInfo::ByAddress { host, port });
         self.commands.route(&redis::cmd("PING"), routing).await.is_ok()
+    }
+
+    /// Returns the first slot of the range that has this slot.
+    pub(super) fn shard(&self, slot: u16) -> u16 {
+        lock(&self.renewal_lanes).range(..=slot).next_back().map_or(0, |(first, _)| *first)
+    }
+
+    pub(super) fn checking(&self, slot: u16) -> Arc<tokio::sync::Mutex<()>> {
+        let shard = self.shard(slot);
+        lock(&self.checking).entry(shard).or_default().clone()
+    }
+
+    /// Returns the eviction policy of any server. The checks of each primary later show whether it has another.
+    async fn policy(&self, limit: Duration) -> Policy {
+        let any = RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random);
+        let answer = timeout(limit, self.commands.route(redis::cmd("INFO").arg("memory"), any)).await;
+        let memory = answer.ok().and_then(Result::ok).map(text).unwrap_or_default();
+        Policy::new(field(&memory, "maxmemory"), field(&memory, "maxmemory_policy"))
     }
 
     fn lane(&self, slot: u16, cmd: &Cmd) -> Arc<Semaphore> {
@@ -265,7 +286,15 @@ impl Node {
         };
         // The command connections have no subscriptions, so every push message on them reports a disconnection.
         let (disconnected, disconnections) = watch::channel(());
-        let on_command_push = move |_: PushInfo| disconnected.send(());
+        let node = Arc::downgrade(self);
+        let on_command_push = move |_: PushInfo| {
+            // The message doesn't say which server it is about.
+            if let Some(node) = node.upgrade() {
+                node.record_break();
+                node.watcher.wake.notify_one();
+            }
+            disconnected.send(())
+        };
         let mut spec = self.spec.clone();
         if let Topology::Cluster(seeds) = &mut spec.topology {
             seeds.retain(|seed| !primaries.contains(seed));
@@ -282,6 +311,7 @@ impl Node {
             channels,
             permits: Semaphore::new(MAX_IN_FLIGHT),
             renewal_lanes: Mutex::default(),
+            checking: Mutex::default(),
             main_lane: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             clients: Mutex::default(),
             primaries: Mutex::new(primaries),
@@ -297,7 +327,9 @@ impl Node {
                 _ => return Err(error),
             }
         }
-        cluster.record_servers(&self.spec, self.spec.connect_timeout.limit() / 5).await;
+        let limit = self.spec.connect_timeout.limit() / 5;
+        let ((), policy) = tokio::join!(cluster.record_servers(&self.spec, limit), cluster.policy(limit));
+        self.eviction.record(policy);
         let live = Arc::new(Live {
             conn: Conn::Cluster(cluster),
             server: "the cluster".to_owned(),

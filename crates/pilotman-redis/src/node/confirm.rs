@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 use super::connector::Connector;
-use super::{exchange, health};
+use super::{exchange, identity};
 use crate::failure::{failed, is_broken};
 use crate::options::Confirm;
 
@@ -139,7 +139,7 @@ impl ConfirmRequest {
     /// Connects to the server, and fails if its run id has changed. Another instance might not have the writes.
     async fn open(&self) -> Result<MultiplexedConnection> {
         let connection = self.connector.open(|_: PushInfo| Ok::<_, ()>(())).await?;
-        let identity = health::identify(&connection).await.map_err(failed)?;
+        let identity = identity::identify(&connection).await.map_err(failed)?;
         match identity {
             Some(identity) if !self.run_id.is_empty() && identity.run_id != self.run_id => {
                 Err(Error::unavailable(format!("another server has replaced {}", self.connector.server))

@@ -9,18 +9,22 @@ use futures_util::StreamExt;
 use futures_util::future::{join_all, select_ok};
 use futures_util::stream::FuturesUnordered;
 use pilotman_connect::Resolver;
+use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{ConnectionAddr, PushInfo, PushKind, RedisResult, Value};
 
 use super::confirm::{ConfirmRequest, Confirmer};
-use super::connector::{Connector, Target};
+use super::connector::Connector;
+use super::continuity::Sighting;
 use super::dispatch::Dispatcher;
-use super::health::{self, ServerIdentity, text};
+use super::eviction::{self, Policy};
+use super::identity::{ServerIdentity, identify, text};
+use super::sentinel::Primary;
 use super::silence::Silence;
 use super::{Conn, Exchange, Live, Node, Session, exchange, sentinel};
-use crate::failure::{CLUSTER_ADVICE, code, connect_error, failed, hide_doubtful_host};
+use crate::failure::{CLUSTER_ADVICE, code, connect_error, failed, hide_doubtful_host, is_broken, is_loading};
 use crate::incident::IncidentKind;
 use crate::options::{RedisNode, Topology};
 use crate::scripts::Script;
@@ -28,9 +32,9 @@ use crate::sync::lock;
 
 /// How long to wait for the other servers after finding a primary, in case one of them also claims to be the primary.
 const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_millis(500);
-/// When to start further logins beside one that has no answer. A load balancer may have passed that one to a dead
-/// server, and waiting for the connect timeout would use up much of a lease.
-const FURTHER_LOGINS_AFTER: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(4)];
+/// When to start further attempts beside one that has no answer. A load balancer, DNS or a Sentinel may have sent that
+/// one to a dead server, and a holder must reach the new primary before its rivals do.
+const FURTHER_ATTEMPTS_AFTER: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(4)];
 
 /// A new connection that has logged in.
 pub(super) struct NewConnection {
@@ -44,7 +48,7 @@ pub(super) struct NewConnection {
 
 impl NewConnection {
     async fn identify(&self) -> Result<Option<ServerIdentity>> {
-        let identity = health::identify(&self.connection).await;
+        let identity = identify(&self.connection).await;
         identity.map_err(|error| connect_error(error, &self.server, self.connector.is_tls()))
     }
 
@@ -56,23 +60,46 @@ impl NewConnection {
 
 impl Node {
     pub(super) async fn connect(self: &Arc<Self>) -> Result<Arc<Live>> {
-        let resolver = self.resolver()?;
         let work = async {
             match &self.spec.topology {
                 Topology::Cluster(_) | Topology::ClusterClient(_) => self.connect_cluster().await,
                 Topology::Existing(existing) => self.adopt(existing).await,
-                // With only one server to choose from, the setup's own check of the role is enough.
-                Topology::Endpoints(endpoints) if endpoints.len() == 1 => {
-                    let connector = Connector::for_server(endpoints[0].clone(), &self.spec, resolver)?;
-                    self.set_up(self.log_in(connector).await?).await
-                }
-                Topology::Client(client) => {
-                    self.set_up(self.log_in(Connector::for_client(client, resolver)).await?).await
-                }
-                Topology::Endpoints(_) | Topology::Sentinel { .. } => self.set_up(self.find().await?).await,
+                _ => self.set_up(self.first_to_log_in().await?).await,
             }
         };
         self.with_connect_timeout(work).await
+    }
+
+    /// Returns the connection of the attempt that logs in soonest, and closes the others. Fails only if the first attempt
+    /// fails: a server may refuse the further ones just because they are too many.
+    async fn first_to_log_in(self: &Arc<Self>) -> Result<NewConnection> {
+        let attempt = || Box::pin(self.log_in_to_primary());
+        let attempt_after = |delay| async move {
+            tokio::select! {
+                () = tokio::time::sleep(delay) => {}
+                () = self.primary_switched.notified() => {}
+            }
+            attempt().await.inspect_err(|error| logs::debug!(%error, "a further login failed"))
+        };
+        let further = select_ok(FURTHER_ATTEMPTS_AFTER.map(|delay| Box::pin(attempt_after(delay))));
+        tokio::select! {
+            biased;
+            first = attempt() => first,
+            // Before the first connection, no lease is at stake, and a slow server needs no more load.
+            Ok((winner, _)) = further, if self.has_connected.load(Ordering::Relaxed) => Ok(winner),
+        }
+    }
+
+    async fn log_in_to_primary(self: &Arc<Self>) -> Result<NewConnection> {
+        match &self.spec.topology {
+            // With only one server to choose from, the setup's own check of the role is enough.
+            Topology::Endpoints(endpoints) if endpoints.len() == 1 => {
+                self.log_in(Connector::for_server(endpoints[0].clone(), &self.spec, self.resolver()?)?).await
+            }
+            Topology::Client(client) => self.log_in(Connector::for_client(client, self.resolver()?)).await,
+            Topology::Sentinel { .. } => sentinel::find(self, Primary::Trusted).await,
+            _ => self.find().await,
+        }
     }
 
     /// Applies the connect timeout. `work` is boxed at once, because each wrapper would hold a copy of it.
@@ -90,7 +117,7 @@ impl Node {
     /// Finds the primary, and connects to it.
     pub(super) async fn find(self: &Arc<Self>) -> Result<NewConnection> {
         match &self.spec.topology {
-            Topology::Sentinel { .. } => sentinel::find(self).await,
+            Topology::Sentinel { .. } => sentinel::find(self, Primary::Any).await,
             Topology::Endpoints(endpoints) => self.find_primary(endpoints.clone()).await,
             Topology::Client(client) => {
                 self.check_role(self.connect_via(Connector::for_client(client, self.resolver()?)).await?)
@@ -176,36 +203,13 @@ impl Node {
         Ok(NewConnection { identity: opened.identify().await?, ..opened })
     }
 
-    /// Returns the connection that logs in soonest, and closes the others. Fails only if the first login fails: a
-    /// server may refuse the further ones just because they are too many.
     async fn log_in(self: &Arc<Self>, connector: Connector) -> Result<NewConnection> {
-        let target = connector.target().await?;
-        let log_in = || Box::pin(self.log_in_once(&connector, &target));
-        let log_in_after = |delay| async move {
-            tokio::time::sleep(delay).await;
-            log_in().await.inspect_err(|error| logs::debug!(%error, "a further login failed"))
-        };
-        let further = select_ok(FURTHER_LOGINS_AFTER.map(|delay| Box::pin(log_in_after(delay))));
-        let (connection, generation) = tokio::select! {
-            biased;
-            first = log_in() => first?,
-            // Before the first connection, no lease is at stake, and a slow server needs no more load.
-            Ok((winner, _)) = further, if self.has_connected.load(Ordering::Relaxed) => winner,
-        };
-        Ok(NewConnection { connection, server: connector.server.clone(), identity: None, generation, connector })
-    }
-
-    /// Returns a connection and its generation.
-    async fn log_in_once(
-        self: &Arc<Self>,
-        connector: &Connector,
-        target: &Target,
-    ) -> Result<(MultiplexedConnection, u64)> {
         let server = connector.server.clone();
         let generation = self.generation.fetch_add(1, Ordering::Relaxed) + 1;
         let node = Arc::downgrade(self);
         let on_push = move |push: PushInfo| deliver(&node, &server, generation, &push);
-        Ok((connector.open_target(target, on_push).await?, generation))
+        let connection = Box::pin(connector.open(on_push)).await?;
+        Ok(NewConnection { connection, server: connector.server.clone(), identity: None, generation, connector })
     }
 
     /// Checks that a connection leads to a primary, and makes it ready for use.
@@ -213,16 +217,19 @@ impl Node {
         let connection = &opened.connection;
         let sent = self.now();
         // These share one round trip, because none of them does harm on a server that turns out to be the wrong one.
-        let (identity, (), subscribed, session, missing_scripts, marker) = tokio::join!(
+        let (identity, (), subscribed, session, missing_scripts, mark, policy) = tokio::join!(
             opened.identify(),
             set_name(connection, &self.spec),
             self.subscribe(connection),
             identify_session(connection),
             self.missing_scripts(connection),
-            self.ensure_flush_marker(connection)
+            self.ensure_mark(connection, 0),
+            eviction::policy(connection)
         );
         let silence = Silence::new(self.now().since(sent));
         let reached = self.check_role(NewConnection { identity: identity?, ..opened })?;
+        let mark = usable_mark(mark)?;
+        let policy = policy.map_err(|error| failed(error).no_effect(true))?;
         let run_id = reached.run_id().to_owned();
         let NewConnection { connection, server, identity, generation, connector } = reached;
         let ((), has_loaded_all) = tokio::join!(
@@ -248,8 +255,7 @@ impl Node {
             }
             None => None,
         };
-        self.compare_identity(&server, identity.as_ref());
-        self.remember_flush_marker(marker);
+        self.record_connection(&server, Sighting { identity: identity.clone(), client_id: None, mark }, policy, sent);
         logs::debug!(server, "connected");
         Ok(Arc::new(Live {
             conn: Conn::SingleServer(Dispatcher::new(connection)),
@@ -263,6 +269,13 @@ impl Node {
             last_check: AtomicU64::new(self.now().as_nanos()),
             silence,
         }))
+    }
+
+    /// Records what a new connection has shown of its server, in requests that were sent from `sent` on.
+    pub(super) fn record_connection(&self, server: &str, sighting: Sighting, policy: Policy, sent: Time) {
+        self.compare_identity(server, sighting.identity.as_ref());
+        self.continuity.record_sighting(0, sighting, sent, self.now());
+        self.eviction.record(policy);
     }
 
     /// Returns the scripts that the server may lack. Sending all of them would take several of TCP's first windows.
@@ -305,6 +318,15 @@ impl Node {
         if let Err(error) = exchange(connection, &kill).await {
             logs::debug!(%error, "can't close the previous connection");
         }
+    }
+}
+
+/// Fails if the server can't serve its data yet, because a pause must count from the time at which holders can write.
+/// Any other refusal of the mark is left to the requests, which explain it better.
+pub(super) fn usable_mark(mark: RedisResult<Option<Vec<u8>>>) -> Result<Option<Vec<u8>>> {
+    match mark {
+        Err(error) if is_loading(&error) || is_broken(&error) => Err(failed(error).no_effect(true)),
+        mark => Ok(mark.unwrap_or_default()),
     }
 }
 

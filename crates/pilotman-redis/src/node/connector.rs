@@ -93,16 +93,7 @@ impl Connector {
 
     /// Opens a connection that passes its push messages to `push`.
     pub(super) async fn open(&self, push: impl AsyncPushSender) -> Result<MultiplexedConnection> {
-        self.open_target(&self.target().await?, push).await
-    }
-
-    /// Like [`Self::open`], for logins that share one target.
-    pub(super) async fn open_target(
-        &self,
-        target: &Target,
-        push: impl AsyncPushSender,
-    ) -> Result<MultiplexedConnection> {
-        let (connection, io) = self.open_with(target, config().set_push_sender(push)).await?;
+        let (connection, io) = self.open_with(&self.target().await?, config().set_push_sender(push)).await?;
         if let Some(io) = io {
             // The task ends with the last clone of the connection.
             tokio::spawn(io);

@@ -1,20 +1,24 @@
 //! Sends requests through a connection of the program.
 //!
-//! Such a connection delivers no notifications, and must keep its state: no `SUBSCRIBE`, `HELLO`, `SELECT` or `CLIENT`
-//! command goes to it. It can also reconnect silently. So on a quorum, each script first checks that it runs on the
+//! Such a connection delivers no notifications, and must keep its state: no `SUBSCRIBE`, `HELLO`, `SELECT` or
+//! `CLIENT SETNAME` goes to it. It can also reconnect silently. So on a quorum, each script first checks that it runs on the
 //! server that its [`Live`] describes. If not, the node replaces that `Live`, as it would for a new connection.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use futures_util::future::OptionFuture;
 use pilotman_core::{Error, ErrorKind, Result};
 use redis::{Cmd, RedisError, RedisResult, Value};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
-use super::connect::load_scripts;
-use super::health::{self, ServerIdentity};
+use super::check::client_id;
+use super::connect::{load_scripts, usable_mark};
+use super::continuity::Sighting;
+use super::eviction;
+use super::identity::{ServerIdentity, identify};
 use super::silence::Silence;
 use super::{Conn, Exchange, Live, Node};
 use crate::failure::{code, failed, is_broken, with_source};
@@ -22,7 +26,9 @@ use crate::forwarder::Forwarder;
 use crate::options::Existing;
 
 impl Exchange for Forwarder {
-    const IS_OURS: bool = false;
+    fn is_ours(&self) -> bool {
+        false
+    }
 
     async fn request(&self, cmd: &Cmd) -> RedisResult<Value> {
         let (reply, receiver) = oneshot::channel();
@@ -41,6 +47,7 @@ impl Node {
     /// Identifies the server behind an existing connection, and makes the connection ready for use.
     pub(super) async fn adopt(self: &Arc<Self>, existing: &Existing) -> Result<Arc<Live>> {
         let server = existing.label();
+        let started = self.now();
         let (forwarder, identity) = existing.connect().await?;
         if identity.as_ref().is_some_and(|identity| !identity.primary) {
             return Err(Error::unavailable("the existing connection leads to a read-only replica")
@@ -53,15 +60,20 @@ impl Node {
                 .with_advice("allow its user +info"));
         }
         let sent = self.now();
-        let (missing_scripts, marker) =
-            tokio::join!(self.missing_scripts(&forwarder), self.ensure_flush_marker(&forwarder));
+        let (missing_scripts, mark, policy, client_id) = tokio::join!(
+            self.missing_scripts(&forwarder),
+            self.ensure_mark(&forwarder, 0),
+            eviction::policy(&forwarder),
+            OptionFuture::from(identity.is_none().then(|| client_id(&forwarder)))
+        );
         let silence = Silence::new(self.now().since(sent));
-        load_scripts(&forwarder, &missing_scripts).await;
-        self.compare_identity(&server, identity.as_ref());
-        self.remember_flush_marker(marker);
+        let has_scripts = load_scripts(&forwarder, &missing_scripts).await;
+        let sighting =
+            Sighting { identity: identity.clone(), client_id: client_id.flatten(), mark: usable_mark(mark)? };
+        self.record_connection(&server, sighting, policy.map_err(|error| failed(error).no_effect(true))?, started);
         let expected_server = identity.filter(|_| self.spec.checks_server()).map(|identity| identity.for_scripts());
         Ok(Arc::new(Live {
-            conn: Conn::Existing { forwarder, expected_server },
+            conn: Conn::Existing { forwarder, expected_server, has_scripts },
             server,
             run_id,
             generation: self.generation.fetch_add(1, Ordering::Relaxed) + 1,
@@ -83,7 +95,7 @@ impl Existing {
         let mut may_retry = true;
         loop {
             let forwarder = self.start_forwarder().await?;
-            match health::identify(&forwarder).await {
+            match identify(&forwarder).await {
                 Ok(identity) => return Ok((forwarder, identity)),
                 Err(error) if is_broken(&error) && std::mem::take(&mut may_retry) => {}
                 Err(error) if is_broken(&error) && !self.reconnects() => {

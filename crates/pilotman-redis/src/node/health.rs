@@ -1,40 +1,19 @@
-//! Detects restarts, promotions, flushes and clock steps.
+//! Reports incidents, and detects those that a server's identity or clock shows.
 
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
-use redis::{RedisResult, Value};
+use redis::Value;
 
-use super::{CHECK_INTERVAL, Conn, Exchange, Live, Node, Notice, exchange};
-use crate::failure;
+use super::identity::ServerIdentity;
+use super::{Conn, Node, Notice};
 use crate::incident::{Incident, IncidentKind};
 use crate::sync::lock;
 
 /// A clock that deviates from its expected time by more than this has been stepped.
 const CLOCK_STEP_THRESHOLD: Duration = Duration::from_millis(100);
-
-/// The role and ids that a server reports.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct ServerIdentity {
-    pub(super) run_id: String,
-    replication_id: String,
-    /// The previous replication id, after a promotion.
-    previous_replication_id: String,
-    /// Whether the server is a primary.
-    pub(super) primary: bool,
-    /// `standalone`, `sentinel` or `cluster`.
-    pub(super) mode: String,
-}
-
-impl ServerIdentity {
-    /// Returns the identity in the format of `check_server.lua`.
-    pub(super) fn for_scripts(&self) -> String {
-        format!("{}|{}", self.run_id, self.previous_replication_id)
-    }
-}
 
 /// Earlier observations of the server.
 #[derive(Default)]
@@ -44,8 +23,6 @@ pub(super) struct Health(Mutex<History>);
 struct History {
     server: String,
     identity: Option<ServerIdentity>,
-    /// The value of our marker key, which a flush removes.
-    marker: Option<Vec<u8>>,
     clock: Option<Reading>,
 }
 
@@ -56,67 +33,6 @@ struct Reading {
     server_micros: i128,
     sent: Time,
     received: Time,
-}
-
-/// Queries a server's identity. If the user isn't allowed to run `INFO`, the identity has only the role and the mode,
-/// or is unknown.
-pub(super) async fn identify<C: Exchange>(connection: &C) -> RedisResult<Option<ServerIdentity>> {
-    let section = |name: &str| {
-        let mut cmd = redis::cmd("INFO");
-        cmd.arg(name);
-        async move { exchange(connection, &cmd).await }
-    };
-    let (server, replication) = tokio::join!(section("server"), section("replication"));
-    let (server, replication) = match (server, replication) {
-        (Err(error), _) | (_, Err(error)) if matches!(failure::code(&error), Some("NOPERM" | "NOCOMMAND")) => {
-            logs::debug!(%error, "can't ask this server about restarts and promotions");
-            if !C::IS_OURS {
-                return Ok(None);
-            }
-            // Redis 6.0 requires the protocol version.
-            return Ok(exchange(connection, redis::cmd("HELLO").arg(3)).await.ok().map(parse_hello));
-        }
-        (server, replication) => (text(server?), text(replication?)),
-    };
-    let field = |text: &str, name: &str| {
-        let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
-        value.unwrap_or_default().trim().to_owned()
-    };
-    Ok(Some(ServerIdentity {
-        run_id: field(&server, "run_id"),
-        replication_id: field(&replication, "master_replid"),
-        previous_replication_id: field(&replication, "master_replid2"),
-        primary: field(&replication, "role") != "slave",
-        // Valkey has renamed the field.
-        mode: field(&server, if server.contains("redis_mode:") { "redis_mode" } else { "server_mode" }),
-    }))
-}
-
-/// Parses the reply to `HELLO`.
-fn parse_hello(value: Value) -> ServerIdentity {
-    let fields = match value {
-        Value::Map(fields) => fields,
-        _ => Vec::new(),
-    };
-    let field = |name: &str| {
-        let found = fields.iter().find(|(key, _)| text(key.clone()) == name);
-        found.map(|(_, value)| text(value.clone())).unwrap_or_default()
-    };
-    ServerIdentity {
-        run_id: String::new(),
-        replication_id: String::new(),
-        previous_replication_id: String::new(),
-        primary: !["replica", "slave"].contains(&&*field("role")),
-        mode: field("mode"),
-    }
-}
-
-pub(super) fn text(value: Value) -> String {
-    match value {
-        Value::BulkString(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
-        Value::VerbatimString { text, .. } | Value::SimpleString(text) => text,
-        _ => String::new(),
-    }
 }
 
 impl Node {
@@ -162,11 +78,7 @@ impl Node {
                     (promoted || !before.primary).then_some(IncidentKind::Promoted)
                 }
                 Some(_) if is_other_server => Some(IncidentKind::Promoted),
-                Some(_) => {
-                    // The data was reloaded or lost, so the old marker proves nothing.
-                    history.marker = None;
-                    Some(IncidentKind::Restarted)
-                }
+                Some(_) => Some(IncidentKind::Restarted),
             }
         };
         if let Some(kind) = incident {
@@ -174,106 +86,8 @@ impl Node {
         }
     }
 
-    /// Creates the marker key that reveals a flush, unless it exists. Returns its value.
-    pub(super) async fn ensure_flush_marker(&self, connection: &impl Exchange) -> Option<Vec<u8>> {
-        let key = format!("{}mark", self.spec.key_format.internal_prefix());
-        let mut set = redis::cmd("SET");
-        let mut get = redis::cmd("GET");
-        set.arg(&key).arg(format!("{:016x}", self.random())).arg("NX");
-        get.arg(&key);
-        let (set, get) = tokio::join!(exchange(connection, &set), exchange(connection, &get));
-        if let Err(error) = set {
-            // This happens if the server is out of memory, for example. A flush before the next check then goes
-            // unnoticed.
-            logs::debug!(%error, "can't write the flush marker");
-        }
-        if let Ok(Value::BulkString(marker)) = get { Some(marker) } else { None }
-    }
-
-    /// Call this after [`Self::compare_identity`], which forgets the marker of a server that has restarted.
-    pub(super) fn remember_flush_marker(&self, marker: Option<Vec<u8>>) {
-        if marker.is_some() {
-            lock(&self.health.0).marker = marker;
-        }
-    }
-
-    /// Starts a health check if one is due.
-    pub(super) fn check_if_due(self: &Arc<Self>, live: &Arc<Live>, now: Time) {
-        if matches!(live.conn, Conn::Cluster(_)) {
-            return;
-        }
-        let last_check = live.last_check.load(Ordering::Relaxed);
-        if now < Time::from_nanos(last_check).after(CHECK_INTERVAL)
-            || live
-                .last_check
-                .compare_exchange(last_check, now.as_nanos(), Ordering::Relaxed, Ordering::Relaxed)
-                .is_err()
-        {
-            return;
-        }
-        self.health_checked.notify_one();
-        let node = self.clone();
-        let live = live.clone();
-        self.spawn(async move {
-            let check = async {
-                match &live.conn {
-                    Conn::SingleServer(dispatcher) => node.check_health(&live, &dispatcher.connection).await,
-                    Conn::Existing { forwarder, .. } => node.check_health(&live, forwarder).await,
-                    Conn::Cluster(_) => {}
-                }
-            };
-            if tokio::time::timeout(CHECK_INTERVAL, check).await.is_err() {
-                logs::debug!(server = live.server, "a health check timed out");
-            }
-        });
-    }
-
-    async fn check_health(self: &Arc<Self>, live: &Live, connection: &impl Exchange) {
-        let mut get = redis::cmd("GET");
-        get.arg(format!("{}mark", self.spec.key_format.internal_prefix()));
-        let time_cmd = redis::cmd("TIME");
-        let sent = self.now();
-        let (identity, marker, time) =
-            tokio::join!(identify(connection), exchange(connection, &get), exchange(connection, &time_cmd));
-        if let Ok(Value::Array(parts)) = time {
-            self.read_clock(&live.server, &parts, sent);
-        }
-        match identity {
-            Ok(Some(identity)) => {
-                self.compare_identity(&live.server, Some(&identity));
-                if !identity.primary {
-                    // The server was demoted while the connection stayed open.
-                    self.invalidate(live.generation);
-                    return;
-                }
-            }
-            Ok(None) => {}
-            Err(error) => {
-                logs::debug!(%error, server = live.server, "a health check failed");
-                return;
-            }
-        }
-        if let Conn::SingleServer(dispatcher) = &live.conn
-            && live.needs_subscription.load(Ordering::Relaxed)
-            && self.subscribe(&dispatcher.connection).await.is_ok()
-        {
-            live.needs_subscription.store(false, Ordering::Relaxed);
-        }
-        let was_flushed = match (&lock(&self.health.0).marker, &marker) {
-            (Some(_), Ok(Value::Nil)) => true,
-            (Some(ours), Ok(Value::BulkString(now))) => ours != now,
-            _ => false,
-        };
-        if was_flushed {
-            self.report(&live.server, IncidentKind::Flushed);
-        }
-        if was_flushed || matches!(marker, Ok(Value::Nil)) {
-            self.remember_flush_marker(self.ensure_flush_marker(connection).await);
-        }
-    }
-
     /// Compares a server's clock with ours. `parts` is the reply to a `TIME` request sent at `sent`.
-    fn read_clock(&self, server: &str, parts: &[Value], sent: Time) {
+    pub(super) fn read_clock(&self, server: &str, parts: &[Value], sent: Time) {
         let number = |at: usize| match parts.get(at)? {
             Value::BulkString(digits) => std::str::from_utf8(digits).ok()?.parse::<i64>().ok().map(i128::from),
             Value::Int(number) => Some(i128::from(*number)),

@@ -26,13 +26,39 @@ use crate::options::Topology;
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(15);
 
+/// Which primary a caller can use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Primary {
+    /// Only one that is [trusted](super::trust), as locks need.
+    Trusted,
+    Any,
+}
+
 /// Queries all Sentinels concurrently, and uses the first server that confirms it is the primary.
-pub(super) async fn find(node: &Arc<Node>) -> Result<NewConnection> {
+pub(super) async fn find(node: &Arc<Node>, wanted: Primary) -> Result<NewConnection> {
     let Topology::Sentinel { sentinels, service, .. } = &node.spec.topology else {
         unreachable!("only called for Sentinels")
     };
     let query = |sentinel: ConnectionAddr| async move {
-        (sentinel.to_string(), async { query_primary(node, &connect(node, sentinel).await?.0).await }.await)
+        let name = sentinel.to_string();
+        let primary = async {
+            let connection = connect(node, sentinel).await?.0;
+            let primary = query_primary(node, &connection).await?;
+            if wanted == Primary::Trusted {
+                node.keep_sentinel(name.clone(), connection);
+            }
+            Ok(primary)
+        };
+        let primary: Result<_> = primary.await;
+        (name, primary)
+    };
+    let reach = |address| async move {
+        let reached = node.check_role(node.reach(address).await?)?;
+        if wanted == Primary::Trusted {
+            let replicas = reached.identity.as_ref().and_then(|identity| identity.replicas);
+            node.ensure_trusted(&reached.server, &reached.connection, replicas).await?;
+        }
+        Ok::<_, Error>(reached)
     };
     let mut queries: FuturesUnordered<_> = sentinels.iter().cloned().map(query).collect();
     // The candidates are tried concurrently too: a stale Sentinel may name a server that hangs.
@@ -45,11 +71,11 @@ pub(super) async fn find(node: &Arc<Node>) -> Result<NewConnection> {
                 Ok(primary) if tried.contains(&primary) => {}
                 Ok(primary) => {
                     tried.push(primary.clone());
-                    candidates.push(async move { (format!("{sentinel} names {primary}"), node.reach(primary).await) });
+                    candidates.push(async move { (format!("{sentinel} names {primary}"), reach(primary).await) });
                 }
                 Err(error) => failures.push((sentinel, error)),
             },
-            Some((origin, reached)) = candidates.next() => match reached.and_then(|reached| node.check_role(reached)) {
+            Some((origin, reached)) = candidates.next() => match reached {
                 Ok(reached) => {
                     if !node.sentinel_watched.swap(true, Ordering::AcqRel) {
                         watch(node, sentinels.clone());
@@ -86,7 +112,7 @@ pub(super) async fn connect(
 }
 
 /// Asks a Sentinel for the address of the primary.
-async fn query_primary(node: &Node, connection: &MultiplexedConnection) -> Result<ConnectionAddr> {
+pub(super) async fn query_primary(node: &Node, connection: &MultiplexedConnection) -> Result<ConnectionAddr> {
     let Topology::Sentinel { service, .. } = &node.spec.topology else { unreachable!("only called for Sentinels") };
     let mut cmd = redis::cmd("SENTINEL");
     cmd.arg("GET-MASTER-ADDR-BY-NAME").arg(service);
@@ -152,6 +178,7 @@ async fn watch_one(weak: &Weak<Node>, sentinel: ConnectionAddr) -> Result<()> {
                 let (Some(node), Some(push)) = (weak.upgrade(), push) else { return Ok(()) };
                 if let Some(primary) = node.parse_switch_master(&push) {
                     node.disconnect_unless_connected_to(&primary);
+                    node.primary_switched.notify_waiters();
                     node.renew_all();
                 }
             }

@@ -280,11 +280,13 @@ impl Backend for RedlockBackend {
     }
 
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move { inspect::force_release(&self.quorum, &self.lock_for(target)?, None).await })
+        Box::pin(async move { inspect::force_release(&self.quorum, &self.lock_for(target)?, target, None).await })
     }
 
     fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move { inspect::force_release(&self.quorum, &self.lock_for(target)?, Some(holders)).await })
+        Box::pin(
+            async move { inspect::force_release(&self.quorum, &self.lock_for(target)?, target, Some(holders)).await },
+        )
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {

@@ -8,19 +8,23 @@ use futures_util::StreamExt;
 use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
 use pilotman_core::backend::{Holder, Inspection};
-use pilotman_core::{Error, Result, Target, Vote};
+use pilotman_core::{Error, Name, Result, Target, Vote};
 use redis::Value;
 
 use super::lock::{QuorumLock, text};
+use super::member::Member;
 use super::nodes::{Quorum, no_quorum};
-use crate::common::holders::{is_data, mutex_holder, shared_holder};
-use crate::common::kind::Kind;
+use crate::common::foreign::{refuse_data, refuse_deletion};
+use crate::common::holders::{mutex_holder, shared_holder};
+use crate::common::kind::{HolderKind, Kind};
 use crate::common::listing::{distinct, held_locks};
 use crate::common::prune::BATCH_SIZE;
 use crate::common::timeout::with_admin_timeout;
 use crate::doctor::Record;
-use crate::failure::{not_a_lock, unexpected_reply};
+use crate::failure::unexpected_reply;
+use crate::keys::Keys;
 use crate::node::{Answer, Node};
+use crate::options::RedisNode;
 use crate::push::QUORUM_ID_PREFIX;
 use crate::scripts::Script;
 use crate::values::number;
@@ -168,18 +172,26 @@ async fn holders(quorum: &Arc<Quorum>, lock: &QuorumLock) -> Result<(Vec<(String
     Ok((holders, waiters))
 }
 
-fn refuse_data(quorum: &Quorum, lock: &QuorumLock, holders: &[(String, Holder)]) -> Result<()> {
-    let data_counts_as_lock = quorum.members.iter().any(|member| member.node.spec.foreign_without_expiry);
-    if !data_counts_as_lock && holders.iter().any(|(name, _)| is_data(name)) {
-        return Err(not_a_lock(&lock.keys[0].lock));
-    }
-    Ok(())
+/// Applies a rule of [`crate::common::foreign`] to each holder. The options of one node are enough to pass.
+fn check_foreign(
+    quorum: &Quorum,
+    lock: &QuorumLock,
+    target: &Target,
+    holders: &[(String, Holder)],
+    rule: fn(&RedisNode, &Name, &str, HolderKind) -> Result<()>,
+) -> Result<()> {
+    holders.iter().try_for_each(|(shown, _)| {
+        let on_node = |(member, keys): (&Arc<Member>, &Arc<Keys>)| {
+            rule(&member.node.spec, &target.name, &keys.lock, HolderKind::of_shown(shown))
+        };
+        quorum.members.iter().zip(&lock.keys).map(on_node).reduce(Result::or).unwrap_or(Ok(()))
+    })
 }
 
 /// Returns the state of a lock.
 pub(super) async fn inspect(quorum: &Arc<Quorum>, lock: &QuorumLock, target: &Target) -> Result<Inspection> {
     let (holders, waiters) = holders(quorum, lock).await?;
-    refuse_data(quorum, lock, &holders)?;
+    check_foreign(quorum, lock, target, &holders, refuse_data)?;
     Ok(inspection(lock, target, holders, waiters))
 }
 
@@ -223,10 +235,11 @@ fn inspection(
 pub(super) async fn force_release(
     quorum: &Arc<Quorum>,
     lock: &QuorumLock,
+    target: &Target,
     shown: Option<&[Holder]>,
 ) -> Result<Vec<Holder>> {
     let mut holders = holders(quorum, lock).await?.0;
-    refuse_data(quorum, lock, &holders)?;
+    check_foreign(quorum, lock, target, &holders, refuse_deletion)?;
     // Compare only owners, because the nodes may have different tokens for one hold.
     let was_shown = |owner: &str| shown.is_none_or(|shown| shown.iter().any(|holder| holder.owner == owner));
     holders.retain(|(_, holder)| was_shown(&holder.owner));

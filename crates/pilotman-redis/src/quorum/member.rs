@@ -4,6 +4,7 @@
 //! of all nodes. A connection is *admitted* once that record has been checked, and *distinct* once the duplicate check
 //! has found that no other node is the same server.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct Member {
     pub(super) label: String,
     pub(super) node: Arc<Node>,
+    /// Whether the admitted connection can't read the run id. It spares each acquire the mutex.
+    lacks_run_id: AtomicBool,
     /// Lets one task check the clock for all callers.
     pub(super) checking: tokio::sync::Mutex<()>,
     /// Lets one task admit a new connection for all callers.
@@ -71,7 +74,14 @@ struct Reading {
 
 impl Member {
     pub(super) fn new(label: String, node: Arc<Node>) -> Self {
-        Self { label, node, checking: Default::default(), admitting: Default::default(), state: Default::default() }
+        Self {
+            label,
+            node,
+            lacks_run_id: AtomicBool::new(false),
+            checking: Default::default(),
+            admitting: Default::default(),
+            state: Default::default(),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -179,7 +189,13 @@ impl Member {
         self.state().admitted_generation != 0
     }
 
+    /// Returns whether the admitted connection can't detect a restart. A cluster has no run id, and needs none.
+    pub(super) fn lacks_run_id(&self) -> bool {
+        self.lacks_run_id.load(Ordering::Acquire)
+    }
+
     pub(super) fn set_admitted(&self, live: &Live) {
+        self.lacks_run_id.store(live.run_id.is_empty() && !self.node.spec.is_clustered(), Ordering::Release);
         let mut state = self.state();
         state.admitted_generation = live.generation;
         state.clock_checked_at = None;

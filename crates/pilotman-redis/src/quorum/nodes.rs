@@ -23,7 +23,7 @@ use super::options::{Redlock, with_node_label};
 use super::status::QuorumStatus;
 use crate::common::timeout::{with_admin_timeout, within};
 use crate::incident::IncidentKind;
-use crate::node::{Live, Node, Notice};
+use crate::node::{Live, Node, Notice, Use};
 use crate::{process, sync};
 
 mod clocks;
@@ -60,6 +60,8 @@ pub(super) struct Quorum {
 impl Quorum {
     pub(super) fn new(options: Redlock) -> Arc<Self> {
         let members = options.nodes.iter().map(|spec| {
+            let mut spec = spec.clone();
+            spec.shares_keys |= options.leave_free > 0;
             let node = Node::new(spec.clone(), super::scripts::all(spec.dotnet_rw));
             Arc::new(Member::new(spec.label(), node))
         });
@@ -89,7 +91,13 @@ impl Quorum {
         let process = process::name(&environment, self.options.has_existing_connections());
         for (index, member) in self.members.iter().enumerate() {
             let holds = self.holds.clone();
-            member.node.start(environment.clone(), process.clone(), move |id| holds.on_force_release(index, id));
+            // A node that is a cluster is never quarantined, so it needs no witness of its resets.
+            member.node.start(
+                environment.clone(),
+                process.clone(),
+                |_| None,
+                move |id| holds.on_force_release(index, id),
+            );
             let quorum = Arc::downgrade(self);
             member.node.set_notice_callback(move |notice| {
                 if let Some(quorum) = quorum.upgrade() {
@@ -168,14 +176,22 @@ impl Quorum {
 
     /// Handles a new connection or an incident.
     fn on_notice(self: &Arc<Self>, index: usize, notice: Notice) {
-        use IncidentKind::{ClockStepped, Disconnected, Promoted, Restarted};
+        use IncidentKind::{ClockStepped, Disconnected, Flushed, Promoted, Restarted};
         let member = &self.members[index];
+        if matches!(notice, Notice::Incident(Restarted | Flushed))
+            && self.options.quarantine
+            && self.environment().is_ok_and(|environment| !environment.events.holds(1).is_empty())
+        {
+            self.record_quarantine(index, Action::Witness);
+        }
         match notice {
             Notice::Connected => {
                 member.set_connect_error(self.now(), None);
                 member.set_error(None);
                 member.set_disconnected_at(None);
             }
+            // The node no longer answers, and the others decide.
+            Notice::CutOff => {}
             Notice::Incident(Disconnected) => member.set_disconnected_at(Some(self.now())),
             // An existing connection doesn't reveal when it ended, so the quarantine may be long over. The node grants
             // nothing until its membership record has the new run id, and that record has the right quarantine.
@@ -202,17 +218,21 @@ impl Quorum {
                     // Other clients detect restarts and flushes themselves, but learn of a promotion or a clock step
                     // only from the membership record.
                     if matches!(incident, Promoted | ClockStepped { .. }) {
-                        let quorum = self.clone();
-                        self.background.run(async move {
-                            if let Err(error) = quorum.update_record(index, Action::Reset).await {
-                                logs::debug!(%error, "can't record a quarantine on its node");
-                            }
-                        });
+                        self.record_quarantine(index, Action::Reset);
                     }
                 }
             }
         }
         self.report_status();
+    }
+
+    fn record_quarantine(self: &Arc<Self>, index: usize, action: Action<'static>) {
+        let quorum = self.clone();
+        self.background.run(async move {
+            if let Err(error) = quorum.update_record(index, action).await {
+                logs::debug!(%error, "can't record a quarantine on its node");
+            }
+        });
     }
 
     /// Sets or clears a node's error, and reports the status if it changed.
@@ -269,14 +289,19 @@ impl Quorum {
                 member.set_admission_error(self.now(), error);
             }
         })?;
-        if live.run_id.is_empty() && !member.node.spec.is_clustered() && self.options.quarantine {
-            logs::warn!(
-                lock.backend = "redlock",
-                server = member.label,
-                "can't detect a restart that loses locks: allow this user +info"
-            );
-        }
         member.set_admitted(live);
+        Ok(())
+    }
+
+    /// Fails if a node's votes can't be relied on. Inspections and releases need no such check.
+    pub(super) async fn ensure_may_vote(&self, index: usize) -> Result<()> {
+        let node = &self.members[index].node;
+        node.ensure_safe_from_eviction(Use::Locks).await?;
+        if self.options.quarantine && self.members[index].lacks_run_id() {
+            return Err(Error::misconfigured("a quorum can't detect a restart of this node without INFO")
+                .with_advice("allow its Redis user +info")
+                .no_effect(true));
+        }
         Ok(())
     }
 
@@ -333,6 +358,7 @@ impl Quorum {
         let joined = (0..self.members.len()).map(|index| async move {
             let joined = async {
                 self.admit(index).await?;
+                self.ensure_may_vote(index).await?;
                 self.join(index).await
             };
             with_admin_timeout(&self.members[index].node, joined).await

@@ -1,4 +1,5 @@
-//! Stores the records of elections and jobs on a majority of the nodes. A read from any majority finds them.
+//! Stores the records of elections and jobs on a majority of the nodes. A read from any majority finds them. It
+//! also copies a job's record to the nodes that have lost it, so that restarts in turn don't make the job run again.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -7,8 +8,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use pilotman_core::backend::{BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
+use pilotman_core::backend::{
+    BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
+};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Result, Vote};
+use tokio::sync::mpsc;
 
 use super::backend::RedlockBackend;
 use super::nodes::{Quorum, no_quorum};
@@ -16,6 +21,9 @@ use crate::common::records;
 use crate::common::timeout::within;
 use crate::failure::is_denied;
 use crate::node::Node;
+
+/// A node's index, and the version of its record.
+type NodeVersion = (usize, Option<RecordVersion>);
 
 impl Quorum {
     /// Admits a node for requests about records. Admission writes the membership record, which a read-only user may
@@ -53,14 +61,14 @@ impl Quorum {
     }
 
     /// Sends a request to all nodes, and returns the replies of the first majority. The other requests still finish.
-    async fn query_majority<T: Send + 'static, F>(self: &Arc<Self>, request: impl Fn(Arc<Node>) -> F) -> Result<Vec<T>>
+    async fn query_majority<T: Send + 'static, F>(self: &Arc<Self>, request: impl Fn(usize) -> F) -> Result<Vec<T>>
     where
         F: Future<Output = Result<T>> + Send + 'static,
     {
         let mut pending: FuturesUnordered<_> = (0..self.members.len())
             .map(|index| {
                 let quorum = self.clone();
-                let reply = request(self.members[index].node.clone());
+                let reply = request(index);
                 self.background
                     .run_and_wait(async move {
                         quorum.admit_for_records(index).await?;
@@ -83,14 +91,40 @@ impl Quorum {
         }
         Err(no_quorum(self.votes(self.majority(), votes)))
     }
+
+    /// Copies the latest version of a record to each node that has answered a read with an earlier one, or with none.
+    async fn repair(self: Arc<Self>, key: RecordKey, mut replies: mpsc::UnboundedReceiver<NodeVersion>) {
+        let mut versions = Vec::new();
+        // Don't wait for all replies, because a node may hang.
+        while let Some(reply) = replies.recv().await {
+            versions.push(reply);
+            let (source, latest) = versions.iter().copied().max_by_key(|(_, version)| *version).unwrap_or(reply);
+            for (index, version) in versions.iter_mut().filter(|(_, version)| *version < latest) {
+                *version = latest;
+                let [from, to] = [source, *index].map(|index| &self.members[index].node);
+                if let Err(error) = within(to, to.operation_timeout(), records::copy(from, to, &key)).await {
+                    logs::debug!(%error, server = self.members[*index].label, "can't copy a record to a node");
+                }
+            }
+        }
+    }
 }
 
 impl RecordStore for RedlockBackend {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
         Box::pin(async {
-            let request = |node| {
-                let key = key.clone();
-                async move { records::read(&node, &key).await }
+            let (sender, versions) = mpsc::unbounded_channel();
+            if key.kind == RecordKind::Job {
+                self.quorum.background.run(self.quorum.clone().repair(key.clone(), versions));
+            }
+            let request = |index: usize| {
+                let (node, key, sender) = (self.quorum.members[index].node.clone(), key.clone(), sender.clone());
+                async move {
+                    let record = records::read(&node, &key).await?;
+                    // An election's record has no repair that listens.
+                    let _ = sender.send((index, record.as_ref().map(|record| record.version)));
+                    Ok(record)
+                }
             };
             let found = self.quorum.query_majority(request).await?.into_iter().flatten();
             // Among copies of the latest version, take the one with the greatest age: a node that received the record
@@ -105,7 +139,8 @@ impl RecordStore for RedlockBackend {
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async {
-            let request = |node| {
+            let request = |index: usize| {
+                let node = self.quorum.members[index].node.clone();
                 let key = key.clone();
                 let record = record.clone();
                 async move { records::write(&node, &key, &record).await }

@@ -13,9 +13,9 @@ use pilotman_core::{Error, Result};
 
 use super::lock::{NodeReply, NodeSet, QuorumLock, Reply, bit, parse_reply};
 use super::nodes::Quorum;
-use crate::common::kind::HolderKind;
+use crate::common::foreign::refuse_data;
 use crate::common::timeout::within;
-use crate::failure::{not_a_lock, unexpected_reply};
+use crate::failure::unexpected_reply;
 use crate::node::ScriptCall;
 use crate::push::HoldId;
 use crate::scripts::ScriptWords;
@@ -114,6 +114,7 @@ impl Broadcast {
             if !quorum.members[index].is_ready(now) {
                 Box::pin(quorum.admit(index)).await?;
             }
+            quorum.ensure_may_vote(index).await?;
             quorum.record_use(index, now);
             match self.exchange(index, number, entry).await? {
                 (Reply::NotMember, _) => {}
@@ -163,11 +164,12 @@ impl Broadcast {
         let answer = node.call(&call, Some(attempt)).await?;
         let (reply, micros) =
             parse_reply(&answer.value, self.proposal).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;
+        if let Reply::Contended { holder_kind, .. } = reply {
+            refuse_data(&node.spec, &attempt.spec.target.name, &keys.lock, holder_kind)
+                .map_err(|error| error.no_effect(entry.is_none()))?;
+        }
         match reply {
             Reply::NotMember => return Ok((reply, 0)),
-            Reply::Contended { holder_kind: HolderKind::Data, .. } if !node.spec.foreign_without_expiry => {
-                return Err(not_a_lock(&keys.lock).no_effect(entry.is_none()));
-            }
             Reply::Granted { is_quarantined, .. } | Reply::Contended { is_quarantined, .. } => {
                 member.record_clock_reading(&answer, micros, sent);
                 if !is_quarantined {

@@ -52,7 +52,7 @@ static MUTEX: LazyLock<Scripts> = LazyLock::new(|| {
         // The first string has one character per key, and the second string has one per argument. `n` means that each
         // request has its own value, and `1` that the whole batch shares one value.
         acquire: scripts.acquire.with_batch("nnnn1n", "1nn1111nnnn", &[lua!("acquire_batch")]),
-        release: scripts.release.with_batch("nnnn1n", "nn", &["local IDS_OFFSET = N\n", RELEASE_BATCH]),
+        release: scripts.release.with_batch("nnnn1n", "nn", &["local IDS_OFFSET, NOTES = N, nil\n", RELEASE_BATCH]),
         ..scripts
     }
 });

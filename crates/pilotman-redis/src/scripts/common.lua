@@ -36,7 +36,8 @@ local function enqueue(entry, ms)
     -- writes too.
     redis.call('PEXPIRE', QUEUE, math.max(redis.call('PTTL', QUEUE), 2 * ms))
   end
-  redis.call('HSET', WAITERS, entry, string.format('%.0f', math.floor(micros_now() / 1000) + ms))
+  -- A waiter that takes notes ends its time in ".0", which other clients read as the same number.
+  redis.call('HSET', WAITERS, entry, string.format(NOTES and '%.1f' or '%.0f', math.floor(micros_now() / 1000) + ms))
   extend_expiry(QUEUE, 2 * ms)
   extend_expiry(WAITERS, 2 * ms)
   return ticket
@@ -64,13 +65,16 @@ local function listens(publish_command, channel)
   return redis.call('PUBSUB', publish_command == 'SPUBLISH' and 'SHARDNUMSUB' or 'NUMSUB', channel)[2] > 0
 end
 
--- Returns the first live waiter from position `at` on, and its ticket. Removes dead waiters.
+-- Returns the first live waiter from position `at` on, its ticket, and whether a hand-off must write a note for it.
+-- Only a waiter that takes notes would remove one. Removes dead waiters.
 local function first_alive(at, now)
   while true do
     local first = redis.call('ZRANGE', QUEUE, at, at, 'WITHSCORES')
     if not first[1] then return nil end
     local expires_at = redis.call('HGET', WAITERS, first[1])
-    if expires_at and expires_at + 0 > now then return first[1], string.format('%.0f', first[2]) end
+    if expires_at and expires_at + 0 > now then
+      return first[1], string.format('%.0f', first[2]), NOTES and string.sub(expires_at, -2) == '.0'
+    end
     leave(first[1])
   end
 end

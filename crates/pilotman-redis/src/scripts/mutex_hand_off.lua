@@ -20,17 +20,19 @@ end
 
 -- Hands the free lock to the first live, subscribed waiter. `count` is the number of consecutive hand-offs so far.
 local function hand_off(publish_command, count)
-  if left_free() > 0 then return end
+  if left_free() > 0 or live_note() then return end
   local now = math.floor(micros_now() / 1000)
   local at = 0
   while true do
-    local entry, ticket = first_alive(at, now)
+    local entry, ticket, wants_note = first_alive(at, now)
     if not entry then return end
     local id, ms, channel, owner = string.match(entry, '^([^|]*)|(%d+)|(.*)|([^|]*)$')
     local token = listens(publish_command, channel) and next_token()
     if token and notify(publish_command, channel, 'granted ' .. id .. ' ' .. ticket .. ' ' .. token) then
       leave(entry)
-      redis.call('SET', LOCK, id .. ':' .. token .. ':' .. count .. ':' .. owner, 'PX', ms)
+      local value = id .. ':' .. token .. ':' .. count .. ':' .. owner
+      redis.call('SET', LOCK, value, 'PX', ms)
+      if wants_note then note(value, ms) end
       return
     end
     -- The waiter may be reconnecting, so its entry stays until it expires.

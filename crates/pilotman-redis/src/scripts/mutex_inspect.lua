@@ -4,5 +4,5 @@ local count = 0
 for _, lapses in ipairs(redis.call('HVALS', WAITERS)) do
   if lapses + 0 > now then count = count + 1 end
 end
-local value, left = redis.call('GET', LOCK), redis.call('PTTL', LOCK)
-return {value and shown(value, left) or '', left, count, string.format('%.0f', now)}
+local value, left = current()
+return {value and shown(value, left) or '', left or -2, count, string.format('%.0f', now)}

@@ -12,5 +12,7 @@ local last, count, owner = string.match(value, '^pm:%x+:(%d+):(%d+):(.*)$')
 leave_free_if_due(last, ARGV[2], ARGV[3], ARGV[4])
 if left_free() > 0 then return -1 end
 local token = next_token()
-redis.call('SET', LOCK, ARGV[1] .. ':' .. token .. ':' .. count .. ':' .. owner, 'KEEPTTL')
+value = ARGV[1] .. ':' .. token .. ':' .. count .. ':' .. owner
+redis.call('SET', LOCK, value, 'KEEPTTL')
+if left > 0 then note(value, string.format('%.0f', left)) end
 return token

@@ -1,6 +1,6 @@
 -- Removes the caller from the queue. If the caller holds the lock, frees the lock or hands it to the first waiter.
 -- ARGV: id, publish command, queue entry or '' (optional), the `leave-free` schedule (optional, see leave_free_if_due)
--- KEYS: the optional sixth key is DONE; see released.lua.
+-- KEYS: the optional sixth and seventh keys are NOTES and DONE; see mutex_notes.lua and released.lua.
 -- Returns 1 if the caller held the lock, 0 if it was free, or 2 if another client holds it.
 -- After HAND_OFFS consecutive hand-offs, the lock is briefly left free for programs that don't use our queue. Clients
 -- with `leave-free` follow their schedule instead.
@@ -8,9 +8,10 @@ local HAND_OFFS = 16
 
 local value = redis.call('GET', LOCK)
 local was_queued = (ARGV[3] or '') ~= '' and leave(ARGV[3])
+local was_noted = remove_note(ARGV[1])
 if not value then
-  -- The caller may be the waiter that was told that the lock is free. Offer the lock to the next waiter instead.
-  if was_queued then hand_off(ARGV[2], 0) end
+  -- The caller may be the waiter that was told that the lock is free, or its note may have kept the waiters out.
+  if was_queued or was_noted then hand_off(ARGV[2], 0) end
   return 0
 end
 if string.sub(value, 1, #ARGV[1]) ~= ARGV[1] then return 2 end

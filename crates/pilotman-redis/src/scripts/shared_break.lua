@@ -6,9 +6,9 @@ prune(now)
 local broken = {}
 for i = 3, #ARGV, 2 do
   local member, details = ARGV[i], ARGV[i + 1]
-  if redis.call('ZSCORE', HOLDERS, member) and (redis.call('HGET', DETAILS, member) or '0:') == details then
-    redis.call('ZREM', HOLDERS, member)
-    redis.call('HDEL', DETAILS, member)
+  local exists = redis.call('ZSCORE', HOLDERS, member) or redis.call('ZSCORE', NOTES, member)
+  if exists and (redis.call('HGET', DETAILS, member) or '0:') == details then
+    remove(member)
     redis.call(ARGV[1], ARGV[2] .. string.match(details, '^%d+:(.*)$'), 'lost ' .. string.sub(member, 3))
     broken[#broken + 1] = member
   end

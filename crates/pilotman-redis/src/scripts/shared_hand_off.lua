@@ -18,38 +18,42 @@ local function prune(now)
   end
 end
 
-local function admits(mode, permits)
+local function admits(member, permits, now)
   local count = redis.call('ZCARD', HOLDERS)
-  if count == 0 then return true end
-  if mode == 'p' then return count < permits end
-  if mode == 'r' then return string.sub(redis.call('ZRANGE', HOLDERS, 0, 0)[1], 1, 1) ~= 'w' end
-  return false
+  return has_room(HOLDERS, count, member, permits) and notes_admit(member, permits, now, count)
+end
+
+-- Ends a hold. Returns whether it existed, and whether it had a note.
+local function remove(member)
+  redis.call('HDEL', DETAILS, member)
+  return redis.call('ZREM', HOLDERS, member) == 1, remove_note(member)
 end
 
 -- Records a hold that lasts `ms` from `now`.
-local function hold(member, owner, ms, now, token)
+local function hold(member, owner, ms, now, token, wants_note)
   redis.call('ZADD', HOLDERS, string.format('%.0f', now + ms), member)
   redis.call('HSET', DETAILS, member, token .. ':' .. owner)
   extend_expiry(HOLDERS, ms)
   extend_expiry(DETAILS, ms)
+  if wants_note then note(member, now + ms) end
 end
 
 -- Admits waiters in order while the lock has room for them. Returns whether a subscribed waiter is still blocked.
 local function hand_off(publish_command, now)
   local at = 0
   while true do
-    local entry, ticket = first_alive(at, now)
+    local entry, ticket, wants_note = first_alive(at, now)
     if not entry then return false end
     local member, ms, channel, owner, permits = string.match(entry, '^([^|]*)|(%d+)|(.*)|([^|]*)|(%d+)$')
     local is_subscribed = listens(publish_command, channel)
-    local admitted = admits(string.sub(member, 1, 1), tonumber(permits))
+    local admitted = admits(member, tonumber(permits), now)
     -- A waiter that isn't subscribed may be dead, so it doesn't block others.
     if is_subscribed and not admitted then return true end
     local token = is_subscribed and admitted and next_token()
     if token and notify(publish_command, channel,
         'granted ' .. string.sub(member, 3) .. ' ' .. ticket .. ' ' .. token) then
       leave(entry)
-      hold(member, owner, tonumber(ms), now, token)
+      hold(member, owner, tonumber(ms), now, token, wants_note)
     else
       -- The waiter may be reconnecting, so its entry stays until it expires.
       at = at + 1

@@ -12,4 +12,4 @@ local live_waiters = 0
 for _, expires_at in ipairs(redis.call('HVALS', WAITERS)) do
   if expires_at + 0 > now then live_waiters = live_waiters + 1 end
 end
-return {holds, live_waiters, string.format('%.0f', now)}
+return {with_noted_holds(holds, now), live_waiters, string.format('%.0f', now)}

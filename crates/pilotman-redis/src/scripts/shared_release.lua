@@ -4,8 +4,7 @@
 local now = math.floor(micros_now() / 1000)
 prune(now)
 local left = ARGV[3] and leave(ARGV[3])
-local held = redis.call('ZREM', HOLDERS, ARGV[1])
-redis.call('HDEL', DETAILS, ARGV[1])
-if held == 1 then note_release() end
-if (held == 1 or left) and redis.call('EXISTS', QUEUE) == 1 then hand_off(ARGV[2], now) end
-return held
+local held, was_noted = remove(ARGV[1])
+if held then note_release() end
+if (held or was_noted or left) and redis.call('EXISTS', QUEUE) == 1 then hand_off(ARGV[2], now) end
+return held and 1 or 0

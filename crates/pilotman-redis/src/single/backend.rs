@@ -1,6 +1,5 @@
 //! Implements the engine's backend interface for one Redis.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -12,25 +11,18 @@ use pilotman_core::backend::{
     Holding, Inspection, Leftover, Outcome, Prepared, RecordStore, Released, Renewal, SharedReads, Spec,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
-use redis::Value;
 
 use super::lock::{AcquireMode, RedisLock, Reply};
-use super::{inspect, waiting};
+use super::{hold, inspect, waiting};
 use crate::common::free_turns::LockTurns;
 use crate::common::kind::Kind;
 use crate::common::records;
 use crate::common::renewal::confirm_by_renewal;
 use crate::common::timeout::{with_admin_timeout, within};
-use crate::failure::{not_released, unexpected_reply};
-use crate::node::Node;
+use crate::failure::not_released;
+use crate::node::{Node, Notice, Use};
 use crate::options::RedisNode;
-use crate::push::HoldId;
-use crate::scripts::{self, Script};
-use crate::values::millis;
-use crate::{doctor, dotnet, lease, process};
-
-/// The maximum number of holds that one script call renews. A larger batch would block the server for too long.
-const BATCH_SIZE: usize = 128;
+use crate::{doctor, dotnet, lease, process, scripts};
 
 /// Locks on one Redis or Valkey.
 ///
@@ -71,14 +63,6 @@ impl fmt::Debug for RedisBackend {
     }
 }
 
-/// A hold and its index in the renewal request.
-type IndexedHold = (usize, Arc<Holding>);
-
-/// The script that renews holds of a lock.
-fn renewal_script(lock: &RedisLock) -> &'static Script {
-    lock.script(&scripts::MUTEX_RENEW, &scripts::SHARED_RENEW, &dotnet::RENEW)
-}
-
 fn lock_of(attempt: &Attempt) -> &RedisLock {
     attempt.spec.prepared()
 }
@@ -112,7 +96,7 @@ impl RedisBackend {
     }
 
     /// Runs one exchange of a batch, so that a hung cluster node doesn't cost the replies of the others.
-    async fn in_batch<T>(&self, work: Pin<&mut (impl Future<Output = Result<T>> + Send)>) -> Result<T> {
+    pub(super) async fn in_batch<T>(&self, work: Pin<&mut (impl Future<Output = Result<T>> + Send)>) -> Result<T> {
         let mut is_answered = false;
         let exchange = async {
             let answer = self.with_response_timeout(work).await;
@@ -128,7 +112,11 @@ impl RedisBackend {
 
     async fn attempt(&self, attempt: &Attempt, mode: AcquireMode<'_>) -> Result<Outcome> {
         let lock = lock_of(attempt);
+        self.node.ensure_safe_from_eviction(Use::Locks).await?;
+        self.node.end_of_pause(lock.keys.slot).await;
+        let trust_check = self.node.renew_stale_trust();
         let sent = self.node.now();
+        let resets = self.node.resets();
         let acquire = pin!(async {
             // A mutex without a token needs no script, except in a cluster. There the driver retries requests, and only
             // a script can detect that the first try succeeded.
@@ -143,16 +131,18 @@ impl RedisBackend {
         });
         match self.with_response_timeout(acquire).await? {
             (Reply::Granted { token, .. }, live) => {
+                if let Some(check) = trust_check {
+                    self.node.ensure_still_trusted(check, &live).await?;
+                }
                 self.node.confirm(&live).await?;
-                Ok(Outcome::Granted(Grant { token: lock.token(token), valid_from: Some(sent), ..Grant::default() }))
+                Ok(Outcome::Granted(hold::grant(lock, token, sent, resets)))
             }
             (Reply::Contended { left, .. }, _) => Ok(Outcome::Contended { retry_after: left }),
         }
     }
 
     async fn release_one(&self, hold: &Holding) -> Result<Released> {
-        let lock = lock_of(&hold.attempt);
-        let released = self.with_response_timeout(pin!(lock.release(&self.node, hold.attempt.id, None))).await;
+        let released = self.with_response_timeout(pin!(hold::release(&self.node, hold))).await;
         let lease = hold.attempt.spec.lease.unwrap_or(Self::DEFAULT_LEASE);
         Ok(if released.map_err(|error| not_released(error, lease))? {
             // The script has already handed the lock to the first waiter, so the engine need not pause for waiters.
@@ -160,39 +150,6 @@ impl RedisBackend {
         } else {
             Released::Gone(LossReason::Gone)
         })
-    }
-
-    /// Renews holds that share a script and, in a cluster, a slot.
-    async fn renew_batch(&self, holds: &[IndexedHold]) -> Result<Vec<Renewal>> {
-        let Some((_, first)) = holds.first() else { return Ok(Vec::new()) };
-        let lease = millis(first.attempt.spec.lease.unwrap_or(Self::DEFAULT_LEASE)).to_string();
-        let members: Vec<_> = holds.iter().map(|(_, hold)| lock_of(&hold.attempt).member(hold.attempt.id)).collect();
-        let arguments: Vec<&str> = std::iter::once(lease.as_str()).chain(members.iter().map(HoldId::as_str)).collect();
-        let mut keys = Vec::with_capacity(2 * holds.len());
-        for (_, hold) in holds {
-            let lock = lock_of(&hold.attempt);
-            keys.push(lock.keys.lock.as_str());
-            if lock.is_dotnet_rw {
-                keys.push(lock.keys.queue.as_str());
-            }
-            if lock.kind != Kind::Mutex {
-                keys.push(lock.keys.details.as_str());
-            }
-        }
-        let script = renewal_script(lock_of(&first.attempt));
-        let sent = self.node.now();
-        let answer = self.node.run(script, lock_of(&first.attempt).keys.slot, &keys, &arguments).await?;
-        let Value::Array(parts) = &answer.value else { return Err(unexpected_reply("a renewal", &answer.value)) };
-        if parts.len() != holds.len() + 2 {
-            return Err(unexpected_reply("a renewal", &answer.value));
-        }
-        self.node.read_current_clock(&parts[..2], sent);
-        self.node.confirm(&answer.live).await?;
-        let found = parts[2..].iter().map(|found| match found {
-            Value::Int(1) => Renewal::Renewed { valid_from: Some(sent) },
-            _ => Renewal::Gone(LossReason::Gone),
-        });
-        Ok(found.collect())
     }
 }
 
@@ -236,7 +193,17 @@ impl Backend for RedisBackend {
     fn start(&self, environment: Environment) {
         let events = environment.events.clone();
         let process = process::name(&environment, self.node.spec.is_existing());
-        self.node.start(environment, process, move |id| events.lost(id, LossReason::Gone));
+        self.node.set_notice_callback({
+            let events = events.clone();
+            move |notice| {
+                if matches!(notice, Notice::CutOff) {
+                    let reason = LossReason::Other("the Sentinels may have replaced the primary".into());
+                    events.holds(usize::MAX).iter().for_each(|hold| events.lost(hold.attempt.id, reason.clone()));
+                }
+            }
+        });
+        let slot_of = |hold: &Holding| Some(lock_of(&hold.attempt).keys.slot);
+        self.node.start(environment, process, slot_of, move |id| events.lost(id, LossReason::Gone));
     }
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
@@ -252,10 +219,25 @@ impl Backend for RedisBackend {
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async { with_admin_timeout(&self.node, self.node.command(&redis::cmd("PING"))).await.map(drop) })
+        Box::pin(with_admin_timeout(&self.node, async {
+            self.node.command(&redis::cmd("PING")).await?;
+            self.node.ensure_safe_from_eviction(Use::Locks).await
+        }))
     }
 
     fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
+        // In a cluster, a pause depends on the lock's slot, so the attempt itself waits for it.
+        if self.node.spec.is_clustered() || self.node.is_connected() && !self.node.is_paused() {
+            return self.ready_to_read();
+        }
+        Some(Box::pin(async {
+            self.node.live().await?;
+            self.node.end_of_pause(0).await;
+            Ok(())
+        }))
+    }
+
+    fn ready_to_read(&self) -> Option<BoxFuture<'_, Result<()>>> {
         if self.node.is_connected() {
             return None;
         }
@@ -267,7 +249,7 @@ impl Backend for RedisBackend {
     }
 
     fn direct(&self) -> Option<&dyn DirectBackend> {
-        (self.node.runs_on_any_thread() && self.node.is_connected()).then_some(self)
+        (self.node.runs_on_any_thread() && self.node.is_connected() && !self.node.is_paused()).then_some(self)
     }
 
     fn shared_reads(&self) -> Option<&dyn SharedReads> {
@@ -291,28 +273,7 @@ impl Backend for RedisBackend {
     }
 
     fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {
-        Box::pin(async move {
-            let clustered = self.node.spec.is_clustered();
-            let mut groups: BTreeMap<(&str, u16), Vec<IndexedHold>> = BTreeMap::new();
-            for (index, hold) in holds.iter().enumerate() {
-                let lock = lock_of(&hold.attempt);
-                let slot = if clustered { lock.keys.slot } else { 0 };
-                groups.entry((renewal_script(lock).name, slot)).or_default().push((index, hold.clone()));
-            }
-            let batches: Vec<_> = groups.values().flat_map(|group| group.chunks(BATCH_SIZE)).collect();
-            // Run the batches concurrently, so that they are pipelined on the connection.
-            let renewals =
-                batches.iter().map(|&batch| async move { self.in_batch(pin!(self.renew_batch(batch))).await });
-            let answers = join_all(renewals).await;
-            let mut results: Vec<Result<Renewal>> = Vec::new();
-            results.resize_with(holds.len(), || Err(unexpected_reply("a renewal", &Value::Nil)));
-            for (batch, answer) in batches.iter().zip(answers) {
-                for (nth, (index, _)) in batch.iter().enumerate() {
-                    results[*index] = answer.as_ref().map(|found| found[nth].clone()).map_err(Error::clone);
-                }
-            }
-            results
-        })
+        Box::pin(self.renew_or_write_back(holds))
     }
 
     fn release<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Released>>> {
@@ -321,9 +282,14 @@ impl Backend for RedisBackend {
 
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move {
+            let resets = self.node.resets();
             let next_token = pin!(lock_of(&hold.attempt).next_token(&self.node, hold.attempt.id));
-            let minted = self.with_response_timeout(next_token).await?;
-            let (token, live) = minted.ok_or_else(|| Error::lost(LossReason::Gone))?;
+            let Some((token, live)) = self.with_response_timeout(next_token).await? else {
+                // Readers that share the hold may be at work.
+                Box::pin(self.write_back(hold)).await;
+                return Err(Error::lost(LossReason::Gone));
+            };
+            hold::record_found(hold, resets, Some(token));
             self.node.confirm(&live).await?;
             Ok(token)
         })
@@ -346,7 +312,7 @@ impl Backend for RedisBackend {
             // Several callers can have this id, and only the first ends the hold.
             let attempt = &hold.attempt;
             let marker = AttemptId(self.node.random().into());
-            let release = pin!(lock_of(attempt).release_with_marker(&self.node, attempt.id, None, marker));
+            let release = pin!(lock_of(attempt).release_detached(&self.node, attempt.id, marker));
             let was_held = self.in_batch(release).await?;
             Ok(if was_held { Released::Free { others_wait: false } } else { Released::Gone(LossReason::Gone) })
         })
@@ -378,14 +344,14 @@ impl Backend for RedisBackend {
     fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let lock = self.lock_for(target)?;
-            with_admin_timeout(&self.node, inspect::force_release(&self.node, lock, None)).await
+            with_admin_timeout(&self.node, inspect::force_release(&self.node, lock, target, None)).await
         })
     }
 
     fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let lock = self.lock_for(target)?;
-            with_admin_timeout(&self.node, inspect::force_release(&self.node, lock, Some(holders))).await
+            with_admin_timeout(&self.node, inspect::force_release(&self.node, lock, target, Some(holders))).await
         })
     }
 

@@ -8,12 +8,13 @@ use pilotman_core::{Error, Result, Target};
 use redis::Value;
 
 use super::lock::RedisLock;
-use crate::common::holders::{is_data, mutex_holder, shared_holder};
-use crate::common::kind::Kind;
-use crate::common::listing::held_locks;
+use crate::common::foreign::{refuse_data, refuse_deletion};
+use crate::common::holders::{mutex_holder, shared_holder};
+use crate::common::kind::{HolderKind, Kind};
+use crate::common::listing::{distinct, held_locks, noted_mutexes};
 use crate::common::prune::BATCH_SIZE;
 use crate::common::timeout::with_admin_timeout;
-use crate::failure::{not_a_lock, unexpected_reply};
+use crate::failure::unexpected_reply;
 use crate::node::Node;
 use crate::push::ID_PREFIX;
 use crate::values::{number, text};
@@ -27,10 +28,16 @@ struct Hold {
     holder: Holder,
 }
 
+impl Hold {
+    fn kind(&self) -> HolderKind {
+        HolderKind::of_shown(&self.identifiers[0])
+    }
+}
+
 /// Returns the state of a lock.
 pub(crate) async fn inspect(node: &Arc<Node>, lock: RedisLock, target: &Target) -> Result<Inspection> {
     let (holds, waiters) = read_holds(node, &lock).await?;
-    refuse_data(node, &lock, &holds)?;
+    holds.iter().try_for_each(|hold| refuse_data(&node.spec, &target.name, &lock.keys.lock, hold.kind()))?;
     Ok(inspection(&lock, target, holds, waiters))
 }
 
@@ -47,17 +54,8 @@ fn inspection(lock: &RedisLock, target: &Target, holds: Vec<Hold>, waiters: Opti
 /// Returns the holds of a lock and the number of waiters.
 async fn read_holds(node: &Arc<Node>, lock: &RedisLock) -> Result<(Vec<Hold>, Option<usize>)> {
     let script = lock.script(&scripts::MUTEX_INSPECT, &scripts::SHARED_INSPECT, &dotnet::INSPECT);
-    let answer = lock.run(node, script, &[]).await?;
+    let answer = lock.run_on_any_hold(node, script, &[]).await?;
     parse_holds(lock.kind, &answer.value).ok_or_else(|| unexpected_reply("an inspection", &answer.value))
-}
-
-/// Fails if the lock's key holds data rather than a lock.
-fn refuse_data(node: &Node, lock: &RedisLock, holds: &[Hold]) -> Result<()> {
-    if !node.spec.foreign_without_expiry && holds.iter().any(|hold| is_data(&hold.identifiers[0])) {
-        Err(not_a_lock(&lock.keys.lock))
-    } else {
-        Ok(())
-    }
 }
 
 fn parse_holds(kind: Kind, value: &Value) -> Option<(Vec<Hold>, Option<usize>)> {
@@ -84,9 +82,14 @@ fn parse_holds(kind: Kind, value: &Value) -> Option<(Vec<Hold>, Option<usize>)> 
 
 /// Force-releases the holds in `shown`, or all current holds if `shown` is `None`. A client that acquires the lock
 /// later keeps it, even if the request is retried.
-pub(crate) async fn force_release(node: &Arc<Node>, lock: RedisLock, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
+pub(crate) async fn force_release(
+    node: &Arc<Node>,
+    lock: RedisLock,
+    target: &Target,
+    shown: Option<&[Holder]>,
+) -> Result<Vec<Holder>> {
     let mut holds = read_holds(node, &lock).await?.0;
-    refuse_data(node, &lock, &holds)?;
+    holds.iter().try_for_each(|hold| refuse_deletion(&node.spec, &target.name, &lock.keys.lock, hold.kind()))?;
     holds.retain(|hold| shown.is_none_or(|shown| hold.holder.is_among(shown)));
     if holds.is_empty() {
         return Ok(Vec::new());
@@ -94,7 +97,7 @@ pub(crate) async fn force_release(node: &Arc<Node>, lock: RedisLock, shown: Opti
     let script = lock.script(&scripts::MUTEX_BREAK, &scripts::SHARED_BREAK, &dotnet::BREAK);
     let mut arguments = vec![node.publish_command(), &lock.keys.channels];
     arguments.extend(holds.iter().flat_map(|hold| &hold.identifiers).map(String::as_str));
-    let answer = lock.run(node, script, &arguments).await?;
+    let answer = lock.run_on_any_hold(node, script, &arguments).await?;
     node.confirm(&answer.live).await?;
     let broken: Vec<String> = match (lock.kind, &answer.value) {
         // On a retry, the first request may have broken the holds.
@@ -115,7 +118,8 @@ pub(crate) async fn list(node: &Arc<Node>) -> Result<Vec<Inspection>> {
         return Err(Error::unsupported("the locks of a Redis Cluster can't be listed"));
     }
     let mut found = Vec::new();
-    for targets in held_locks(node, ID_PREFIX).await?.chunks(BATCH_SIZE) {
+    let targets = distinct([held_locks(node, ID_PREFIX).await?, noted_mutexes(node).await?].concat());
+    for targets in targets.chunks(BATCH_SIZE) {
         let inspections = targets.iter().map(|target| async move {
             let lock = RedisLock::new(&node.spec, target)?;
             let (holds, waiters) = with_admin_timeout(node, read_holds(node, &lock)).await?;

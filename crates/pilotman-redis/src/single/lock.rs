@@ -3,7 +3,7 @@
 //! A *single attempt* doesn't wait for the lock. A *free turn* is a period in which `leave-free` suspends hand-offs, so
 //! that programs that poll can get a mutex.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, AttemptId};
@@ -11,10 +11,11 @@ use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result, Target};
 use redis::{Cmd, Value};
 
+use crate::common::foreign::refuse_data;
 use crate::common::free_turns::{LockTurns, free_turn_error};
 use crate::common::kind::{HolderKind, Kind};
 use crate::dotnet;
-use crate::failure::{not_a_lock, unexpected_reply};
+use crate::failure::unexpected_reply;
 use crate::keys::Keys;
 use crate::lease::{MIN_INITIAL_LEASE, initial_lease};
 use crate::node::{Answer, Live, Node, ScriptCall};
@@ -22,9 +23,6 @@ use crate::options::RedisNode;
 use crate::push::{HoldId, format_id, with_mode};
 use crate::scripts::{self, Script, ScriptWords};
 use crate::values::{decimal, millis, number};
-
-static DETACH: LazyLock<Script> =
-    LazyLock::new(|| Script::new("mutex_detach", &[include_str!("../scripts/mutex_detach.lua")]));
 
 /// One lock, as prepared for its scripts.
 #[derive(Debug)]
@@ -35,6 +33,7 @@ pub(crate) struct RedisLock {
     pub(crate) is_dotnet_rw: bool,
     pub(crate) turns: LockTurns,
     pub(crate) needs_token: bool,
+    note_keys: OnceLock<Vec<String>>,
 }
 
 /// The reply to an attempt.
@@ -66,6 +65,8 @@ pub(crate) enum AcquireMode<'a> {
     First,
     /// A request that adds or refreshes a queue entry.
     Queued(&'a QueueEntry),
+    /// Like [`Self::Queued`], but it takes no lock if the entry has vanished.
+    StillQueued(&'a QueueEntry),
 }
 
 /// The queue entry of an attempt. It stays the same across requests.
@@ -83,18 +84,38 @@ impl RedisLock {
             is_dotnet_rw: dotnet::is_rw(node, target.primitive),
             turns: LockTurns::default(),
             needs_token: true,
+            note_keys: OnceLock::new(),
+        })
+    }
+
+    /// Returns the keys that the scripts need for notes: NOTES, and DUE unless this is a mutex.
+    pub(crate) fn note_keys(&self, spec: &RedisNode) -> &[String] {
+        self.note_keys.get_or_init(|| match self.kind {
+            Kind::Mutex => vec![spec.shared_key("notes", self.keys.slot)],
+            Kind::Shared { .. } => {
+                vec![self.keys.shared_notes(&spec.key_format), spec.shared_key("due", self.keys.slot)]
+            }
         })
     }
 
     /// Returns the keys in the order that the scripts expect.
-    fn script_keys(&self) -> [&str; 5] {
+    fn script_keys(&self, spec: &RedisNode, with_notes: bool) -> ScriptWords<'_, 8> {
         let Keys { lock, queue, waiters, counter, details, .. } = &self.keys;
-        [lock, queue, waiters, counter, details]
+        let mut keys = ScriptWords::from_iter([lock, queue, waiters, counter, details].map(String::as_str));
+        if with_notes {
+            keys.extend(self.note_keys(spec).iter().map(String::as_str));
+        }
+        keys
     }
 
-    /// Runs a script on the keys of this lock.
-    pub(crate) async fn run(&self, node: &Arc<Node>, script: &Script, arguments: &[&str]) -> Result<Answer> {
-        node.call(&ScriptCall::new(script, self.keys.slot, &self.script_keys(), arguments), None).await
+    /// Runs a script about holds that any client may have taken. That client may take notes even if this one doesn't.
+    pub(crate) async fn run_on_any_hold(
+        &self,
+        node: &Arc<Node>,
+        script: &Script,
+        arguments: &[&str],
+    ) -> Result<Answer> {
+        node.run(script, self.keys.slot, &self.script_keys(&node.spec, true), arguments).await
     }
 
     /// Returns the name under which a hold is stored.
@@ -141,7 +162,8 @@ impl RedisLock {
     pub(crate) async fn acquire_without_token(&self, node: &Arc<Node>, attempt: &Attempt) -> Result<Option<Arc<Live>>> {
         let live = node.live().await?;
         // Renewals and the release need scripts. If the server refuses those, the acquire must fail too.
-        if !live.accepts_scripts || live.would_batch() {
+        // Only the scripts take notes and wait for a pause.
+        if !live.accepts_scripts || live.would_batch() || node.takes_notes() || node.is_paused() {
             return Ok(None);
         }
         let Keys { lock, queue, details: free_turn, .. } = &self.keys;
@@ -196,7 +218,9 @@ impl RedisLock {
         let member = self.member(attempt.id);
         let lease = decimal(millis(attempt.spec.lease.unwrap_or(MIN_INITIAL_LEASE)));
         let (entry, initial_lease) = match mode {
-            AcquireMode::Queued(queued) => (queued.entry.as_str(), millis(queued.initial_lease).to_string()),
+            AcquireMode::Queued(queued) | AcquireMode::StillQueued(queued) => {
+                (queued.entry.as_str(), millis(queued.initial_lease).to_string())
+            }
             AcquireMode::Once | AcquireMode::First => ("", String::new()),
         };
         let permits = match self.kind {
@@ -204,24 +228,28 @@ impl RedisLock {
             Kind::Shared { permits, .. } => permits.to_string(),
         };
         let mutex = if self.needs_token { &scripts::MUTEX_ACQUIRE } else { &scripts::MUTEX_ACQUIRE_NO_TOKEN };
-        let script = self.script(mutex, &scripts::SHARED_ACQUIRE, &dotnet::ACQUIRE);
-        let arguments = [&member, node.process(), &lease, node.publish_command(), entry, &initial_lease, &permits];
+        let takes_notes = node.takes_notes();
+        let script = self.script(mutex.get(takes_notes), &scripts::SHARED_ACQUIRE, &dotnet::ACQUIRE);
+        let arguments = [&member, node.process(), &lease, node.publish_command(), entry, &initial_lease, &permits, ""];
         // Omit unused arguments to save server time. The script can tell the modes apart, because the entry is empty
         // for an attempt that won't be followed by a wait, and absent for the first request of a wait.
         let arguments = match (self.kind, mode) {
             (Kind::Mutex, AcquireMode::Once) if !attempt.spec.options.will_wait => &arguments[..5],
             (Kind::Mutex, AcquireMode::Once | AcquireMode::First) => &arguments[..4],
             (Kind::Mutex, AcquireMode::Queued(_)) => &arguments[..6],
-            (Kind::Shared { .. }, _) => &arguments[..],
+            (Kind::Mutex, AcquireMode::StillQueued(_)) => &arguments[..7],
+            (Kind::Shared { .. }, AcquireMode::StillQueued(_)) => &arguments[..],
+            (Kind::Shared { .. }, _) => &arguments[..7],
         };
-        let answer =
-            node.call(&ScriptCall::new(script, self.keys.slot, &self.script_keys(), arguments), Some(attempt)).await?;
+        let keys = self.script_keys(&node.spec, takes_notes);
+        let answer = node.call(&ScriptCall::new(script, self.keys.slot, &keys, arguments), Some(attempt)).await?;
         let reply = parse_reply(&answer.value).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;
-        match &reply {
+        if let Reply::Contended { holder, .. } = reply {
             // If the request joined the queue, it had an effect, and the caller must remove the entry.
-            Reply::Contended { holder: HolderKind::Data, .. } if !node.spec.foreign_without_expiry => {
-                return Err(not_a_lock(&self.keys.lock).no_effect(!matches!(mode, AcquireMode::Queued(_))));
-            }
+            refuse_data(&node.spec, &attempt.spec.target.name, &self.keys.lock, holder)
+                .map_err(|error| error.no_effect(entry.is_empty()))?;
+        }
+        match &reply {
             Reply::Contended { holder: HolderKind::Nobody, left: Some(free), .. } | Reply::Granted { free, .. } => {
                 self.turns.set_free(answer.received, *free);
             }
@@ -240,27 +268,34 @@ impl RedisLock {
         id: AttemptId,
         queued: Option<&QueueEntry>,
     ) -> impl Future<Output = Result<bool>> {
-        self.release_with_marker(node, id, queued, id)
+        self.send_release(node, id, queued, id, node.takes_notes())
+    }
+
+    /// Releases a hold that any client may have detached.
+    pub(crate) async fn release_detached(&self, node: &Arc<Node>, id: AttemptId, marker: AttemptId) -> Result<bool> {
+        self.send_release(node, id, None, marker, true).await
     }
 
     /// In a cluster, a second request with the same `marker` counts as the driver's repeat of the first.
-    pub(crate) async fn release_with_marker(
+    async fn send_release(
         &self,
         node: &Arc<Node>,
         id: AttemptId,
         queued: Option<&QueueEntry>,
         marker: AttemptId,
+        with_notes: bool,
     ) -> Result<bool> {
         let member = self.member(id);
         let entry = queued.map_or("", |queued| queued.entry.as_str());
-        let script = self.script(&scripts::MUTEX_RELEASE, &scripts::SHARED_RELEASE, &dotnet::RELEASE);
+        let script = self.script(scripts::MUTEX_RELEASE.get(with_notes), &scripts::SHARED_RELEASE, &dotnet::RELEASE);
         let mut arguments = ScriptWords::<6>::from_iter([member.as_str(), node.publish_command()]);
         if queued.is_some() || self.turns.arguments().next().is_some() {
             arguments.push(entry);
         }
         arguments.extend(self.turns.arguments());
         let release_marker = (node.spec.is_clustered() && queued.is_none()).then(|| self.keys.released(marker));
-        let mut keys = ScriptWords::<6>::from_iter(self.script_keys());
+        // The marker's place is after the keys of the notes.
+        let mut keys = self.script_keys(&node.spec, with_notes || release_marker.is_some());
         keys.extend(release_marker.as_deref());
         let answer = node.release(id, &ScriptCall::new(script, self.keys.slot, &keys, &arguments)).await?;
         match answer.value {
@@ -279,11 +314,31 @@ impl RedisLock {
         new: AttemptId,
         lease: Duration,
     ) -> Result<bool> {
-        let answer = self.run(node, &DETACH, &[&format_id(old), &format_id(new), &millis(lease).to_string()]).await?;
+        let takes_notes = if node.takes_notes() { "1" } else { "0" };
+        let arguments = [&format_id(old), &format_id(new), &*decimal(millis(lease)), takes_notes];
+        let answer = self.run_on_any_hold(node, &scripts::MUTEX_DETACH, &arguments).await?;
         node.confirm(&answer.live).await?;
         match answer.value {
             Value::Int(found) => Ok(found == 1),
             value => Err(unexpected_reply("a longer lease", &value)),
+        }
+    }
+
+    /// Writes the block of a lost hold; see [`super::hold`]. Returns `false` if a later holder has the lock.
+    pub(crate) async fn write_back(
+        &self,
+        node: &Arc<Node>,
+        lost: AttemptId,
+        block: &Attempt,
+        token: u64,
+    ) -> Result<bool> {
+        let script = self.script(&scripts::MUTEX_WRITE_BACK, &scripts::SHARED_WRITE_BACK, &dotnet::WRITE_BACK);
+        let lease = decimal(millis(block.spec.lease.unwrap_or(MIN_INITIAL_LEASE)));
+        let arguments = [&self.member(lost), &self.member(block.id), &*decimal(token), node.process(), &lease];
+        let keys = self.script_keys(&node.spec, node.takes_notes());
+        match node.call(&ScriptCall::new(script, self.keys.slot, &keys, &arguments), Some(block)).await?.value {
+            Value::Int(exists) => Ok(exists == 1),
+            value => Err(unexpected_reply("a write-back", &value)),
         }
     }
 
@@ -292,7 +347,8 @@ impl RedisLock {
         let member = self.member(id);
         let script = self.script(&scripts::MUTEX_NEXT_TOKEN, &scripts::SHARED_NEXT_TOKEN, &dotnet::NEXT_TOKEN);
         let arguments: Vec<&str> = std::iter::once(member.as_str()).chain(self.turns.arguments()).collect();
-        let answer = self.run(node, script, &arguments).await?;
+        let keys = self.script_keys(&node.spec, node.takes_notes());
+        let answer = node.run(script, self.keys.slot, &keys, &arguments).await?;
         match &answer.value {
             Value::Int(0) => Ok(None),
             Value::Int(-1) => Err(free_turn_error()),

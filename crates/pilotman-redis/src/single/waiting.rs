@@ -3,6 +3,9 @@
 //! A release hands the lock to the first living waiter, and notifies its process in the same script. A notification can
 //! get lost, so a waiter also asks once a second, and when the holder's lease is due to expire. After 16 hand-offs in a
 //! row, a mutex stays free for a moment, for programs that don't use the queue.
+//!
+//! If a reset has removed the waiter's entry, it may have removed the holder too. The waiter then leaves a free lock
+//! alone for a while, so that the holder can [write it back](super::hold).
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -14,7 +17,9 @@ use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 
+use super::hold;
 use super::lock::{AcquireMode, QueueEntry, RedisLock, Reply};
+use crate::common::kind::HolderKind;
 use crate::common::pacing::{
     EXPIRY_DELAY, FOREIGN_HEAD_START, POLL_FIRST, POLL_LONGEST, QueuePoll, REFRESH_INTERVAL, RETRY_FIRST,
     RETRY_LONGEST, WAITER_STAGGER,
@@ -22,14 +27,30 @@ use crate::common::pacing::{
 use crate::common::timeout::within;
 use crate::failure;
 use crate::lease::grant_deadline;
-use crate::node::{Live, Node};
+use crate::node::{Live, Node, Use};
 
 /// How long a waiter repeats failing requests. The engine handles longer outages.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
+/// How long a waiter whose entry was lost leaves the lock to its holder. That holder may first have to give up on a
+/// silent connection, and on a login to the old server.
+const WRITE_BACK_TIME: Duration = Duration::from_secs(6);
+
+/// What a waiter knows about its queue entry.
+#[derive(Clone, Copy)]
+enum Place {
+    /// The server may lack the entry, and that means nothing.
+    Unknown,
+    /// The server had the entry after this many resets.
+    Queued { resets: u64 },
+    /// A reset has removed the entry.
+    Lost { waits_until: Time },
+}
+
 /// The reason why a waiter woke up.
 enum WakeReason {
-    Granted(Grant),
+    /// With this token.
+    Granted(u64),
     /// The waiter must query the server.
     MustQuery,
 }
@@ -39,6 +60,7 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
     let Some(entry) = lock.queue_entry(attempt, node.process()) else {
         return Err(Error::unsupported("an attempt that doesn't wait was put in the queue"));
     };
+    node.ensure_safe_from_eviction(Use::Locks).await?;
     let clock = node.environment()?.clock.clone();
     let registration = node.pushes.register(attempt.id);
     let longest_poll = attempt.spec.options.retry.unwrap_or(POLL_LONGEST).max(Duration::from_millis(1));
@@ -49,22 +71,43 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
     let mut queue_poll = QueuePoll::default();
     // Whether a queue entry or a hold may exist on the server.
     let mut may_have_state = false;
+    let mut place = Place::Unknown;
     loop {
+        node.end_of_pause(lock.keys.slot).await;
+        let trust_check = node.renew_stale_trust();
         let sent = clock.now();
-        let request = send_request(node, lock, attempt, &entry);
+        let resets = node.resets();
+        let mode = match place {
+            Place::Queued { .. } => AcquireMode::StillQueued(&entry),
+            Place::Lost { waits_until } if sent < waits_until => AcquireMode::StillQueued(&entry),
+            Place::Unknown | Place::Lost { .. } => AcquireMode::Queued(&entry),
+        };
+        let request = send_request(node, lock, attempt, mode);
         // If the server might already have our entry, also limit the time spent on reconnecting. After a timeout, the
         // reconnect continues in the background.
         let limit = node.operation_timeout().max(attempt.spec.operation_timeout());
         match if may_have_state { within(node, limit, request).await } else { request.await } {
             Ok((Reply::Granted { token, .. }, live)) => {
+                if let Some(check) = trust_check {
+                    node.ensure_still_trusted(check, &live).await?;
+                }
                 node.confirm(&live).await?;
-                return Ok(Grant { token: lock.token(token), valid_from: Some(sent), ..Grant::default() });
+                return Ok(hold::grant(lock, token, sent, resets));
+            }
+            Ok((Reply::Contended { holder: HolderKind::Vanished, .. }, _)) => {
+                node.environment()?.events.contended(attempt.id);
+                outage = None;
+                place = Box::pin(after_vanishing(node, lock, place)).await;
+                if matches!(place, Place::Lost { .. }) {
+                    Sleep::new(clock.clone(), POLL_LONGEST).await;
+                }
             }
             Ok((Reply::Contended { left, position, holder, ticket }, live)) => {
                 let has_foreign_holder = holder.is_foreign();
                 node.environment()?.events.contended(attempt.id);
                 outage = None;
                 may_have_state = true;
+                place = Place::Queued { resets };
                 has_seen_foreign |= has_foreign_holder;
                 let wake_at = if has_foreign_holder {
                     poll_interval = next_pause(node.random(), poll_interval, POLL_FIRST, longest_poll);
@@ -78,9 +121,12 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
                 };
                 let last_reply = LastReply { sent, ticket, has_seen_foreign };
                 match wait_for_notification(node, &registration, &entry, last_reply, wake_at).await {
-                    WakeReason::Granted(grant) => {
+                    WakeReason::Granted(token) => {
                         node.confirm(&live).await?;
-                        return Ok(Grant { token: grant.token.filter(|_| lock.needs_token), ..grant });
+                        return Ok(Grant {
+                            lease: Some(entry.initial_lease),
+                            ..hold::grant(lock, token, sent, resets)
+                        });
                     }
                     WakeReason::MustQuery => {}
                 }
@@ -106,6 +152,16 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
     }
 }
 
+/// Decides what an entry means that has vanished. Without a reset, it has only expired or been evicted.
+async fn after_vanishing(node: &Arc<Node>, lock: &RedisLock, place: Place) -> Place {
+    let Place::Queued { resets } = place else { return place };
+    if node.may_have_reset_since(lock.keys.slot, resets).await {
+        Place::Lost { waits_until: node.now().after(WRITE_BACK_TIME) }
+    } else {
+        Place::Unknown
+    }
+}
+
 /// The last reply that refused the lock.
 #[derive(Clone, Copy)]
 struct LastReply {
@@ -121,7 +177,7 @@ async fn send_request(
     node: &Arc<Node>,
     lock: &RedisLock,
     attempt: &Attempt,
-    entry: &QueueEntry,
+    mode: AcquireMode<'_>,
 ) -> Result<(Reply, Arc<Live>)> {
     // Connecting has its own timeout.
     Box::pin(node.listen(lock.keys.slot, &lock.keys.channels)).await?;
@@ -129,7 +185,7 @@ async fn send_request(
     let limit = attempt.spec.operation_timeout();
     let limit = node.spec.response_timeout.map_or(limit, |configured| configured.min(limit));
     node.environment()?.events.asking(attempt.id);
-    let reply = within(node, limit, lock.acquire(node, attempt, AcquireMode::Queued(entry))).await;
+    let reply = within(node, limit, lock.acquire(node, attempt, mode)).await;
     reply.inspect(|_| Budget::current().answered(sent))
 }
 
@@ -164,12 +220,7 @@ async fn wait_for_notification(
         if let Some(&(_, token)) = granted {
             // A grant that is read after its deadline might have expired, so only a query can confirm it.
             if clock.now() < grant_deadline(last_reply.sent, entry.initial_lease) {
-                return WakeReason::Granted(Grant {
-                    token: Some(token),
-                    valid_from: Some(last_reply.sent),
-                    lease: Some(entry.initial_lease),
-                    ..Grant::default()
-                });
+                return WakeReason::Granted(token);
             }
             return WakeReason::MustQuery;
         }

@@ -12,7 +12,7 @@ use pilotman_testkit::servers::redis::{Node, ServerVersion};
 use pilotman_testkit::servers::{is_available, is_skipped};
 use tokio::runtime::Handle;
 
-use crate::common::{LONG, SHORT_TIMEOUT, at, eventually, get, granted, locks_at, ms, waiter};
+use crate::common::{LONG, SHORT_TIMEOUT, THEIRS, at, eventually, get, granted, locks_at, ms, waiter};
 use crate::redlock::quorum::{redlock, scripts_run};
 
 const LOCK_COUNT: usize = 20;
@@ -163,7 +163,7 @@ async fn lost_lock_in_any_position_stays_with_its_new_holder() {
         for position in 0..LOCK_COUNT {
             let name = format!("m{position}");
             let held = guards(try_all(&ours).await);
-            node.cli(&["SET", &name, "another holder"]).unwrap();
+            node.cli(&["SET", &name, THEIRS]).unwrap();
             assert_eq!(release_all(held).await, Vec::from_iter((0..LOCK_COUNT).map(|nth| nth != position)));
             assert_eq!(keys_matching(node, "m*"), [name.as_str()]);
             node.cli(&["DEL", &name]).unwrap();
@@ -198,7 +198,7 @@ async fn each_request_gets_its_own_outcome() {
         assert!(results.remove(11).unwrap().is_none());
         let unbatched_error = ours.mutex("m10").try_acquire().await.unwrap_err();
         assert_eq!(results.remove(10).unwrap_err().kind(), unbatched_error.kind());
-        node.cli(&["SET", "m9", "another holder"]).unwrap();
+        node.cli(&["SET", "m9", THEIRS]).unwrap();
         assert_eq!(release_all(guards(results)).await, (0..LOCK_COUNT - 2).map(|nth| nth != 9).collect::<Vec<_>>());
         assert_eq!(keys_matching(node, "m*").len(), 3);
     })
@@ -311,7 +311,7 @@ async fn batch_without_tokens_excludes_and_creates_no_token() {
     assert_eq!(release_all(guards(join_all((0..LOCK_COUNT).map(attempt)).await)).await, [true; LOCK_COUNT]);
 
     // A taken lock keeps the batch from its fast path.
-    node.cli(&["SET", "m10", "another holder", "PX", "600000"]).unwrap();
+    node.cli(&["SET", "m10", THEIRS, "PX", "600000"]).unwrap();
     let mut results = join_all((0..LOCK_COUNT).map(attempt)).await;
     assert!(results.remove(10).unwrap().is_none());
     let held = guards(results);

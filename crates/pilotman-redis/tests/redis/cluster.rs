@@ -30,7 +30,7 @@ fn lock_keys(cluster: &Cluster) -> Vec<String> {
     let all = cluster.nodes.iter().map(|node| node.cli(&["KEYS", "*"]).unwrap());
     let all: Vec<String> =
         all.flat_map(|reply| reply.items().iter().map(Reply::to_string).collect::<Vec<_>>()).collect();
-    all.into_iter().filter(|key| !key.starts_with("pilotman:token:")).collect()
+    all.into_iter().filter(|key| !key.starts_with("pilotman:token:") && !key.starts_with("pilotman:mark:")).collect()
 }
 
 async fn nothing_left(cluster: &Cluster) {

@@ -9,8 +9,8 @@ use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{Node, Reply};
 
 use crate::common::{
-    LONG, SAFE_LEASE, SHORT_TIMEOUT, considers_held, eventually, get, granted, locks_at, ms, nothing_left, queued,
-    retrying_waiter, waiter, within,
+    LONG, SAFE_LEASE, SHORT_TIMEOUT, THEIRS, considers_held, eventually, get, granted, locks_at, ms, nothing_left,
+    queued, retrying_waiter, waiter, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -82,7 +82,7 @@ async fn a_lease_is_not_extended_for_another_holder() {
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     let gone = locks.mutex("gone").lease(SAFE_LEASE).acquire().await.unwrap();
     node.cli(&["DEL", "m", "gone"]).unwrap();
-    node.cli(&["SET", "m", "somebody else", "NX", "PX", "60000"]).unwrap();
+    node.cli(&["SET", "m", THEIRS, "NX", "PX", "60000"]).unwrap();
     for guard in [&guard, &gone] {
         assert_eq!(within("the loss is reported by the next renewal", LONG, guard.lost()).await, LossReason::Gone);
         assert_eq!(guard.state(), HoldState::Lost);
@@ -91,13 +91,13 @@ async fn a_lease_is_not_extended_for_another_holder() {
     assert_eq!(gone.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
     // Wait until the next renewal would have been due.
     tokio::time::sleep(SAFE_LEASE / 3).await;
-    assert_eq!(get(&node, "m").as_deref(), Some("somebody else"));
+    assert_eq!(get(&node, "m").as_deref(), Some(THEIRS));
     let left = node.cli(&["PTTL", "m"]).unwrap().integer().unwrap();
     assert!((50_000..=60_000).contains(&left), "{left}");
     assert_eq!(node.cli(&["EXISTS", "gone"]).unwrap(), Reply::Integer(0), "the key is not recreated");
     // A late release doesn't affect the next holder.
     let guard = locks.mutex("late").acquire().await.unwrap();
-    node.cli(&["SET", "late", "somebody else", "PX", "60000"]).unwrap();
+    node.cli(&["SET", "late", THEIRS, "PX", "60000"]).unwrap();
     assert_eq!(guard.release().await.unwrap(), Release::AlreadyLost(LossReason::Gone));
-    assert_eq!(get(&node, "late").as_deref(), Some("somebody else"));
+    assert_eq!(get(&node, "late").as_deref(), Some(THEIRS));
 }

@@ -51,12 +51,12 @@ fn state(node: &Node) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn eviction_is_a_problem_and_no_persistence_is_a_warning() {
-    let node = Node::start(&["--maxmemory", "100mb", "--maxmemory-policy", "volatile-lru"]).unwrap();
+    let node = Node::start(&["--maxmemory", "100mb", "--maxmemory-policy", "allkeys-lru"]).unwrap();
     let before = state(&node);
     let findings = checked_findings(at(node.port())).await;
     assert_eq!(problems(&findings), ["eviction"]);
     let eviction = finding_by_code(&findings, "eviction");
-    assert!(eviction.what.contains("volatile-lru") && eviction.what.contains("100 MiB"), "{eviction}");
+    assert!(eviction.what.contains("allkeys-lru") && eviction.what.contains("100 MiB"), "{eviction}");
     assert!(eviction.advice.as_ref().unwrap().contains("noeviction"), "{eviction}");
     assert_eq!(eviction.node.as_deref(), Some(format!("127.0.0.1:{}", node.port()).as_str()));
     let persistence = finding_by_code(&findings, "persistence");

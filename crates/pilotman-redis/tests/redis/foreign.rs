@@ -67,7 +67,7 @@ async fn data_is_neither_shown_nor_touched() {
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_locks_are_respected_and_broken_without_showing_their_value() {
     let node = Node::start(&[]).unwrap();
-    let locks = locks_at(node.port());
+    let locks = locks(at(node.port()).key_format("{}").unwrap());
     let without_expiry = FOREIGN_LOCK_VALUES.map(|token| vec!["SET", "m", token]);
     for set in without_expiry.into_iter().chain([vec!["SET", "m", DATA, "PX", "60000"]]) {
         node.cli(&set).unwrap();
@@ -100,7 +100,7 @@ async fn data_on_the_nodes_of_a_quorum_is_neither_shown_nor_touched() {
         eventually("nobody waits for it", LONG, || get(node, "users").as_deref() == Some(DATA)).await;
     }
     assert!(locks.mutex("m").try_acquire().await.unwrap().is_none());
-    assert_eq!(locks.force_release("m", Primitive::Mutex).await.unwrap().len(), 1);
+    assert_eq!(lenient.force_release("m", Primitive::Mutex).await.unwrap().len(), 1);
     assert_eq!(quorum.0[0].cli(&["EXISTS", "m"]).unwrap(), Reply::Integer(0));
     assert!(locks.mutex("m").try_acquire().await.unwrap().is_some());
 }

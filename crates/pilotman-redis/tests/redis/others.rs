@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use pilotman_testkit::servers::redis::{Node, Reply};
 
-use crate::common::{LONG, SHORT_TIMEOUT, get, granted, locks_at, ms, nothing_left, queued, waiter};
+use crate::common::{LONG, SHORT_TIMEOUT, THEIRS, get, granted, locks_at, ms, nothing_left, queued, waiter};
 
-const FOREIGN_ACQUIRE: [&str; 6] = ["SET", "m", "plain", "NX", "PX", "60000"];
+const FOREIGN_ACQUIRE: [&str; 6] = ["SET", "m", THEIRS, "NX", "PX", "60000"];
 
 fn ok() -> Reply {
     Reply::Text("OK".to_owned())
@@ -24,7 +24,7 @@ async fn waiter_polls_until_a_foreign_holder_releases() {
     queued(&node, "m", 1).await;
     tokio::time::sleep(ms(700)).await;
     assert!(!waiting_task.is_finished());
-    assert_eq!(get(&node, "m").as_deref(), Some("plain"));
+    assert_eq!(get(&node, "m").as_deref(), Some(THEIRS));
     node.cli(&["DEL", "m"]).unwrap();
     let guard = granted("the waiter gets the released lock", SHORT_TIMEOUT, waiting_task).await;
     assert_eq!(node.cli(&FOREIGN_ACQUIRE).unwrap(), Reply::Nil, "we exclude plain holders");
@@ -43,7 +43,7 @@ async fn waiter_polls_until_a_foreign_holder_releases() {
 async fn waiter_gets_lock_after_a_foreign_hold_expires() {
     let node = Node::start(&[]).unwrap();
     let locks = locks_at(node.port());
-    node.cli(&["SET", "m", "plain", "NX", "PX", "1500"]).unwrap();
+    node.cli(&["SET", "m", THEIRS, "NX", "PX", "1500"]).unwrap();
     drop(granted("the waiter gets the expired lock", SHORT_TIMEOUT, waiter(&locks.mutex("m"))).await);
 }
 

@@ -185,8 +185,9 @@ async fn a_client_that_cannot_run_info_begins_no_quarantine() {
     let limited = || quorum_locks(redlock(quorum.ports().into_iter().map(user)));
     let full = || quorum_locks(redlock(quorum.ports().into_iter().map(|port| at(port).key_format("app:{}").unwrap())));
     full().check().await.unwrap();
-    for locks in [full(), limited(), full(), limited()] {
-        let guard = locks.mutex("m").acquire_timeout(LONG).await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(limited().mutex("m").acquire().await.unwrap_err().kind(), ErrorKind::Misconfigured);
+        let guard = full().mutex("m").acquire_timeout(LONG).await.unwrap();
         assert_eq!(guard.release().await.unwrap(), Release::Released);
     }
 }

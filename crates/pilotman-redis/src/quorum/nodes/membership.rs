@@ -4,6 +4,8 @@
 //! A node without a record may have lost locks, so its new record starts a quarantine and carries the client's random
 //! nonce. If every node still has a nonce, no node was ever used. A client then *claims* each node by replacing the
 //! node's nonce with the client's own, and *lifts* (ends) the quarantines.
+//!
+//! Nodes that restart empty in turn would look the same. So a holder that *witnesses* such a restart removes the nonce.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -39,6 +41,7 @@ pub(super) enum Action<'a> {
     Check,
     Enter { nonce: &'a str },
     Reset,
+    Witness,
     Claim { nonce: &'a str, expected: &'a str },
     Lift { nonce: &'a str },
 }
@@ -289,6 +292,7 @@ impl Quorum {
             Action::Check => ("check", NO_NONCE, NO_NONCE),
             Action::Enter { nonce } => ("enter", nonce, NO_NONCE),
             Action::Reset => ("reset", "1", NO_NONCE),
+            Action::Witness => ("witness", NO_NONCE, NO_NONCE),
             Action::Claim { nonce, expected } => ("claim", nonce, expected),
             Action::Lift { nonce } => ("lift", nonce, NO_NONCE),
         };
@@ -300,7 +304,7 @@ impl Quorum {
         let run_id = if live.run_id.is_empty() { "-" } else { &live.run_id };
         // A node that lost its record adopts the longest lease that the other nodes recorded.
         let longest = match action {
-            Action::Enter { .. } => self.longest_known_lease(),
+            Action::Enter { .. } | Action::Witness => self.longest_known_lease(),
             _ => self.options.longest_lease,
         };
         let longest = crate::values::millis(longest).to_string();

@@ -4,7 +4,8 @@
 local broken = {}
 for i = 3, #ARGV, 2 do
   local member, owner = ARGV[i], string.match(ARGV[i + 1], '^%d+:(.*)$')
-  if end_hold(member) then
+  local was_noted = remove_note(member)
+  if end_hold(member) or was_noted then
     redis.call(ARGV[1], ARGV[2] .. owner, 'lost ' .. string.sub(member, 3))
     broken[#broken + 1] = member
   end

@@ -9,5 +9,7 @@ elseif held or redis.call('GET', WRITER) == waiting_mark(member) then
   redis.call('DEL', WRITER)
 end
 redis.call('HDEL', DETAILS, member)
+if ARGV[3] then redis.call('HDEL', WAITERS, member) end
+remove_note(member)
 if held then note_release() end
 return held and 1 or 0

@@ -12,6 +12,7 @@
 -- - open: create a missing record without a quarantine
 -- - enter: create a missing record with a quarantine, because the node may have lost locks
 -- - reset: start a quarantine, unless the node was never used
+-- - witness: start a quarantine that nobody can lift, because the caller has seen the node in use
 -- - claim: replace the expected nonce with the caller's
 -- - lift: end the quarantine if the recorded nonce is the caller's
 -- Returns {status, ms of quarantine left, longest lease in ms, seconds, microseconds, nonce, deviation, run id}.
@@ -57,7 +58,8 @@ if record then
   local stepped = recently_used and deviation and its_deviation and math.abs(deviation - its_deviation) > STEP + margin
   -- Keep the recorded deviation if the new measurement is missing or has a wide margin.
   if not stepped and (not deviation or its_deviation and margin > STEP / 4) then deviation = its_deviation end
-  if nonce == '0' and (action == 'reset' or stepped) or its_set == set and its_run ~= '-' and its_run ~= run then
+  if action == 'witness' or nonce == '0' and (action == 'reset' or stepped)
+    or its_set == set and its_run ~= '-' and its_run ~= run then
     quarantine_end = now + longest
     status = 'reset'
     nonce = '0'
@@ -66,7 +68,7 @@ if record then
     nonce = action == 'claim' and ARGV[5] or '0'
     if action == 'lift' then quarantine_end = 0 end
   end
-elseif action == 'enter' or action == 'reset' then
+elseif action == 'enter' or action == 'reset' or action == 'witness' then
   quarantine_end = now + longest
   status = 'reset'
   nonce = ARGV[5]

@@ -57,7 +57,8 @@ local function holder()
   if not value then return '', 0 end
   local ours, hold = string.match(value, '^(pq:%x+):?(.*)$')
   local kind = string.match(shown(value, redis.call('PTTL', LOCK)), '^%a+')
-  return string.sub(redis.sha1hex(ours or value), 1, 12), kind == 'pq' and 0 or kind == 'data' and 2 or 1, hold
+  local code = kind == 'pq' and 0 or kind == 'data' and 2 or kind == 'cache' and 5 or 1
+  return string.sub(redis.sha1hex(ours or value), 1, 12), code, hold
 end
 
 local function holds()

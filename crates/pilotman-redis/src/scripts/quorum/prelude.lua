@@ -15,7 +15,8 @@ end
 --   release(member): whether the member held the lock
 --   time_left(): ms until a hold ends; 0 if the lock is free, negative if unknown
 --   holder(): a hash of the only holder (or ''); the holder's kind: 0 for a quorum client, 1 for another program,
---     2 if the key holds data instead of a lock; and token:owner of one holder, if known
+--     2 or 5 if the key holds data or a cached value (see shown.lua);
+--     and token:owner of one holder, if known
 --   holds(): {name, ms left, token:owner} of each hold
 --   end_hold(name)
 -- The layout may also override these defaults:

@@ -107,6 +107,12 @@ impl Layout {
     }
 }
 
+/// Runs a test with each layout of one Redis at the same time, each on its own server with these arguments.
+pub(crate) fn on_one_server(arguments: &[&str], test: impl AsyncFn(Layout, &mut Node) + Sync) {
+    let layouts = Layout::all().filter(|layout| !layout.is_quorum);
+    super::setups::on_each(layouts, async |layout| test(layout, &mut Node::start(arguments).unwrap()).await);
+}
+
 /// Runs a test with the selected layouts at the same time, each on its own server.
 pub(crate) async fn on_layouts(is_selected: fn(Layout) -> bool, test: impl AsyncFn(Layout, &Node)) {
     let mut servers = Vec::new();

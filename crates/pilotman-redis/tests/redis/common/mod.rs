@@ -26,6 +26,9 @@ pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(8);
 /// A lease that is long enough to survive the stalls of a busy machine.
 pub(crate) const SAFE_LEASE: Duration = Duration::from_secs(9);
 
+/// The value of another library's lock.
+pub(crate) const THEIRS: &str = "fedcba9876543210fedcba9876543210";
+
 pub(crate) const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }

@@ -16,7 +16,7 @@ use pilotman_core::{ErrorKind, HoldState, LockOptions, Primitive, Release};
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::timing::mostly_within;
 
-use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, granted, ms, waiter, within};
+use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, THEIRS, eventually, granted, ms, waiter, within};
 use crate::redlock::quorum::{FAST_LIMIT, TestNodes, queued, scripts_run};
 
 /// Guards against a defect of rslock.
@@ -46,7 +46,7 @@ async fn status_does_not_trust_the_first_node() {
     let quorum = TestNodes::start_initialized(3).await;
     let locks = quorum.ready().await;
     let holders = || async { locks.inspect("m", Primitive::Mutex).await.unwrap().holders };
-    quorum.0[0].cli(&["SET", "m", "somebody else", "PX", "60000"]).unwrap();
+    quorum.0[0].cli(&["SET", "m", THEIRS, "PX", "60000"]).unwrap();
     assert_eq!(holders().await.len(), 0, "one node is no quorum");
     quorum.0[0].cli(&["DEL", "m"]).unwrap();
     let guard = locks.mutex("m").acquire().await.unwrap();

@@ -13,7 +13,7 @@ use pilotman_testkit::timing::Stalls;
 use tracing::field::Field;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
-use crate::common::{LONG, SAFE_LEASE, eventually, get, granted, ms, run_isolated, waiter};
+use crate::common::{LONG, SAFE_LEASE, THEIRS, eventually, get, granted, ms, run_isolated, waiter};
 use crate::redlock::faults::Rival;
 use crate::redlock::history::History;
 use crate::redlock::quorum::{TestNodes, queued};
@@ -194,7 +194,7 @@ async fn failed_renewal_counts_only_the_votes_that_renewed() {
     tracing::subscriber::set_global_default(RenewalErrorLog).unwrap();
     let mut quorum = TestNodes::start_initialized(5).await;
     let locks = quorum.ready().await;
-    quorum.0[4].cli(&["SET", "m", "theirs", "PX", "60000"]).unwrap();
+    quorum.0[4].cli(&["SET", "m", THEIRS, "PX", "60000"]).unwrap();
     let guard = locks.mutex("m").lease(2 * SAFE_LEASE).acquire().await.unwrap();
     eventually("four nodes count", LONG, || guard.votes().unwrap().granted() == 4).await;
     quorum.0[1].kill().unwrap();

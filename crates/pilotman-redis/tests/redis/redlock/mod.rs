@@ -19,3 +19,4 @@ mod overlap;
 mod quarantine;
 mod shown_tokens;
 mod votes;
+mod witness;

@@ -8,7 +8,7 @@ use pilotman_redis::RedlockBackend;
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::redis::Cluster;
 
-use crate::common::{LONG, assert_error, at, cluster_at, eventually, ms, waiter, within};
+use crate::common::{LONG, THEIRS, assert_error, at, cluster_at, eventually, ms, waiter, within};
 use crate::redlock::quorum::{TestNodes, checked, quorum_locks, redlock};
 
 /// The nodes grant the lock to the first waiter, but two of them are quarantined, so that waiter doesn't hold it.
@@ -91,7 +91,7 @@ async fn slowest_node_is_reported_as_working_after_it_recovers() {
     let watch = backend.watch();
     let locks = checked(Locks::new(backend)).await;
     // The outcome depends on the last node, so the attempt waits for its error.
-    quorum.0[0].cli(&["SET", "taken", "theirs", "PX", "60000"]).unwrap();
+    quorum.0[0].cli(&["SET", "taken", THEIRS, "PX", "60000"]).unwrap();
     quorum.0[2].cli(&["CONFIG", "SET", "min-replicas-to-write", "1"]).unwrap();
     assert!(!matches!(locks.mutex("taken").try_acquire().await, Ok(Some(_))));
     assert!(watch.status().nodes[2].error.is_some(), "{}", watch.status());
@@ -156,13 +156,13 @@ async fn holder_count(locks: &Locks) -> usize {
 async fn hold_that_depends_on_an_unreachable_node_is_shown_and_can_be_broken() {
     let quorum = TestNodes::start_initialized(3).await;
     for node in &quorum.0[..2] {
-        node.cli(&["SET", "m", "theirs", "PX", "600000"]).unwrap();
+        node.cli(&["SET", "m", THEIRS, "PX", "600000"]).unwrap();
     }
     let proxies = quorum.proxies();
     proxies.cut(0);
     let locks = proxies.locks();
     assert_eq!(holder_count(&locks).await, 1);
-    assert_eq!(locks.force_release("m", Primitive::Mutex).await.unwrap().len(), 1);
+    assert_eq!(locks.with_physical_names().force_release("m", Primitive::Mutex).await.unwrap().len(), 1);
     assert_eq!(holder_count(&locks).await, 0, "two nodes rule out a holder");
 }
 
@@ -170,7 +170,7 @@ async fn hold_that_depends_on_an_unreachable_node_is_shown_and_can_be_broken() {
 async fn node_that_lost_its_data_does_not_rule_out_a_hold() {
     let mut quorum = TestNodes::start_initialized(3).await;
     for node in &quorum.0[..2] {
-        node.cli(&["SET", "m", "theirs", "PX", "600000"]).unwrap();
+        node.cli(&["SET", "m", THEIRS, "PX", "600000"]).unwrap();
     }
     quorum.0[0].restart().unwrap();
     assert_eq!(holder_count(&quorum.locks()).await, 1, "no client has noticed the restart");
@@ -180,7 +180,7 @@ async fn node_that_lost_its_data_does_not_rule_out_a_hold() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unused_nodes_rule_out_a_hold() {
     let quorum = TestNodes::start(3);
-    quorum.0[0].cli(&["SET", "m", "theirs", "PX", "600000"]).unwrap();
+    quorum.0[0].cli(&["SET", "m", THEIRS, "PX", "600000"]).unwrap();
     assert_eq!(holder_count(&quorum.locks()).await, 0);
 }
 

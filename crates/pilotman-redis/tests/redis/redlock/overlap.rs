@@ -5,7 +5,7 @@ use pilotman_core::Guard;
 use pilotman_redis::RedlockBackend;
 
 use crate::common::gate::Gate;
-use crate::common::{LONG, Records, at, eventually, get};
+use crate::common::{LONG, Records, THEIRS, at, eventually, get};
 use crate::redlock::quorum::{TestNodes, redlock};
 
 #[tokio::test]
@@ -64,11 +64,11 @@ async fn record_that_is_overtaken_between_two_nodes_is_refused_and_never_read() 
 async fn copy_of_a_hold_does_not_replace_another_grant() {
     let quorum = TestNodes::start_initialized(3).await;
     let node = &quorum.0[2];
-    node.cli(&["SET", "m", "another holder", "PX", "600000"]).unwrap();
+    node.cli(&["SET", "m", THEIRS, "PX", "600000"]).unwrap();
     let _guard = quorum.ready().await.mutex("m").acquire().await.unwrap();
     eventually("the copy waits at the front of the queue", LONG, || {
         let front = node.cli(&["ZCOUNT", "pilotman:quorum:queue:mutex:{m}", "0", "0"]).unwrap();
-        assert_eq!(get(node, "m").as_deref(), Some("another holder"));
+        assert_eq!(get(node, "m").as_deref(), Some(THEIRS));
         front.integer() == Some(1)
     })
     .await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use pilotman_core::{JobStart, JobState, Locks};
 use pilotman_testkit::servers::redis::Node;
 
-use crate::common::{LONG, eventually, get};
+use crate::common::{LONG, THEIRS, eventually, get};
 use crate::redlock::quorum::{TestNodes, queued};
 
 /// Short, because the tests wait for renewals.
@@ -51,7 +51,7 @@ async fn early_grant_of_a_quarantined_node_gets_the_holders_token() {
     let mut quorum = TestNodes::start_initialized(3).await;
     quorum.0[0].restart().unwrap();
     for node in &quorum.0[1..] {
-        node.cli(&["SET", "m", "a rival", "PX", "600000"]).unwrap();
+        node.cli(&["SET", "m", THEIRS, "PX", "600000"]).unwrap();
     }
     let locks = quorum.ready().await;
     let mutex = locks.mutex("m").lease(LEASE).fenced().unwrap();

@@ -3,7 +3,7 @@
 use pilotman_core::{Error, ErrorKind, Release, Verdict, blocking};
 use tokio::runtime::Runtime;
 
-use crate::common::{LONG, SHORT_TIMEOUT, assert_error, ms, within};
+use crate::common::{LONG, SHORT_TIMEOUT, THEIRS, assert_error, ms, within};
 use crate::redlock::quorum::{TestNodes, queued, vote_counts};
 
 fn kill(quorum: &mut TestNodes, nodes: impl IntoIterator<Item = usize>) {
@@ -48,7 +48,7 @@ async fn waiter_gets_a_free_lock_although_replies_take_over_a_second() {
     let mutex = proxies.ready().await.mutex("m");
     // A holder of another program hands nothing off, so each grant comes only with the waiter's next request.
     for node in &quorum.0 {
-        node.cli(&["SET", "m", "other", "EX", "3600"]).unwrap();
+        node.cli(&["SET", "m", THEIRS, "EX", "3600"]).unwrap();
     }
     let waiter = tokio::spawn(async move { mutex.acquire().await });
     for node in &quorum.0 {

@@ -6,7 +6,7 @@ use pilotman_core::{Guard, HoldState, LossReason, Release};
 use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::proxy::Flow;
 
-use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, eventually, ms, within};
+use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, THEIRS, eventually, ms, within};
 use crate::redlock::quorum::{FAST_LIMIT, TestNodes, checked, scripts_run};
 
 const LEASE: Duration = Duration::from_secs(2);
@@ -103,7 +103,7 @@ async fn release_with_one_vote_gone_reports_no_loss() {
 /// Starts three nodes and acquires the lock on the first two. Another program has the lock on the third.
 async fn bare_majority() -> (TestNodes, Guard) {
     let quorum = TestNodes::start_initialized(3).await;
-    quorum.0[2].cli(&["SET", "m", "another holder", "PX", "600000"]).unwrap();
+    quorum.0[2].cli(&["SET", "m", THEIRS, "PX", "600000"]).unwrap();
     let guard = quorum.ready().await.mutex("m").acquire().await.unwrap();
     (quorum, guard)
 }

@@ -8,8 +8,8 @@ use pilotman_testkit::client::keep_defaults;
 use pilotman_testkit::servers::redis::{Node, Replicated, Reply};
 
 use crate::common::{
-    LONG, SAFE_LEASE, SHORT_TIMEOUT, at, considers_held, eventually, get, granted, ms, retrying_waiter, run_isolated,
-    waiter, within,
+    LONG, SAFE_LEASE, SHORT_TIMEOUT, THEIRS, at, considers_held, eventually, get, granted, ms, retrying_waiter,
+    run_isolated, waiter, within,
 };
 use crate::redlock::history::History;
 use crate::redlock::quorum::{TestNodes, detach, queued, quorum_locks, scripts_run};
@@ -313,13 +313,13 @@ async fn a_renewal_that_comes_late_extends_nothing() {
     let guard = locks.mutex("m").lease(SAFE_LEASE).acquire().await.unwrap();
     quorum.held_on("m", 3).await;
     for node in &quorum.0 {
-        node.cli(&["SET", "m", "somebody else", "PX", "60000"]).unwrap();
+        node.cli(&["SET", "m", THEIRS, "PX", "60000"]).unwrap();
     }
     assert_eq!(within("the next renewal reports the loss", LONG, guard.lost()).await, LossReason::Gone);
     assert!(!considers_held(&guard.held()));
     tokio::time::sleep(SAFE_LEASE / 2).await;
     for node in &quorum.0 {
-        assert_eq!(get(node, "m").as_deref(), Some("somebody else"));
+        assert_eq!(get(node, "m").as_deref(), Some(THEIRS));
         let left = node.cli(&["PTTL", "m"]).unwrap().integer().unwrap();
         assert!((50_000..=60_000).contains(&left), "{left}");
     }
@@ -372,7 +372,7 @@ async fn follow_up_keeps_the_lease_of_each_hold() {
     let leases = [20_000, 60_000].repeat(5);
     let name = |nth: usize| format!("m{nth}");
     for nth in 0..leases.len() {
-        quorum.0[2].cli(&["SET", &name(nth), "theirs", "PX", "60000"]).unwrap();
+        quorum.0[2].cli(&["SET", &name(nth), THEIRS, "PX", "60000"]).unwrap();
     }
     let mutexes: Vec<_> =
         leases.iter().enumerate().map(|(nth, lease)| locks.mutex(name(nth)).lease(ms(*lease))).collect();

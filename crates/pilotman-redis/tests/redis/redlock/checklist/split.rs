@@ -5,7 +5,7 @@ use pilotman_core::{ErrorKind, Guard, Lock, LockOptions, Locks};
 use pilotman_redis::RedlockBackend;
 use pilotman_testkit::proxy::{Flow, Proxy};
 
-use crate::common::{LONG, assert_error, eventually, get, ms, within};
+use crate::common::{LONG, THEIRS, assert_error, eventually, get, ms, within};
 use crate::redlock::quorum::{Proxies, TestNodes, checked};
 
 #[derive(Debug, Clone, Copy)]
@@ -105,7 +105,7 @@ async fn minority_key_of_a_foreign_or_dead_client_is_no_quorum_and_is_kept() {
     let mut quorum = TestNodes::start_initialized(3).await;
     quorum.0[2].kill().unwrap();
     let locks = quorum.ready().await;
-    let keys = [("foreign", "somebody else"), ("dead", "pq:0123456789abcdef0123456789abcdef:1700000000000000:a:1:f")];
+    let keys = [("foreign", THEIRS), ("dead", "pq:0123456789abcdef0123456789abcdef:1700000000000000:a:1:f")];
     let (quorum, locks) = (&quorum, &locks);
     join_all(keys.map(|(name, value)| async move {
         quorum.0[0].cli(&["SET", name, value, "PX", "600000"]).unwrap();
@@ -151,7 +151,7 @@ async fn slow_node_decides_a_split() {
     let proxies = quorum.proxies();
     let locks = proxies.ready().await;
     for (node, name) in [(0, "free"), (0, "taken"), (2, "taken")] {
-        quorum.0[node].cli(&["SET", name, "somebody else", "PX", "600000"]).unwrap();
+        quorum.0[node].cli(&["SET", name, THEIRS, "PX", "600000"]).unwrap();
     }
     proxies.0[2].delay(ms(0), ms(150));
     assert!(locks.mutex("free").try_acquire().await.unwrap().is_some());

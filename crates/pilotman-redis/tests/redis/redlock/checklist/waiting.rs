@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use pilotman_core::Release;
 use pilotman_testkit::client::keep_defaults;
 
-use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, granted, ms, waiter, within};
+use crate::common::{LONG, SAFE_LEASE, SHORT_TIMEOUT, THEIRS, granted, ms, waiter, within};
 use crate::redlock::history::History;
 use crate::redlock::quorum::{TestNodes, queued};
 
@@ -124,7 +124,7 @@ async fn tie_with_another_program_is_contention_in_real_time() {
     keep_defaults();
     let quorum = TestNodes::start_initialized(2).await;
     let locks = quorum.ready().await;
-    quorum.0[0].cli(&["SET", "m", "somebody else", "PX", "60000"]).unwrap();
+    quorum.0[0].cli(&["SET", "m", THEIRS, "PX", "60000"]).unwrap();
     let tried = within("an answer", SHORT_TIMEOUT, locks.mutex("m").try_acquire()).await;
     assert!(tried.unwrap().is_none());
     let start = Instant::now();
