@@ -40,6 +40,7 @@ mod existing;
 mod failover;
 mod health;
 mod identity;
+mod pause;
 mod router;
 mod sentinel;
 mod silence;

@@ -90,29 +90,30 @@ impl Node {
             // If this is a retry, the earlier request may have been executed.
             let live =
                 self.live().await.map_err(|error| if repeated { error.may_have_taken_effect() } else { error })?;
-            let mut result = Ok(Value::Nil);
+            let mut obstacle = None;
             if script.is_acquire && self.continuity.may_have_obstacle() {
                 // Boxed, because every request's future would contain it.
-                result = self.clear_obstacles(&live, call.slot).boxed().await.map(|()| Value::Nil);
+                obstacle = self.clear_obstacles(&live, call.slot).boxed().await.err();
             }
-            if result.is_ok() {
-                let guard = AcquireGuard::new(self, &live, acquirer);
-                result = self.send_by_hash(&live, &script.hash, call).await;
-                if let Err(error) = &result
-                    && failure::code(error) == Some("NOSCRIPT")
-                {
-                    // The program's connection may have come back to a restarted server without a word.
-                    if script.is_acquire && retries_left > 0 && live.has_scripts_behind_existing() {
-                        guard.end(&result);
-                        self.invalidate(live.generation);
-                        retries_left -= 1;
-                        continue;
-                    }
-                    logs::debug!(script = script.name, server = live.server, "loading a script");
-                    result = Box::pin(self.send_alone(&live, "EVAL", &script.body, call)).await;
+            let guard = AcquireGuard::new(self, &live, acquirer.filter(|_| obstacle.is_none()));
+            let mut result = match obstacle {
+                None => self.send_by_hash(&live, &script.hash, call).await,
+                Some(error) => Err(error),
+            };
+            if let Err(error) = &result
+                && failure::code(error) == Some("NOSCRIPT")
+            {
+                // The program's connection may have come back to a restarted server without a word.
+                if script.is_acquire && retries_left > 0 && live.has_scripts_behind_existing() {
+                    guard.end(&result);
+                    self.invalidate(live.generation);
+                    retries_left -= 1;
+                    continue;
                 }
-                guard.end(&result);
+                logs::debug!(script = script.name, server = live.server, "loading a script");
+                result = Box::pin(self.send_alone(&live, "EVAL", &script.body, call)).await;
             }
+            guard.end(&result);
             let error = match result {
                 Ok(value) => {
                     Budget::current().restart();

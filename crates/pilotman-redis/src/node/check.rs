@@ -1,4 +1,4 @@
-//! Checks a primary for resets, and keeps acquires back after one; see [`super::continuity`].
+//! Checks a primary for resets; see [`super::continuity`].
 //!
 //! While requests go to a server, it gets a full check once a second. While the process only has holds, the
 //! [watcher](super::watcher) sends a glance instead, which is one command on most connections.
@@ -10,13 +10,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join};
-use pilotman_core::backend::Budget;
-use pilotman_core::clock::{Sleep, Time};
+use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
 use redis::{Cmd, RedisResult, Value};
 use tokio::time::timeout;
 
-use super::continuity::{Change, Obstacle, Sighting};
+use super::continuity::{Change, Sighting};
 use super::eviction::{self, Policy};
 use super::identity::{ServerIdentity, identify, info};
 use super::{CHECK_INTERVAL, Conn, Exchange, Live, Node, exchange};
@@ -235,46 +234,5 @@ impl Node {
         }
         let Ok(live) = self.live().await else { return true };
         self.glance(&live, slot).await.is_err() || self.resets() != resets
-    }
-
-    /// Returns whether acquires have to wait, outside a cluster.
-    pub(crate) fn is_paused(&self) -> bool {
-        self.continuity.may_have_obstacle() && self.continuity.obstacle(0, self.now()).is_some()
-    }
-
-    /// Waits for the end of a pause that has already begun. Call this before a time limit starts.
-    pub(crate) async fn end_of_pause(&self, slot: u16) {
-        if self.continuity.may_have_obstacle()
-            && let Some(live) = self.current()
-            && let Some(Obstacle::PauseUntil(end)) = self.continuity.obstacle(live.shard(slot), self.now())
-        {
-            Box::pin(self.pause_until(end)).await;
-        }
-    }
-
-    async fn pause_until(&self, end: Time) {
-        let Ok(environment) = self.environment() else { return };
-        Budget::current().allow_pause(end.since(self.now()));
-        Sleep::until(environment.clock.clone(), end).await;
-    }
-
-    /// Waits until an acquire for this slot may be sent on this connection.
-    pub(super) async fn clear_obstacles(self: &Arc<Self>, live: &Arc<Live>, slot: u16) -> RedisResult<()> {
-        let obstacle = || self.continuity.obstacle(live.shard(slot), self.now());
-        loop {
-            match (obstacle(), &live.conn) {
-                (None, _) => return Ok(()),
-                (Some(Obstacle::PauseUntil(end)), _) => self.pause_until(end).await,
-                (Some(Obstacle::Check), Conn::Cluster(cluster)) => {
-                    let checking = cluster.checking(slot);
-                    let _only_caller = checking.lock().await;
-                    if obstacle() == Some(Obstacle::Check) {
-                        self.check(live, slot).await?;
-                    }
-                }
-                // Connecting identifies the server, so this connection has ended.
-                (Some(Obstacle::Check), _) => return Err(io::Error::from(io::ErrorKind::ConnectionAborted).into()),
-            }
-        }
     }
 }

@@ -54,6 +54,9 @@ pub(super) async fn policy(connection: &impl Exchange) -> RedisResult<Policy> {
     Ok(Policy::new(field(&memory, "maxmemory"), field(&memory, "maxmemory_policy")))
 }
 
+/// Stands for the policy until the first connection.
+const NO_POLICY: u8 = u8::MAX;
+
 /// What the policies that this process has seen mean for it.
 pub(super) struct Eviction {
     /// It stays on, because only a client that takes notes removes its own.
@@ -64,7 +67,7 @@ pub(super) struct Eviction {
 
 impl Default for Eviction {
     fn default() -> Self {
-        Self { takes_notes: AtomicBool::new(false), mildest: AtomicU8::new(u8::MAX) }
+        Self { takes_notes: AtomicBool::new(false), mildest: AtomicU8::new(NO_POLICY) }
     }
 }
 
@@ -74,11 +77,6 @@ impl Eviction {
         let has_begun = policy != Policy::Nothing && !self.takes_notes.swap(true, Ordering::AcqRel);
         self.mildest.fetch_min(policy as u8, Ordering::AcqRel);
         has_begun
-    }
-
-    /// Returns `false` until a policy is known.
-    fn has_seen_milder_than(&self, policy: Policy) -> bool {
-        self.mildest.load(Ordering::Acquire) < policy as u8
     }
 }
 
@@ -108,21 +106,27 @@ impl Node {
         self.eviction.takes_notes.load(Ordering::Acquire)
     }
 
+    /// Returns `false` until the server's policy is known, and while it rules out this use.
+    pub(super) fn accepts_policy(&self, wanted: Use) -> bool {
+        let mildest = self.eviction.mildest.load(Ordering::Acquire);
+        let is_waived = || self.environment().is_ok_and(|environment| environment.allows(Waiver::Eviction));
+        mildest < wanted.refused_from() as u8 || mildest != NO_POLICY && is_waived()
+    }
+
     /// Connects if the server's policy isn't known yet, and fails if it rules out this use.
     pub(crate) async fn ensure_safe_from_eviction(self: &Arc<Self>, wanted: Use) -> Result<()> {
-        let is_safe = || self.eviction.has_seen_milder_than(wanted.refused_from());
-        if is_safe() {
+        if self.accepts_policy(wanted) {
             return Ok(());
         }
         let live = self.live().await?;
-        if is_safe() || self.environment()?.allows(Waiver::Eviction) {
+        if self.accepts_policy(wanted) {
             return Ok(());
         }
         // No check runs while every request is refused, so ask whether the server has been mended.
         let primary = Primary { node: self, live: &live, slot: 0 };
         let policy = Box::pin(policy(&primary)).await.map_err(|error| failed(error).no_effect(true))?;
         self.eviction.record(policy);
-        if is_safe() { Ok(()) } else { Err(wanted.refusal()) }
+        if self.accepts_policy(wanted) { Ok(()) } else { Err(wanted.refusal()) }
     }
 }
 

@@ -36,6 +36,9 @@ const GRACE: Duration = Duration::from_secs(3);
 /// How long a replica has to answer a user that may not run `INFO`. The connection is blocked for that time.
 const REPLICA_TIMEOUT_MILLIS: u64 = 200;
 
+/// Ends with a check that [`Node::renew_stale_trust`] has started.
+pub(crate) type TrustCheck = oneshot::Receiver<()>;
+
 #[derive(Default)]
 pub(super) struct Trust {
     /// The most replicas that each server has listed so far.
@@ -151,14 +154,14 @@ impl Node {
         });
     }
 
-    fn is_trust_stale(&self) -> bool {
+    pub(super) fn is_trust_stale(&self) -> bool {
         self.spec.is_sentinel()
             && self.now() >= Time::from_nanos(self.trust.passed_at.load(Ordering::Acquire)).after(VALIDITY)
     }
 
     /// Starts a check if the primary has been idle, so that it travels with the acquire that is sent next. Pass the
     /// result to [`Self::ensure_still_trusted`] before relying on a grant.
-    pub(crate) fn renew_stale_trust(self: &Arc<Self>) -> Option<oneshot::Receiver<()>> {
+    pub(super) fn renew_stale_trust(self: &Arc<Self>) -> Option<TrustCheck> {
         let live = self.is_trust_stale().then(|| self.current())??;
         let (done, is_done) = oneshot::channel();
         let node = self.clone();
@@ -173,7 +176,7 @@ impl Node {
     }
 
     /// Fails unless the check of [`Self::renew_stale_trust`] has passed, and the grant came from that primary.
-    pub(crate) async fn ensure_still_trusted(&self, check: oneshot::Receiver<()>, live: &Live) -> Result<()> {
+    pub(crate) async fn ensure_still_trusted(&self, check: TrustCheck, live: &Live) -> Result<()> {
         // The rest of the caller's time limit is for undoing the grant.
         within(&self.environment()?.clock, self.operation_timeout() / 2, check).await;
         if self.is_trust_stale() || self.generation() != Some(live.generation) {

@@ -112,9 +112,10 @@ impl RedisBackend {
 
     async fn attempt(&self, attempt: &Attempt, mode: AcquireMode<'_>) -> Result<Outcome> {
         let lock = lock_of(attempt);
-        self.node.ensure_safe_from_eviction(Use::Locks).await?;
-        self.node.end_of_pause(lock.keys.slot).await;
-        let trust_check = self.node.renew_stale_trust();
+        let trust_check = match self.node.prepare_acquire(lock.keys.slot) {
+            Some(preparation) => preparation.await?,
+            None => None,
+        };
         let sent = self.node.now();
         let resets = self.node.resets();
         let acquire = pin!(async {
@@ -132,7 +133,7 @@ impl RedisBackend {
         match self.with_response_timeout(acquire).await? {
             (Reply::Granted { token, .. }, live) => {
                 if let Some(check) = trust_check {
-                    self.node.ensure_still_trusted(check, &live).await?;
+                    Box::pin(self.node.ensure_still_trusted(check, &live)).await?;
                 }
                 self.node.confirm(&live).await?;
                 Ok(Outcome::Granted(hold::grant(lock, token, sent, resets)))

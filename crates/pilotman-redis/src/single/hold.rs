@@ -6,7 +6,7 @@
 //! force-released, and gets no block.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 
 use pilotman_core::Result;
 use pilotman_core::backend::{Attempt, AttemptId, Grant, Holding};
@@ -23,19 +23,19 @@ pub(super) struct RedisHold {
     token: AtomicU64,
     /// The number of resets before the last request that found the hold.
     resets: AtomicU64,
+    /// The flags [`RELEASING`] and [`MAY_HAVE_BLOCK`].
+    ending: AtomicU8,
     /// A write-back keeps this locked until its reply, so that the release can't overtake it.
-    ending: Mutex<Ending>,
+    writing: Mutex<()>,
 }
 
-#[derive(Default)]
-struct Ending {
-    is_releasing: bool,
-    may_have_block: bool,
-}
+const RELEASING: u8 = 1;
+const MAY_HAVE_BLOCK: u8 = 2;
 
 /// Returns the grant of a request that was sent at `sent`, after this many resets.
 pub(super) fn grant(lock: &RedisLock, token: u64, sent: Time, resets: u64) -> Grant {
-    let state = RedisHold { token: token.into(), resets: resets.into(), ending: Mutex::default() };
+    let state =
+        RedisHold { token: token.into(), resets: resets.into(), ending: AtomicU8::new(0), writing: Mutex::new(()) };
     Grant { token: lock.token(token), valid_from: Some(sent), state: Some(Box::new(state)), ..Grant::default() }
 }
 
@@ -59,11 +59,11 @@ pub(super) async fn write_back(node: &Arc<Node>, hold: &Holding) -> Result<()> {
     if !node.may_have_reset_since(lock.keys.slot, state.resets.load(Ordering::Acquire)).await {
         return Ok(());
     }
-    let mut ending = state.ending.lock().await;
-    if ending.is_releasing {
+    let _writing = state.writing.lock().await;
+    let unless_releasing = |flags| (flags & RELEASING == 0).then_some(MAY_HAVE_BLOCK);
+    if state.ending.fetch_update(Ordering::AcqRel, Ordering::Acquire, unless_releasing).is_err() {
         return Ok(());
     }
-    ending.may_have_block = true;
     let block = Attempt { id: block_id(hold.attempt.id), ..hold.attempt.clone() };
     if !lock.write_back(node, hold.attempt.id, &block, state.token.load(Ordering::Acquire)).await? {
         logs::warn!(
@@ -78,15 +78,18 @@ pub(super) async fn write_back(node: &Arc<Node>, hold: &Holding) -> Result<()> {
 /// Releases a hold and its block. Returns whether the hold existed.
 pub(super) async fn release(node: &Arc<Node>, hold: &Holding) -> Result<bool> {
     let lock: &RedisLock = hold.attempt.spec.prepared();
-    let mut may_have_block = false;
-    if let Some(state) = hold.state::<RedisHold>() {
-        let mut ending = state.ending.lock().await;
-        ending.is_releasing = true;
-        may_have_block = ending.may_have_block;
+    match hold.state::<RedisHold>() {
+        Some(state) if state.ending.fetch_or(RELEASING, Ordering::AcqRel) & MAY_HAVE_BLOCK != 0 => {
+            // Boxed, because every release's future would contain it.
+            Box::pin(async move {
+                let _writing = state.writing.lock().await;
+                // The hold itself may still have a note.
+                lock.release(node, hold.attempt.id, None).await?;
+                lock.release(node, block_id(hold.attempt.id), None).await?;
+                Ok(false)
+            })
+            .await
+        }
+        _ => lock.release(node, hold.attempt.id, None).await,
     }
-    let existed = lock.release(node, hold.attempt.id, None).await?;
-    if may_have_block {
-        Box::pin(lock.release(node, block_id(hold.attempt.id), None)).await?;
-    }
-    Ok(existed && !may_have_block)
 }

@@ -101,7 +101,7 @@ impl RedisLock {
     /// Returns the keys in the order that the scripts expect.
     fn script_keys(&self, spec: &RedisNode, with_notes: bool) -> ScriptWords<'_, 8> {
         let Keys { lock, queue, waiters, counter, details, .. } = &self.keys;
-        let mut keys = ScriptWords::from_iter([lock, queue, waiters, counter, details].map(String::as_str));
+        let mut keys = ScriptWords::from_iter([lock.as_str(), queue, waiters, counter, details]);
         if with_notes {
             keys.extend(self.note_keys(spec).iter().map(String::as_str));
         }

@@ -27,7 +27,7 @@ use crate::common::pacing::{
 use crate::common::timeout::within;
 use crate::failure;
 use crate::lease::grant_deadline;
-use crate::node::{Live, Node, Use};
+use crate::node::{Live, Node};
 
 /// How long a waiter repeats failing requests. The engine handles longer outages.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
@@ -60,7 +60,6 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
     let Some(entry) = lock.queue_entry(attempt, node.process()) else {
         return Err(Error::unsupported("an attempt that doesn't wait was put in the queue"));
     };
-    node.ensure_safe_from_eviction(Use::Locks).await?;
     let clock = node.environment()?.clock.clone();
     let registration = node.pushes.register(attempt.id);
     let longest_poll = attempt.spec.options.retry.unwrap_or(POLL_LONGEST).max(Duration::from_millis(1));
@@ -73,8 +72,10 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
     let mut may_have_state = false;
     let mut place = Place::Unknown;
     loop {
-        node.end_of_pause(lock.keys.slot).await;
-        let trust_check = node.renew_stale_trust();
+        let mut trust_check = None;
+        if let Some(preparation) = node.prepare_acquire(lock.keys.slot) {
+            trust_check = preparation.await.map_err(|error| error.no_effect(!may_have_state))?;
+        }
         let sent = clock.now();
         let resets = node.resets();
         let mode = match place {
@@ -89,7 +90,7 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
         match if may_have_state { within(node, limit, request).await } else { request.await } {
             Ok((Reply::Granted { token, .. }, live)) => {
                 if let Some(check) = trust_check {
-                    node.ensure_still_trusted(check, &live).await?;
+                    Box::pin(node.ensure_still_trusted(check, &live)).await?;
                 }
                 node.confirm(&live).await?;
                 return Ok(hold::grant(lock, token, sent, resets));
