@@ -186,7 +186,8 @@ fn start_sentinels(detection: Detection, arguments: &[&str]) -> Sentinels {
 
 fn wait_for_promotion(replica: &Node) {
     let start = Instant::now();
-    while replica.info("role").unwrap() != "master" {
+    // A promotion by Sentinels ends all connections.
+    while !replica.info("role").is_ok_and(|role| role == "master") {
         assert!(start.elapsed() < PATIENCE, "the replica was not promoted");
         sleep(Duration::from_millis(20));
     }

@@ -81,6 +81,7 @@ const COMMON_COMMANDS: &[RequiredCommand] = &[
     only_for("closing a silent connection", &["CLIENT", "KILL", "ID", "2147483647", "ADDR", "none"]),
     only_for("faster acquires and releases", &["MGET", KEY]),
     only_for("faster acquires and releases", &["HMGET", KEY, "f"]),
+    only_for("removing old notes", &["HLEN", KEY]),
     only_for("removing old notes", &["HSCAN", KEY, "0"]),
     // The script would stay in the server's cache.
     with_side_effect(only_for("preloading scripts", &["SCRIPT", "LOAD", "return 1"])),

@@ -1,5 +1,8 @@
 //! Servers and clients as users have them: with default settings, the documented rights, or a full cache.
 
+use std::sync::Arc;
+
+use pilotman_core::clock::ManualClock;
 use pilotman_core::{JobOutcome, Locks, Result};
 use pilotman_redis::{RedisBackend, RedisNode};
 use pilotman_testkit::servers::redis::{Node, ServerVersion};
@@ -24,6 +27,12 @@ pub(crate) fn on_each_version(test: impl AsyncFn(ServerVersion) + Sync) {
 /// Returns locks with default settings.
 pub(crate) fn plain(node: RedisNode) -> Locks {
     Locks::new(RedisBackend::new(node).unwrap())
+}
+
+/// Returns locks whose clock only the test moves. A pause then never ends, so a grant proves that there was none.
+pub(crate) fn unpaused(node: RedisNode) -> (Locks, Arc<ManualClock>) {
+    let clock = ManualClock::new();
+    (Locks::builder(RedisBackend::new(node).unwrap()).clock(clock.clone()).build(), clock)
 }
 
 pub(crate) fn plain_at(url: &str) -> Locks {

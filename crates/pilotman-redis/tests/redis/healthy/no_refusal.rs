@@ -1,14 +1,12 @@
 //! Setups in which locks and jobs must work.
 
-use std::time::Instant;
-
 use pilotman_core::{Locks, Release};
 use pilotman_redis::RedisNode;
 use pilotman_testkit::proxy::{Client, Proxy, Traffic, unframed};
 use pilotman_testkit::servers::redis::{Node, Sentinels};
 
-use crate::common::setups::{cache, fill, on_each_version, plain, runs_tick, user_without_info, without_info};
-use crate::common::{at, locks, locks_at, ms};
+use crate::common::setups::{cache, fill, on_each_version, runs_tick, unpaused, user_without_info, without_info};
+use crate::common::{LONG, at, locks, locks_at, ms, within};
 use crate::existing::manager;
 
 async fn assert_locks_work(locks: &Locks) {
@@ -83,7 +81,7 @@ fn after_each(bytes: &mut [u8], needle: &[u8], mut change: impl FnMut(&mut [u8])
 
 /// A proxy of a managed service can be like this: scripts can't call `INFO`, and its replies come from several servers.
 #[test]
-fn server_that_shows_two_run_ids_and_forbids_info_in_scripts_never_pauses_in_real_time() {
+fn server_that_shows_two_run_ids_and_forbids_info_in_scripts_never_pauses() {
     on_each_version(async |version| {
         let node = Node::start_version(version, &[]).unwrap();
         let new_hook = || {
@@ -95,16 +93,15 @@ fn server_that_shows_two_run_ids_and_forbids_info_in_scripts_never_pauses_in_rea
             }
         };
         let proxy = Proxy::rewriting(node.port(), unframed, new_hook).unwrap();
-        let clients = [plain(at(proxy.port())), plain(RedisNode::connection(manager(proxy.port())))];
-        let held = clients[0].mutex("held").acquire().await.unwrap();
-        for _ in 0..12 {
-            for locks in &clients {
-                let start = Instant::now();
-                assert_locks_work(locks).await;
-                assert!(start.elapsed() < ms(800), "{:?}", start.elapsed());
+        for options in [at(proxy.port()), RedisNode::connection(manager(proxy.port()))] {
+            let (locks, clock) = unpaused(options);
+            let held = locks.mutex("held").acquire().await.unwrap();
+            for _ in 0..5 {
+                clock.advance(ms(1100));
+                within("no pause", LONG, assert_locks_work(&locks)).await;
+                tokio::time::sleep(ms(100)).await;
             }
-            tokio::time::sleep(ms(300)).await;
+            assert_eq!(held.release().await.unwrap(), Release::Released);
         }
-        assert_eq!(held.release().await.unwrap(), Release::Released);
     });
 }

@@ -1,10 +1,12 @@
 //! What a holder writes back after a reset, and what it leaves alone.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::future::{join_all, try_join_all};
-use pilotman_core::{HoldState, LockOptions, Primitive, Release};
-use pilotman_redis::RedisNode;
+use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, Outcome, Renewal, Spec};
+use pilotman_core::{HoldState, LockOptions, Locks, LossReason, Name, Primitive, Release, Target};
+use pilotman_redis::{RedisBackend, RedisNode};
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::Node;
 
@@ -110,6 +112,27 @@ async fn block_of_a_holder_that_never_stops_ends_after_one_lease_in_real_time() 
     assert_eq!(guard.state(), HoldState::Lost);
     guard.release().await.unwrap();
     assert_eq!(next.release().await.unwrap(), Release::Released);
+}
+
+/// The renewal comes before the holder's next check of the server, as one in ten does.
+#[tokio::test(flavor = "multi_thread")]
+async fn second_renewal_does_not_take_the_block_for_the_hold() {
+    let node = Node::start(&[]).unwrap();
+    let backend: Arc<dyn Backend> = Arc::new(RedisBackend::new(at(node.port())).unwrap());
+    let options = LockOptions::default().operation_timeout(LONG);
+    let _locks = Locks::builder_shared(backend.clone()).options(options.clone()).build();
+    let target = Target { name: Name::new("m").unwrap(), primitive: Primitive::Mutex };
+    let prepared = backend.prepare(&target, &options).unwrap();
+    let spec = Arc::new(Spec { target, options, lease: Some(LONG), prepared });
+    let attempt = Attempt { id: AttemptId(1), spec, waits: false };
+    let Outcome::Granted(grant) = backend.try_acquire(&attempt).await.unwrap() else { panic!("the lock is free") };
+    let hold = [Arc::new(Holding { attempt, state: grant.state })];
+
+    node.cli(&["FLUSHDB"]).unwrap();
+    for _ in 0..2 {
+        assert_eq!(backend.renew(&hold).await.pop().unwrap().unwrap(), Renewal::Gone(LossReason::Gone));
+        assert!(locks_at(node.port()).mutex("m").try_acquire().await.unwrap().is_none(), "the lock is not blocked");
+    }
 }
 
 /// A holder on the program's connection gets no message, and learns of the force release from a renewal.
