@@ -220,11 +220,12 @@ async fn check_primary(setup: Setup<'_>, primary: &Primary) -> Result<(Vec<Findi
     connection.ensure_reachable(setup.spec).await?;
     let login = access::login(primary).await?;
     let user = login.as_ref().and_then(|login| login.user.as_deref()).unwrap_or("default");
-    let (server_info, clock, rights, is_default_user_open, ips) = tokio::join!(
+    let (server_info, clock, rights, is_default_user_open, due_keys, ips) = tokio::join!(
         server_info::ask(connection),
         clock::measure(connection),
         rights::check(setup.spec, primary, user),
         access::is_default_user_open(connection),
+        keys::count_due(setup, connection),
         // An existing connection doesn't reveal its address.
         async { if setup.spec.is_existing() { Vec::new() } else { cross_node::addresses(&connection.server).await } },
     );
@@ -237,7 +238,7 @@ async fn check_primary(setup: Setup<'_>, primary: &Primary) -> Result<(Vec<Findi
     findings.extend(cluster::check_shard(setup.spec, connection).await?);
     findings.extend(rights?);
     findings.extend(memory::check(setup.role, &server_info));
-    findings.extend(keys::check(setup, primary.database, &server_info));
+    findings.extend(keys::check(setup, primary.database, &server_info, due_keys?));
     findings.extend(persistence::check(setup, &server_info));
     findings.extend(replication::check(setup, &server_info));
     findings.extend(takeover::writable_replica(&server_info).filter(|_| setup.fails_over() && setup.replicas() == 0));

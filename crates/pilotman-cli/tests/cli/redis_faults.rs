@@ -239,7 +239,9 @@ fn primary_is_cut_off_with_the_holder(detection: Detection) {
     let hosts: Vec<_> = links.iter().map(|link| format!("127.0.0.1:{}", link.port())).collect();
     let holders_url = format!("redis-sentinel://jobs:word@{}/{SERVICE}", hosts.join(","));
     let jobs = Jobs::start_apart(&holders_url, &set.url().replace("//", "//jobs:word@"));
-    links.iter().for_each(|link| link.requests(Flow::Hold));
+    for link in &links {
+        link.requests(Flow::Hold);
+    }
     let mut primary = set.nodes[0].connect().unwrap();
     primary.call(&["ACL", "SETUSER", "default", "resetpass", ">unknown"]).unwrap();
     primary.call(&["CLIENT", "KILL", "USER", "default"]).unwrap();

@@ -1,14 +1,27 @@
 //! Checks whether lock names can collide with other data.
 
+use pilotman_core::Result;
 use pilotman_core::backend::Finding;
 
 use super::Setup;
-use super::server_info::ServerInfo;
+use super::server_info::{ServerInfo, unless_refused};
+use crate::node::ServerConnection;
+use crate::values::number;
 
-/// The number of our permanent keys: the token counter, the flush marker and the membership record.
+/// The number of our permanent keys: the token counter, the mark, and the membership record or the notes of mutexes.
 const OWN_PERMANENT_KEYS: u64 = 3;
 
-pub(super) fn check(setup: Setup<'_>, database: i64, server_info: &ServerInfo) -> Option<Finding> {
+/// Returns how many further keys of ours have no expiry because the server can evict.
+pub(super) async fn count_due(setup: Setup<'_>, connection: &ServerConnection) -> Result<u64> {
+    if setup.spec.is_clustered() {
+        return Ok(0);
+    }
+    let listed = unless_refused(connection.ask(&redis::Cmd::zcard(setup.spec.shared_key("due", 0))).await)?;
+    // The list is a key too.
+    Ok(listed.as_ref().and_then(number).filter(|count| *count > 0).map_or(0, |count| count + 1))
+}
+
+pub(super) fn check(setup: Setup<'_>, database: i64, server_info: &ServerInfo, due_keys: u64) -> Option<Finding> {
     // Skip clusters: each slot has its own permanent counter there, so the number of our keys is unknown.
     if setup.spec.key_format.to_string() != "{}" || setup.spec.is_clustered() {
         return None;
@@ -18,7 +31,7 @@ pub(super) fn check(setup: Setup<'_>, database: i64, server_info: &ServerInfo) -
         let field = database.split(',').find_map(|part| part.strip_prefix(name)?.strip_prefix('='));
         field.and_then(|digits| digits.parse::<u64>().ok())
     };
-    let permanent_keys = number("keys")?.saturating_sub(number("expires")?);
+    let permanent_keys = number("keys")?.saturating_sub(number("expires")?).saturating_sub(due_keys);
     (permanent_keys > OWN_PERMANENT_KEYS).then(|| {
         Finding::warning(
             "keys",
@@ -47,6 +60,7 @@ mod tests {
                 Setup { spec, role: Role::Single },
                 spec.database.unwrap_or(0),
                 &ServerInfo::from_parts(keyspace, &[]),
+                0,
             )
             .is_some()
         };

@@ -30,7 +30,7 @@ fn eviction(role: Role, limit: u64, policy: &str) -> Finding {
         (Policy::AnyKey, _) => "any lock can be evicted, so locks and jobs are refused",
         (Policy::Volatile, Role::Single) => "a holder can be stopped, but nobody else gets its lock before then",
         (Policy::Volatile | Policy::Unknown, _) => "locks are evicted, and others can acquire them",
-        (Policy::RarelyUsed, _) => "records and idle locks are evicted, so jobs are refused",
+        (Policy::IdleKeys, _) => "idle keys are evicted, so jobs with a record and detached locks are refused",
     };
     let message = match limit {
         0 => format!("maxmemory-policy is {policy}: once a maxmemory is set and used, {harm}"),

@@ -233,6 +233,7 @@ impl Node {
         };
         let open = async {
             sleep(PROBE_TIMEOUT).await;
+            self.continuity.record_break(Some(old.shard(slot)), self.now());
             self.with_connect_timeout(connect).await
         };
         let new = tokio::select! {
@@ -247,6 +248,7 @@ impl Node {
                 old_clients: lock(&old.clients).clone(),
             });
             logs::info!(slot, "replacing the connections to the cluster, because one no longer works");
+            self.continuity.record_hang(old.shard(slot), self.now());
             self.invalidate(live.generation);
             old.is_replaced.send_replace(true);
             self.live().await

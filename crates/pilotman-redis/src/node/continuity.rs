@@ -20,6 +20,8 @@ use crate::sync::lock;
 
 /// How long acquires pause. Holders try to connect five times in that time.
 const PAUSE: Duration = Duration::from_secs(1);
+/// The pause after a cluster's primary has hung. Holders must replace their connections then, which takes seconds.
+const PAUSE_AFTER_HANG: Duration = Duration::from_secs(6);
 /// An older break causes no pause, because the holds of that time have been written back or have expired since.
 const BREAK_MEMORY: Duration = DEFAULT_LEASE;
 /// How often a cluster's primary is checked in full while it gets requests.
@@ -72,6 +74,8 @@ struct Shard {
     last: Option<Sighting>,
     /// The time of the latest *break* that no sighting has followed: a connection ended, or a request failed.
     broken_at: Option<Time>,
+    /// Whether the primary hung during that break.
+    has_hung: bool,
     pause_end: Time,
     next_full_check: Time,
 }
@@ -101,6 +105,12 @@ impl Continuity {
         self.has_obstacle.store(true, Ordering::Release);
     }
 
+    /// Records a break in which a cluster's primary has stopped answering, and only new connections reach the shard.
+    pub(super) fn record_hang(&self, shard: u16, now: Time) {
+        lock(&self.shards).entry(shard).or_default().has_hung = true;
+        self.record_break(Some(shard), now);
+    }
+
     /// Records what a check has shown, which was sent at `sent`.
     pub(super) fn record_sighting(&self, shard: u16, sighting: Sighting, sent: Time, now: Time) -> Change {
         let mut shards = lock(&self.shards);
@@ -115,8 +125,10 @@ impl Continuity {
         };
         // Without a break there is no pause, or a proxy that shows several run ids would never get an acquire.
         if !is_same_server && broken_at.is_some_and(|broken_at| now < broken_at.after(BREAK_MEMORY)) {
-            shard.pause_end = now.after(PAUSE);
+            let pause = if shard.has_hung { PAUSE_AFTER_HANG } else { PAUSE };
+            shard.pause_end = shard.pause_end.max(now.after(pause));
         }
+        shard.has_hung &= shard.broken_at.is_some();
         drop(shards);
 
         let change = match earlier.map(|earlier| earlier.mark) {

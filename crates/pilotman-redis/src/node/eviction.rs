@@ -22,8 +22,9 @@ pub(crate) enum Policy {
     Volatile,
     /// The server doesn't say. That is no reason for a refusal.
     Unknown,
-    /// Any key that is rarely used. Holders keep their notes in use, but a record is idle between runs.
-    RarelyUsed,
+    /// Any key that has been idle. Holders keep their notes in use, but nobody does that for a record or a detached hold.
+    IdleKeys,
+    /// Also keys in use. Under `allkeys-lfu`, a new lock and its note are read less often than most cached keys.
     AnyKey,
 }
 
@@ -33,8 +34,8 @@ impl Policy {
         match (limit, policy) {
             ("0", _) | (_, "noeviction") => Self::Nothing,
             ("", _) => Self::Unknown,
-            (_, "allkeys-random") => Self::AnyKey,
-            _ if policy.starts_with("allkeys-") => Self::RarelyUsed,
+            (_, "allkeys-random" | "allkeys-lfu") => Self::AnyKey,
+            _ if policy.starts_with("allkeys-") => Self::IdleKeys,
             _ if policy.starts_with("volatile-") => Self::Volatile,
             _ => Self::Unknown,
         }
@@ -47,6 +48,7 @@ pub(crate) enum Use {
     Locks,
     /// The records of jobs.
     Jobs,
+    DetachedLocks,
 }
 
 pub(super) async fn policy(connection: &impl Exchange) -> RedisResult<Policy> {
@@ -84,13 +86,18 @@ impl Use {
     fn refused_from(self) -> Policy {
         match self {
             Self::Locks => Policy::AnyKey,
-            Self::Jobs => Policy::RarelyUsed,
+            Self::Jobs | Self::DetachedLocks => Policy::IdleKeys,
         }
     }
 
     pub(crate) fn refusal(self) -> Error {
         let message = match self {
-            Self::Locks => "this Redis can evict a held lock at any time, because its policy is allkeys-random",
+            Self::Locks => {
+                "this Redis can evict a held lock at any time, because its policy is allkeys-lfu or allkeys-random"
+            }
+            Self::DetachedLocks => {
+                "this Redis can evict a lock that no process holds, because its policy is one of allkeys-*"
+            }
             Self::Jobs => {
                 "this Redis can evict a job's record, so that the job runs twice, because its policy is one of allkeys-*"
             }
@@ -139,7 +146,8 @@ mod tests {
         assert_eq!(Policy::new("0", "allkeys-random"), Policy::Nothing);
         assert_eq!(Policy::new("", "noeviction"), Policy::Nothing);
         assert_eq!(Policy::new("9", "volatile-random"), Policy::Volatile);
-        assert_eq!(Policy::new("9", "allkeys-lfu"), Policy::RarelyUsed);
+        assert_eq!(Policy::new("9", "allkeys-lru"), Policy::IdleKeys);
+        assert_eq!(Policy::new("9", "allkeys-lfu"), Policy::AnyKey);
         assert_eq!(Policy::new("9", "allkeys-random"), Policy::AnyKey);
         for (limit, policy) in [("", ""), ("", "allkeys-random"), ("9", "")] {
             assert_eq!(Policy::new(limit, policy), Policy::Unknown);

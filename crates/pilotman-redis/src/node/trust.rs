@@ -52,6 +52,12 @@ pub(super) struct Trust {
 }
 
 impl Trust {
+    /// Returns whether this Sentinel has no connection, and enough others have one.
+    fn can_do_without(&self, sentinel: &ConnectionAddr, majority: usize) -> bool {
+        let connections = lock(&self.sentinels);
+        connections.len() >= majority && !connections.contains_key(&sentinel.to_string())
+    }
+
     /// Closes the connections to the Sentinels.
     pub(super) fn close(&self) {
         lock(&self.sentinels).clear();
@@ -69,9 +75,7 @@ impl Node {
         let Topology::Sentinel { sentinels, .. } = &self.spec.topology else { return Ok(()) };
         if replicas.is_some_and(|replicas| self.has_all_replicas(server, replicas)) {
             self.trust.close();
-        } else if !self.is_named_by_most(sentinels, server).await
-            && (replicas.is_some() || !self.reaches_a_replica(connection).await)
-        {
+        } else if !self.is_confirmed(sentinels, server, replicas.is_none().then_some(connection)).await {
             return Err(Error::unavailable(format!(
                 "the primary {server} may have been replaced: it lacks replicas, and most Sentinels don't confirm it"
             ))
@@ -89,33 +93,58 @@ impl Node {
         replicas.in_touch >= *most
     }
 
+    /// Returns whether most Sentinels name this server. `without_info` is its connection if the user can't count its
+    /// replicas. One replica will then do, but only if the Sentinels hesitate, because asking for it blocks the connection.
+    async fn is_confirmed(
+        self: &Arc<Self>,
+        sentinels: &[ConnectionAddr],
+        server: &str,
+        without_info: Option<&impl Exchange>,
+    ) -> bool {
+        let reaches_a_replica = async {
+            let Some(connection) = without_info else { return false };
+            sleep(RECONNECT_INTERVAL).await;
+            self.reaches_a_replica(connection).await
+        };
+        tokio::select! {
+            biased;
+            is_named = self.is_named_by_most(sentinels, server) => is_named,
+            true = reaches_a_replica => true,
+        }
+    }
+
     async fn is_named_by_most(self: &Arc<Self>, sentinels: &[ConnectionAddr], server: &str) -> bool {
-        // The news of a failover takes a moment to reach all Sentinels, so ask again.
+        let majority = sentinels.len() / 2 + 1;
         let agreement = |address| async move {
+            // A connection that is opened in vain would be opened again at each check.
+            if self.trust.can_do_without(address, majority) {
+                sleep(RECONNECT_INTERVAL).await;
+            }
+            // The news of a failover takes a moment to reach all Sentinels, so ask again.
             while self.ask_for_primary(address).await.as_deref() != Some(server) {
                 sleep(RECONNECT_INTERVAL).await;
             }
         };
         let agreements: FuturesUnordered<_> = sentinels.iter().map(agreement).collect();
-        let majority = sentinels.len() / 2 + 1;
         timeout(self.operation_timeout(), agreements.take(majority).count()).await == Ok(majority)
     }
 
     async fn ask_for_primary(self: &Arc<Self>, address: &ConnectionAddr) -> Option<String> {
         let name = address.to_string();
-        // A connection goes back only after it has answered.
-        let kept = lock(&self.trust.sentinels).remove(&name);
+        let kept = lock(&self.trust.sentinels).get(&name).cloned();
         let ask = async {
             let connection = match kept {
                 Some(connection) => connection,
                 None => sentinel::connect(self, address.clone()).await?.0,
             };
-            Ok::<_, Error>((sentinel::query_primary(self, &connection).await?, connection))
+            self.keep_sentinel(name.clone(), connection.clone());
+            sentinel::query_primary(self, &connection).await
         };
-        let (primary, connection) =
-            ask.await.inspect_err(|error| logs::debug!(%error, sentinel = name, "a Sentinel can't be asked")).ok()?;
-        self.keep_sentinel(name, connection);
-        Some(primary.to_string())
+        let answer = ask.await.inspect_err(|error| {
+            logs::debug!(%error, sentinel = name, "a Sentinel can't be asked");
+            lock(&self.trust.sentinels).remove(&name);
+        });
+        answer.ok().map(|primary| primary.to_string())
     }
 
     /// Keeps a connection for the next question, which a primary with all its replicas makes needless.
@@ -129,9 +158,8 @@ impl Node {
         publish.arg(self.channel()).arg("");
         let mut wait = redis::cmd("WAIT");
         wait.arg(1).arg(REPLICA_TIMEOUT_MILLIS);
-        let replies =
-            timeout(self.operation_timeout(), join(exchange(connection, &publish), exchange(connection, &wait)));
-        matches!(replies.await, Ok((Ok(_), Ok(Value::Int(1..)))))
+        let replies = join(exchange(connection, &publish), exchange(connection, &wait)).await;
+        matches!(replies, (Ok(_), Ok(Value::Int(1..))))
     }
 
     /// Leaves a primary that can no longer be trusted, as if it had been demoted.

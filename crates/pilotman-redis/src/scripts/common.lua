@@ -43,6 +43,20 @@ local function enqueue(entry, ms)
   return ticket
 end
 
+-- Once the only holder has written its lock back, a waiter whose entry was lost with it has nobody to wait for. It can
+-- miss a short block, so this field of WAITERS tells it. The value is a past time, and so counts as no waiter.
+local WRITTEN_BACK, WRITTEN_BACK_MS = 'written-back', 3000
+
+local function announce_write_back()
+  redis.call('HSET', WAITERS, WRITTEN_BACK, string.format('%.0f', math.floor(micros_now() / 1000) - 1))
+  extend_expiry(WAITERS, WRITTEN_BACK_MS)
+end
+
+local function was_written_back()
+  local at = redis.call('HGET', WAITERS, WRITTEN_BACK)
+  return at and micros_now() / 1000 - at < WRITTEN_BACK_MS
+end
+
 local function leave(entry)
   redis.call('HDEL', WAITERS, entry)
   return redis.call('ZREM', QUEUE, entry) == 1

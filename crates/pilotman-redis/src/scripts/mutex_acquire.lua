@@ -21,7 +21,9 @@ local function take()
 end
 
 -- If the server has lost the queue, it may have lost the holder too.
-if not value and ARGV[7] and not redis.call('ZSCORE', QUEUE, ARGV[5]) then return {0, 0, 6, ''} end
+if not value and ARGV[7] and not redis.call('ZSCORE', QUEUE, ARGV[5]) and not was_written_back() then
+  return {0, 0, 6, ''}
+end
 if free_turn_ms > 0 then
   if is_single then return {take(), free_turn_ms} end
 elseif not value then

@@ -11,5 +11,6 @@ redis.call('DEL', LOCK)
 value = block .. ':' .. token .. ':0:' .. owner
 redis.call('SET', LOCK, value, 'PX', ARGV[5])
 note(value, ARGV[5])
+announce_write_back()
 raise_counter()
 return 1

@@ -13,7 +13,9 @@ if redis.call('ZSCORE', HOLDERS, member) then
   return token
 end
 -- If the server has lost the queue, it may have lost holders too.
-if ARGV[8] and not redis.call('ZSCORE', QUEUE, entry) and admits(member, permits, now) then return {0, 0, 6, ''} end
+if ARGV[8] and not redis.call('ZSCORE', QUEUE, entry) and admits(member, permits, now) and not was_written_back() then
+  return {0, 0, 6, ''}
+end
 local blocked = false
 if redis.call('EXISTS', QUEUE) == 1 then
   if entry ~= '' then enqueue(entry, tonumber(ARGV[6])) end

@@ -9,6 +9,7 @@ if string.sub(block, 1, 1) == 'w' then
   for _, member in ipairs(redis.call('ZRANGE', HOLDERS, 0, -1)) do
     if is_earlier(string.match(redis.call('HGET', DETAILS, member) or '', '^%d+')) then remove(member) end
   end
+  announce_write_back()
 end
 hold(block, owner, lease, now, token, NOTES)
 raise_counter()

@@ -199,7 +199,9 @@ impl Backend for RedisBackend {
             move |notice| {
                 if matches!(notice, Notice::CutOff) {
                     let reason = LossReason::Other("the Sentinels may have replaced the primary".into());
-                    events.holds(usize::MAX).iter().for_each(|hold| events.lost(hold.attempt.id, reason.clone()));
+                    for hold in events.holds(usize::MAX) {
+                        events.lost(hold.attempt.id, reason.clone());
+                    }
                 }
             }
         });
@@ -298,9 +300,13 @@ impl Backend for RedisBackend {
 
     fn detach<'a>(&'a self, hold: &'a Holding, id: AttemptId, duration: Duration) -> BoxFuture<'a, Result<bool>> {
         let attempt = &hold.attempt;
-        Box::pin(
-            async move { self.in_batch(pin!(lock_of(attempt).detach(&self.node, attempt.id, id, duration))).await },
-        )
+        Box::pin(async move {
+            // A hold that is detached already may still be renewed.
+            if id != attempt.id {
+                self.node.ensure_safe_from_eviction(Use::DetachedLocks).await?;
+            }
+            self.in_batch(pin!(lock_of(attempt).detach(&self.node, attempt.id, id, duration))).await
+        })
     }
 
     fn renew_detached<'a>(&'a self, hold: &'a Holding, duration: Duration) -> BoxFuture<'a, Result<bool>> {

@@ -34,7 +34,9 @@ impl Side {
 
     fn cut_off(&mut self) {
         self.set.nodes[1].freeze().unwrap();
-        self.links[1..].iter().for_each(|link| link.requests(Flow::Hold));
+        for link in &self.links[1..] {
+            link.requests(Flow::Hold);
+        }
     }
 }
 
@@ -60,7 +62,9 @@ fn holders_stop_and_nobody_gets_a_lock_in_real_time() {
             assert_eq!(attempt.unwrap_err().kind(), ErrorKind::Unavailable);
         }
 
-        side.links.iter().for_each(|link| link.pass().unwrap());
+        for link in &side.links {
+            link.pass().unwrap();
+        }
         let next = holder.mutex("third").acquire().await.unwrap();
         assert_eq!(next.state(), HoldState::Held);
     });

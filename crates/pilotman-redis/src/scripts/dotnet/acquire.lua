@@ -12,7 +12,9 @@ local is_free = no_other_writer and (is_reader(member) or readers == 0) and note
 -- The caller may already hold the lock, if the reply to an earlier request was lost.
 local already_holds = is_held(member)
 -- WAITERS is no queue here. It only shows whether the server has lost a waiter, and so perhaps the holders too.
-if is_free and not already_holds and ARGV[8] and not redis.call('HGET', WAITERS, member) then return {0, 0, 6, ''} end
+if is_free and not already_holds and ARGV[8] and not redis.call('HGET', WAITERS, member) and not was_written_back() then
+  return {0, 0, 6, ''}
+end
 if already_holds or is_free then
   local token = next_token()
   if is_reader(member) then

@@ -10,6 +10,7 @@ else
   local its_token = writer and string.match(redis.call('HGET', DETAILS, writer) or '', '^%d+')
   if writer and not is_waiting_writer(writer) and not is_earlier(its_token) then return 0 end
   redis.call('SET', WRITER, block, 'PX', ARGV[5])
+  announce_write_back()
 end
 redis.call('HSET', DETAILS, block, token .. ':' .. owner)
 extend_expiry(DETAILS, lease)

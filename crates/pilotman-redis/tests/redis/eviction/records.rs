@@ -23,6 +23,20 @@ async fn tick_runs_once_although_everything_that_expires_is_evicted() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_does_not_take_records_for_other_data() {
+    let node = Node::start(&cache("volatile-lru")).unwrap();
+    let locks = locks_at(node.port());
+    for name in ["a", "b", "c", "d"] {
+        assert!(!locks.mutex(name).job().tick("monday").run(|_| async {}).await.unwrap().is_skipped());
+    }
+    let _guard = locks.mutex("m").acquire().await.unwrap();
+    let warns = async || locks.diagnose().await.unwrap().iter().any(|finding| finding.about == "keys");
+    assert!(!warns().await);
+    node.cli(&["SET", "users", "1"]).unwrap();
+    assert!(warns().await);
+}
+
 fn record_key(name: &str) -> String {
     format!("pilotman:record:election:{{{name}}}")
 }

@@ -16,12 +16,16 @@ fn with_waiver(node: &Node) -> Locks {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn jobs_are_refused_under_allkeys_until_the_policy_is_mended_or_waived() {
+async fn jobs_and_detached_locks_are_refused_under_allkeys_until_the_policy_is_mended_or_waived() {
     let node = Node::start(&cache("allkeys-lru")).unwrap();
     let locks = locks_at(node.port());
     let job = locks.mutex("report").job().tick("monday");
     let error = job.run(|_| async { panic!("the job has run") as () }).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &WAY_OUT);
+
+    let guard = locks.mutex("deploy").acquire().await.unwrap();
+    assert_error(&guard.detach(LONG).await.unwrap_err(), ErrorKind::Misconfigured, &WAY_OUT);
+    assert_eq!(get(&node, "deploy"), None);
 
     assert!(runs_tick(&with_waiver(&node), "monday").await.unwrap());
     node.cli(&["CONFIG", "SET", "maxmemory-policy", "volatile-lru"]).unwrap();
@@ -35,7 +39,7 @@ async fn jobs_are_refused_under_allkeys_until_the_policy_is_mended_or_waived() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn locks_are_refused_under_allkeys_random_but_an_operator_can_work() {
+async fn locks_are_refused_under_allkeys_random_and_lfu_but_an_operator_can_work() {
     let node = Node::start(&cache("allkeys-random")).unwrap();
     let locks = locks_at(node.port());
     assert_error(&locks.check().await.unwrap_err(), ErrorKind::Misconfigured, &WAY_OUT);
@@ -43,6 +47,9 @@ async fn locks_are_refused_under_allkeys_random_but_an_operator_can_work() {
         assert_error(&locks.lock("m", primitive).try_acquire().await.unwrap_err(), ErrorKind::Misconfigured, &WAY_OUT);
         assert_error(&locks.lock("m", primitive).acquire().await.unwrap_err(), ErrorKind::Misconfigured, &WAY_OUT);
     }
+
+    node.cli(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lfu"]).unwrap();
+    assert_error(&locks.mutex("m").try_acquire().await.unwrap_err(), ErrorKind::Misconfigured, &WAY_OUT);
 
     let _guard = with_waiver(&node).mutex("m").acquire().await.unwrap();
     assert_eq!(locks.list().await.unwrap().len(), 1);

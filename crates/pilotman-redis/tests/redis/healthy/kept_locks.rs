@@ -2,7 +2,8 @@
 
 use pilotman_core::{Guard, HoldState, Locks, Release};
 use pilotman_redis::RedisNode;
-use pilotman_testkit::servers::redis::{Cluster, Node, Sentinels, ServerVersion};
+use pilotman_testkit::proxy::Proxy;
+use pilotman_testkit::servers::redis::{Cluster, Node, SERVICE, Sentinels, ServerVersion};
 
 use crate::common::setups::{cache, on_each, on_each_version, plain, plain_at, user_without_info, without_info};
 use crate::common::{LONG, at, eventually, get, ms};
@@ -71,6 +72,19 @@ fn holder_keeps_its_locks_without_the_replica_or_without_the_sentinels_in_real_t
             assert!(locks.mutex("m").try_acquire().await.unwrap().is_some());
         }
     });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn holder_that_must_ask_the_sentinels_keeps_its_connections_to_them_in_real_time() {
+    let set = Sentinels::start(&user_without_info()).unwrap();
+    let links = Vec::from_iter(set.sentinels.iter().map(|sentinel| Proxy::in_front_of(sentinel.port()).unwrap()));
+    let options = RedisNode::sentinel(links.iter().map(|link| format!("127.0.0.1:{}", link.port())), SERVICE).unwrap();
+    let guard = plain(without_info(options)).mutex("m").acquire().await.unwrap();
+    let connections = || links.iter().map(Proxy::connections).sum::<usize>();
+    tokio::time::sleep(ms(1500)).await;
+    let before = connections();
+    assert_kept([guard], 4).await;
+    assert!(connections() <= before + 1, "{before} connections, and then {}", connections());
 }
 
 #[test]

@@ -5,7 +5,9 @@ use pilotman_redis::RedisNode;
 use pilotman_testkit::proxy::{Client, Proxy, Traffic, unframed};
 use pilotman_testkit::servers::redis::{Node, Sentinels};
 
-use crate::common::setups::{cache, fill, on_each_version, runs_tick, unpaused, user_without_info, without_info};
+use crate::common::setups::{
+    cache, fill, on_each_version, plain, runs_tick, unpaused, user_without_info, without_info,
+};
 use crate::common::{LONG, at, locks, locks_at, ms, within};
 use crate::existing::manager;
 
@@ -68,6 +70,16 @@ fn documented_rights_are_enough_on_one_server_and_under_sentinel_in_real_time() 
             assert_jobs_work(&locks, tick).await;
         }
     });
+}
+
+/// The primary's replica vouches for it. Before Redis 7, the documented rights can't reach a replica.
+#[tokio::test(flavor = "multi_thread")]
+async fn user_without_info_gets_a_lock_promptly_while_most_sentinels_are_down_in_real_time() {
+    let mut set = Sentinels::start(&user_without_info()).unwrap();
+    let options = without_info(RedisNode::from_url(&set.url()).unwrap());
+    set.sentinels.truncate(1);
+    let guard = plain(options).mutex("m").acquire_timeout(ms(1500)).await.unwrap();
+    assert_eq!(guard.release().await.unwrap(), Release::Released);
 }
 
 /// Calls `change` with the bytes that follow each occurrence of `needle`.

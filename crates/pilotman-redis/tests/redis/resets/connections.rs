@@ -54,7 +54,9 @@ fn restart_from_a_snapshot_is_noticed_with_and_without_info() {
     on_each([(true, true), (true, false), (false, true), (false, false)], async |(is_own, has_info)| {
         let mut node = Node::start(&user_without_info()).unwrap();
         // The client ids of the first run then differ from those of the second.
-        (0..50).for_each(|_| drop(node.cli(&["PING"]).unwrap()));
+        for _ in 0..50 {
+            node.cli(&["PING"]).unwrap();
+        }
         let holder = locks(match (is_own, has_info) {
             (true, true) => at(node.port()),
             (true, false) => without_info(at(node.port())),

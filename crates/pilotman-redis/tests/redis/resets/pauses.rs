@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use pilotman_core::{Lock, LockOptions};
+use pilotman_core::{Lock, LockOptions, Primitive};
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::redis::{Cluster, Node};
 
@@ -95,6 +95,56 @@ fn waiter_whose_entry_was_flushed_leaves_the_lock_to_a_late_holder_in_real_time(
         drop(guard);
         drop(granted("the waiter is next", ms(1500), waiting).await);
     });
+}
+
+/// The block is gone again before the waiter asks.
+#[test]
+fn waiter_whose_entry_was_flushed_follows_a_holder_that_stops_at_once_in_real_time() {
+    on_one_server(&[], async |layout, node| {
+        // One reader's or permit's block says nothing about the others.
+        if !matches!(layout.primitive, Primitive::Mutex | Primitive::Write) {
+            return;
+        }
+        let guard = layout.hold(node).await;
+        let proxy = Proxy::in_front_of(node.port()).unwrap();
+        let waiting = waiter(&layout.rival(proxy.port()));
+        let has_entry = || !node.cli(&["KEYS", "pilotman:*waiters:*"]).unwrap().items().is_empty();
+        eventually("the waiter has an entry", LONG, has_entry).await;
+        tokio::time::sleep(ms(300)).await;
+
+        proxy.requests(Flow::Hold);
+        node.cli(&["FLUSHDB"]).unwrap();
+        noticed(&guard).await;
+        guard.release().await.unwrap();
+        nothing_but_the_announcement(node).await;
+        proxy.pass().unwrap();
+        drop(granted("the waiter doesn't wait for six seconds", ms(3000), waiting).await);
+    });
+}
+
+async fn nothing_but_the_announcement(node: &Node) {
+    eventually("the block is gone", LONG, || keys(node).iter().all(|key| key.contains("waiters:"))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rival_that_has_seen_a_primary_hang_waits_for_the_holder_in_real_time() {
+    let mut cluster = Cluster::start(&["--cluster-node-timeout", "3000"]).unwrap();
+    let owner = cluster.owner(cluster.slot("m").unwrap()).unwrap();
+    let replica = cluster.add_replica(owner).unwrap();
+    let knows_replica = |node: &Node| node.cli(&["CLUSTER", "NODES"]).unwrap().to_string().contains("slave");
+    eventually("all nodes know the replica", LONG, || cluster.nodes.iter().all(knows_replica)).await;
+    cluster.nodes[replica].cli(&["CONFIG", "SET", "masteruser", "nobody", "masterauth", "wrong"]).unwrap();
+    cluster.nodes[owner].cli(&["CLIENT", "KILL", "TYPE", "replica"]).unwrap();
+    let [holder, rival] = [(); 2].map(|()| plain(cluster_at(cluster.nodes[(owner + 1) % 3].port())));
+    let guard = holder.mutex("m").lease(ms(60_000)).acquire().await.unwrap();
+    rival.check().await.unwrap();
+
+    cluster.nodes[owner].freeze().unwrap();
+    let waiting = waiter(&rival.mutex("m").retry_unreachable());
+    within("the holder notices", LONG, guard.lost()).await;
+    assert!(!waiting.is_finished(), "the rival holds the lock beside a holder that is stopping");
+    drop(guard);
+    drop(granted("the rival is next", LONG, waiting).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -193,5 +193,5 @@ async fn ten_thousand_holds_are_renewed_or_blocked_within_the_pause_under_load_i
     let start = Instant::now();
     within("all holders notice", SHORT_TIMEOUT, join_all(guards.iter().map(|guard| guard.lost()))).await;
     println!("written back in {:?}", start.elapsed());
-    assert_eq!(keys(&node).len(), 10_000);
+    assert_eq!(keys(&node).iter().filter(|key| key.starts_with('m')).count(), 10_000);
 }
