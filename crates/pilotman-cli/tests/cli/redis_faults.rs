@@ -203,6 +203,14 @@ fn promotion_by_sentinels(detection: Detection) {
 }
 
 fn promotion_in_a_cluster(detection: Detection) {
+    replace_primary_of_cluster(detection, |primary| _ = primary.kill().unwrap());
+}
+
+fn promotion_in_a_cluster_whose_primary_hangs(detection: Detection) {
+    replace_primary_of_cluster(detection, |primary| primary.freeze().unwrap());
+}
+
+fn replace_primary_of_cluster(detection: Detection, fail: fn(&mut Node)) {
     let mut cluster = Cluster::start(&["--cluster-node-timeout", &detection.millis(15_000)]).unwrap();
     let owner = cluster.owner(cluster.slot("m").unwrap()).unwrap();
     let replica = cluster.add_replica(owner).unwrap();
@@ -210,7 +218,7 @@ fn promotion_in_a_cluster(detection: Detection) {
     until("all nodes know the replica", || cluster.nodes.iter().all(knows_replica));
     stop_replication(&cluster.nodes[owner], &cluster.nodes[replica]);
     let jobs = Jobs::start(&cluster.url());
-    cluster.nodes[owner].kill().unwrap();
+    fail(&mut cluster.nodes[owner]);
     wait_for_promotion(&cluster.nodes[replica]);
     jobs.assert_one_after_another();
 }
@@ -270,7 +278,12 @@ fn lost_data_lets_no_jobs_overlap_in_real_time() {
 
 #[test]
 fn promotion_lets_no_jobs_overlap_in_real_time() {
-    let faults: [fn(Detection); 3] = [promotion_behind_one_address, promotion_by_sentinels, promotion_in_a_cluster];
+    let faults: [fn(Detection); 4] = [
+        promotion_behind_one_address,
+        promotion_by_sentinels,
+        promotion_in_a_cluster,
+        promotion_in_a_cluster_whose_primary_hangs,
+    ];
     run_rounds(faults.map(|fault| (fault, Detection::After(2000))));
 }
 
@@ -290,7 +303,12 @@ fn no_fault_lets_jobs_overlap_in_ten_rounds_under_load_in_real_time() {
     ] {
         run_rounds(ten(fault, Detection::Default));
     }
-    for fault in [promotion_by_sentinels, promotion_in_a_cluster, primary_is_cut_off_with_the_holder] {
+    for fault in [
+        promotion_by_sentinels,
+        promotion_in_a_cluster,
+        promotion_in_a_cluster_whose_primary_hangs,
+        primary_is_cut_off_with_the_holder,
+    ] {
         run_rounds(ten(fault, Detection::Default));
         run_rounds(ten(fault, Detection::After(5000)));
     }

@@ -1,7 +1,4 @@
-//! Opens cluster connections, and replaces them when they stop working.
-//!
-//! The driver reconnects by itself, but it never drops an unresponsive connection. So an unanswered request
-//! triggers a probe of its slot. The old connections are replaced if they can't reach the slot but fresh ones can.
+//! Opens the connections to a cluster, and sends requests through them.
 //!
 //! The workarounds here are for `redis` 1.8.6. The deadlock that `MAX_IN_FLIGHT` avoids involves an async lock, which
 //! `redis` 1.8.4 replaced with a synchronous one.
@@ -14,7 +11,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use pilotman_core::Result;
 use pilotman_core::unstable::logs;
 use redis::cluster_routing::{MultipleNodeRoutingInfo, Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr};
@@ -25,13 +21,17 @@ use tokio::time::{sleep, timeout};
 use super::eviction::Policy;
 use super::identity::{field, text};
 use super::router::{Dialer, Router};
-use super::silence::{PROBE_TIMEOUT, Silence};
+use super::silence::Silence;
 use super::survey::parse_ranges;
 use super::{CHECK_INTERVAL, Conn, Live, Node};
-use crate::failure::{self, connect_error, failed};
+use crate::failure::{self, connect_error};
 use crate::options::{RedisNode, Topology};
 use crate::sync::lock;
 use crate::{dotnet, scripts, slots};
+
+mod replace;
+
+pub(super) use replace::Replacement;
 
 /// The maximum number of commands in flight. This avoids a deadlock in the driver, which polls all commands in one
 /// task. If that task exhausts its cooperative budget, a suspended command can go on holding an internal lock that the
@@ -61,41 +61,15 @@ pub(super) struct Cluster {
     clients: Mutex<Vec<(String, String)>>,
     /// The last known primaries. New connections start from them too, because the configured seeds may hang or be gone.
     primaries: Mutex<Vec<ConnectionAddr>>,
+    /// The last known primary and the first slot of each range.
+    ranges: Mutex<Vec<(String, u16)>>,
     is_replaced: watch::Sender<bool>,
 }
 
-/// New connections that work, and the old ones that they replace.
-pub(super) struct Replacement {
-    new: Arc<Live>,
-    old_generation: u64,
-    old_clients: Vec<(String, String)>,
-}
-
-/// Probes the slot on drop, unless the request was answered.
-struct RequestGuard<'a> {
-    node: &'a Arc<Node>,
-    live: &'a Arc<Live>,
-    slot: u16,
-    is_answered: bool,
-}
-
-impl Drop for RequestGuard<'_> {
-    fn drop(&mut self) {
-        if self.is_answered || !self.live.silence.begin_check() {
-            return;
-        }
-        let node = self.node.clone();
-        let live = self.live.clone();
-        let slot = self.slot;
-        self.node.spawn(async move {
-            let mut closed = node.closed.subscribe();
-            tokio::select! {
-                biased;
-                _ = closed.wait_for(|is_closed| *is_closed) => {}
-                () = node.check_slot(&live, slot) => live.silence.end_check(),
-            }
-        });
-    }
+/// The primaries through which new connections find the cluster.
+enum Seeds {
+    ConfiguredAnd(Vec<ConnectionAddr>),
+    Only(Vec<ConnectionAddr>),
 }
 
 impl Cluster {
@@ -167,6 +141,7 @@ impl Cluster {
         let any = RoutingInfo::SingleNode(SingleNodeRoutingInfo::Random);
         let answer = timeout(limit, self.commands.route(redis::cmd("CLUSTER").arg("SLOTS"), any)).await;
         let Some(ranges) = answer.ok().and_then(|answer| parse_ranges(&answer.ok()?, spec)) else { return };
+        lock(&self.ranges).clone_from(&ranges);
         let mut lanes = HashMap::new();
         let mut lane_of = |server| {
             Arc::clone(lanes.entry(server).or_insert_with(|| Arc::new(Semaphore::new(MAX_RENEWALS_IN_FLIGHT))))
@@ -186,95 +161,11 @@ impl Cluster {
             answer => logs::debug!(?answer, "can't identify the connections to the cluster"),
         }
     }
-
-    /// Closes an old connection at its server, so that the server never runs the requests stuck in that connection.
-    /// Returns whether the server has refused that.
-    async fn kill(&self, node: &str, info: &str) -> bool {
-        let field = |name| info.split(' ').find_map(|field| field.strip_prefix(name));
-        let address = host_and_port(node);
-        let (Some((host, port)), Some(id), Some(peer)) = (address, field("id="), field("addr=")) else { return true };
-        let mut kill = redis::cmd("CLIENT");
-        // Match the address too: after a restart, the id may belong to another client.
-        kill.arg("KILL").arg("ID").arg(id).arg("ADDR").arg(peer);
-        let routing = RoutingInfo::SingleNode(SingleNodeRoutingInfo::ByAddress { host, port });
-        let answer = timeout(CHECK_INTERVAL, self.commands.route(&kill, routing)).await;
-        logs::debug!(node, ?answer, "asked a node to close the previous connection");
-        matches!(answer, Ok(Err(error)) if error.code().is_some())
-    }
 }
 
 impl Node {
-    /// Sends a request, and checks the connection if no answer comes.
-    pub(super) async fn send_to_cluster(
-        self: &Arc<Self>,
-        live: &Arc<Live>,
-        slot: u16,
-        cmd: &Cmd,
-    ) -> RedisResult<Value> {
-        let mut guard = RequestGuard { node: self, live, slot, is_answered: false };
-        let answer = live.send(slot, cmd).await;
-        guard.is_answered = !answer.as_ref().is_err_and(is_unanswered);
-        drop(guard);
-        answer
-    }
-
-    /// Replaces the connections if they can't reach this slot but fresh ones can. Keeps them if the slot's server is
-    /// down.
-    async fn check_slot(self: &Arc<Self>, live: &Live, slot: u16) {
-        let Conn::Cluster(old) = &live.conn else { return };
-        if *old.is_replaced.borrow() {
-            return;
-        }
-        let probe = slot_probe(&self.spec, slot);
-        let connect = async {
-            let new = self.open_cluster(old.primaries()).await?;
-            new.send(slot, &probe).await.map_err(failed)?;
-            Ok(new)
-        };
-        let open = async {
-            sleep(PROBE_TIMEOUT).await;
-            self.continuity.record_break(Some(old.shard(slot)), self.now());
-            self.with_connect_timeout(connect).await
-        };
-        let new = tokio::select! {
-            biased;
-            Ok(_) = old.send(slot, &probe) => return,
-            new = open => new,
-        };
-        let replace = async {
-            *lock(&self.replacement) = Some(Replacement {
-                new: new?,
-                old_generation: live.generation,
-                old_clients: lock(&old.clients).clone(),
-            });
-            logs::info!(slot, "replacing the connections to the cluster, because one no longer works");
-            self.continuity.record_hang(old.shard(slot), self.now());
-            self.invalidate(live.generation);
-            old.is_replaced.send_replace(true);
-            self.live().await
-        };
-        if let Err(error) = replace.await {
-            logs::debug!(%error, slot, "new connections don't reach the slot either");
-            sleep(CHECK_INTERVAL).await;
-        }
-    }
-
-    pub(super) async fn connect_cluster(self: &Arc<Self>) -> Result<Arc<Live>> {
-        let replacement = lock(&self.replacement).take();
-        let Some(Replacement { new, old_generation, old_clients }) = replacement else {
-            return self.open_cluster(Vec::new()).await;
-        };
-        if let Conn::Cluster(cluster) = &new.conn {
-            let refusals = join_all(old_clients.iter().map(|(node, info)| cluster.kill(node, info))).await;
-            if refusals.is_empty() || refusals.contains(&true) {
-                self.unanswered.record_left_open(old_generation);
-            }
-        }
-        Ok(new)
-    }
-
-    /// Finds the cluster through the configured seeds and these known primaries, and connects to it.
-    async fn open_cluster(self: &Arc<Self>, primaries: Vec<ConnectionAddr>) -> Result<Arc<Live>> {
+    /// Finds the cluster, and connects to it.
+    async fn open_cluster(self: &Arc<Self>, seeds: Seeds) -> Result<Arc<Live>> {
         let node = Arc::downgrade(self);
         let on_channel_push = move |push: PushInfo| {
             if let Some(node) = node.upgrade() {
@@ -298,8 +189,10 @@ impl Node {
             disconnected.send(())
         };
         let mut spec = self.spec.clone();
+        let keeps_configured = matches!(seeds, Seeds::ConfiguredAnd(_));
+        let (Seeds::ConfiguredAnd(primaries) | Seeds::Only(primaries)) = seeds;
         if let Topology::Cluster(seeds) = &mut spec.topology {
-            seeds.retain(|seed| !primaries.contains(seed));
+            seeds.retain(|seed| keeps_configured && !primaries.contains(seed));
             seeds.extend_from_slice(&primaries);
         }
         let dialer = Dialer::new(spec, self.resolver()?.clone());
@@ -317,6 +210,7 @@ impl Node {
             main_lane: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             clients: Mutex::default(),
             primaries: Mutex::new(primaries),
+            ranges: Mutex::default(),
             is_replaced: watch::Sender::new(false),
         };
         if let Some(error) = dialer.error() {

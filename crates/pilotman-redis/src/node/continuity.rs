@@ -20,7 +20,7 @@ use crate::sync::lock;
 
 /// How long acquires pause. Holders try to connect five times in that time.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The pause after a cluster's primary has hung. Holders must replace their connections then, which takes seconds.
+/// The pause after a cluster's primary has hung. Holders must replace their connections then, which can take seconds.
 const PAUSE_AFTER_HANG: Duration = Duration::from_secs(6);
 /// An older break causes no pause, because the holds of that time have been written back or have expired since.
 const BREAK_MEMORY: Duration = DEFAULT_LEASE;

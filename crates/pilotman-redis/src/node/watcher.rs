@@ -51,7 +51,7 @@ impl Node {
     }
 
     /// Returns a slot of each shard on which this process has holds.
-    fn held_shards(&self) -> BTreeSet<u16> {
+    pub(super) fn held_shards(&self) -> BTreeSet<u16> {
         let (Ok(environment), Some(slot_of)) = (self.environment(), self.watcher.slot_of.get()) else {
             return BTreeSet::new();
         };
