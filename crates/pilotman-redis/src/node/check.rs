@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::{OptionFuture, join};
 use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
@@ -22,7 +23,7 @@ use super::{CHECK_INTERVAL, Conn, Exchange, Live, Node, exchange};
 use crate::failure;
 use crate::incident::IncidentKind;
 
-/// A check that has had no reply for this long starts a probe of its connection.
+/// A check that has had no reply for this long looks for a better connection.
 const SUSPICIOUS_SILENCE: Duration = Duration::from_millis(500);
 
 /// The primary of a slot, reached through the lock connection.
@@ -38,6 +39,10 @@ impl Exchange for Primary<'_> {
     }
 
     async fn request(&self, cmd: &Cmd) -> RedisResult<Value> {
+        if self.is_ours() {
+            // `Node::promptly` deals with a silence.
+            return self.live.send(self.slot, cmd).await;
+        }
         Box::pin(self.node.send(self.live, self.slot, cmd)).await
     }
 }
@@ -201,6 +206,16 @@ impl Node {
         let watched = async {
             match timeout(SUSPICIOUS_SILENCE, &mut requests).await {
                 Ok(replies) => replies,
+                // The connection stays in use until a server answers on another. A server that has only stalled then
+                // still runs the release of a process that has exited meanwhile.
+                Err(_) if primary.is_ours() => tokio::select! {
+                    biased;
+                    replies = &mut requests => replies,
+                    Ok(_) = self.log_in_to_primary().boxed() => {
+                        self.probe(live);
+                        self.until_replaced(live, &mut requests).await
+                    }
+                },
                 Err(_) if self.watch_silence(live) => self.until_replaced(live, &mut requests).await,
                 Err(_) => requests.as_mut().await,
             }

@@ -90,7 +90,7 @@ impl Node {
         }
     }
 
-    async fn log_in_to_primary(self: &Arc<Self>) -> Result<NewConnection> {
+    pub(super) async fn log_in_to_primary(self: &Arc<Self>) -> Result<NewConnection> {
         match &self.spec.topology {
             // With only one server to choose from, the setup's own check of the role is enough.
             Topology::Endpoints(endpoints) if endpoints.len() == 1 => {

@@ -83,6 +83,14 @@ impl Node {
         is_silent
     }
 
+    /// Probes the connection, however long it has been silent.
+    pub(super) fn probe(self: &Arc<Self>, live: &Arc<Live>) {
+        live.silence.record_request(self.now());
+        if live.silence.begin_check() {
+            self.start_probe(live);
+        }
+    }
+
     /// Runs a request to a single server, and watches the connection for silence.
     pub(super) async fn watched<T>(
         self: &Arc<Self>,

@@ -83,10 +83,10 @@ fn bad_addresses_are_clear_errors_without_secrets() {
         ("memory://?lease=1s&lease=2s", "the option 'lease' is given twice"),
         (
             "memory://?s3cret=1",
-            "an option of the URL is unknown; the options are hold-at-most, lease, max-poll-interval,",
+            "an option of the URL is unknown; the options are allow, hold-at-most, lease, max-poll-interval,",
         ),
         ("memory://?leese=1s", "the option 'leese' is unknown; did you mean 'lease'?"),
-        ("memory://?colour=s3cret", "the option 'colour' is unknown; the options are hold-at-most,"),
+        ("memory://?colour=s3cret", "the option 'colour' is unknown; the options are allow, hold-at-most,"),
         ("memory://?rerty=s3cret", "did you mean 'retry'?"),
         ("memory://?HOLD_AT_MOST=s3cret", "did you mean 'hold-at-most'?"),
         ("memory://?leese=s3cret@host", "may be part of a secret (in which & must be written as %26) is unknown; the"),

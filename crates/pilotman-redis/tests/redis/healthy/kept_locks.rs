@@ -38,6 +38,24 @@ fn holder_keeps_its_locks_through_a_clean_restart_in_real_time() {
     });
 }
 
+/// A release that is written to that connection still runs if its process exits before the stall ends.
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_holder_keeps_its_connection_through_a_stall_in_real_time() {
+    let mut node = Node::start(&[]).unwrap();
+    let guard = plain_at(&node.url()).mutex("m").acquire().await.unwrap();
+    let connection = |node: &Node| {
+        let listed = node.cli(&["CLIENT", "LIST", "TYPE", "pubsub"]).unwrap().to_string();
+        listed.split(' ').next().map(str::to_owned)
+    };
+    let before = connection(&node);
+    node.freeze().unwrap();
+    tokio::time::sleep(ms(3000)).await;
+    node.thaw().unwrap();
+    tokio::time::sleep(ms(1000)).await;
+    assert_eq!(connection(&node), before);
+    assert_kept([guard], 0).await;
+}
+
 #[test]
 fn holder_keeps_its_locks_through_a_planned_failover_in_real_time() {
     on_each_version(async |version| {
