@@ -73,7 +73,7 @@ pub(super) async fn outcome_without_server<T>(replica: impl AsyncFnOnce(&Locks) 
 /// Returns what the replica reports if a rival has taken its lock. Only the release can find that out.
 pub(super) async fn outcome_after_loss<T>(replica: impl AsyncFnOnce(&Locks) -> T) -> T {
     let (nodes, _, locks) = redis_clients(1).await;
-    outcome_after(replica(&locks), || _ = nodes[0].cli(&["SET", "invoice:42", "a rival"]).unwrap()).await
+    outcome_after(replica(&locks), || _ = nodes[0].cli(&["SET", "send-invoice:42", "a rival"]).unwrap()).await
 }
 
 fn assert_lost(outcome: Result<(), Error>) {
@@ -175,8 +175,8 @@ async fn code_of_the_library_page_fails_after_the_work_only_if_the_lock_was_lost
 async fn rslocks_calls_that_wait_and_their_ports_exclude_each_other() {
     let (_nodes, manager, locks) = redis_clients(1).await;
     let ttl = Duration::from_secs(30);
-    let mutex = locks.mutex("invoice:42").lease(ttl).retry_unreachable();
-    let old = async || Ok(manager.using(b"invoice:42", ttl, async || send_invoice(42).await).await??);
+    let mutex = locks.mutex("send-invoice:42").lease(ttl).retry_unreachable();
+    let old = async || Ok(manager.using(b"send-invoice:42", ttl, async || send_invoice(42).await).await??);
     assert_exclusion(old, async || Ok(mutex.run(async |_| send_invoice(42).await).await??)).await;
 }
 
@@ -215,7 +215,7 @@ async fn sqlx_and_its_port_exclude_each_other_only_on_the_plain_url() {
         let locks = Locks::connect(&format!("{}?{option}", server.url())).await.unwrap();
         while_working(&old, while_working(async || new(&locks).await, async {})).await;
     }
-    while_working(&old, async { assert!(locks.mutex("invoice:42").try_acquire().await.unwrap().is_some()) }).await;
+    while_working(&old, async { assert!(locks.mutex("send-invoice:42").try_acquire().await.unwrap().is_some()) }).await;
 }
 
 #[tokio::test]

@@ -273,10 +273,11 @@ impl Model for WriteBack {
             Action::Renew(index) => {
                 let is_found = Self::renew(&state, index)?;
                 let client = &mut state.clients[index];
-                client.has_late_renewal = true;
                 if is_found {
                     client.resets_seen = state.resets;
                 } else {
+                    // Only a copy that arrives after a write-back can do anything new.
+                    client.has_late_renewal = true;
                     client.task = Task::FoundGone;
                 }
             }

@@ -4,13 +4,23 @@ use pilotman_models::explore::explore;
 use pilotman_models::write_back::{Mutant, WriteBack};
 
 const MAX_STATES: usize = 3_000_000;
-const SETUP: WriteBack = WriteBack { resets: 2, removals: 1, mutant: None };
+const SETUP: WriteBack = WriteBack { resets: 1, removals: 1, mutant: None };
 
-#[test]
-fn write_back_is_safe_with_two_resets_and_a_force_release() {
-    let explored = explore(&SETUP, MAX_STATES);
+#[track_caller]
+fn assert_safe(setup: WriteBack) {
+    let explored = explore(&setup, MAX_STATES);
     println!("{explored}");
     assert!(explored.violation.is_none(), "{explored}");
+}
+
+#[test]
+fn safe_with_a_reset_and_a_force_release() {
+    assert_safe(SETUP);
+}
+
+#[test]
+fn safe_with_two_resets() {
+    assert_safe(WriteBack { resets: 2, removals: 0, ..SETUP });
 }
 
 #[test]

@@ -86,6 +86,9 @@ async fn stale_sentinel_that_names_a_hung_server_is_passed_over() {
     keep_defaults();
     let (set, good, mut hung) = (Sentinels::start(&[]).unwrap(), Node::start(&[]).unwrap(), Node::start(&[]).unwrap());
     hung.freeze().unwrap();
+    // Only one Sentinel names this primary, so a replica must vouch for it.
+    let _replica = Node::start(&["--replicaof", "127.0.0.1", &good.port().to_string()]).unwrap();
+    eventually("the replica follows", LONG, || good.info("slave0").is_ok_and(|info| info.contains("online"))).await;
     monitor(&set.sentinels[0], "other", &good);
     monitor(&set.sentinels[1], "other", &hung);
     let slow = Proxy::in_front_of(set.sentinels[0].port()).unwrap();
@@ -110,7 +113,8 @@ async fn new_primary_is_followed_without_a_message_from_the_sentinel() {
     let locks = locks(sentinels_at(&[proxy.port()], "other").sentinel_credentials(Some("job".into()), "secret"));
     for (primary, is_silent) in [(&old, false), (&new, false), (&old, true)] {
         if is_silent {
-            eventually("the client watches the Sentinel", LONG, || proxy.open_connections() == 1).await;
+            // The second connection asks whether this primary, which has no replica, can be trusted.
+            eventually("the client watches the Sentinel", LONG, || proxy.open_connections() == 2).await;
             proxy.stall_existing();
         }
         primary.cli(&["DEL", "pilotman:token"]).unwrap();
