@@ -12,10 +12,10 @@ use crate::{cron, jobs, records, schedules, ticks, tokens};
 struct Capabilities(Value);
 
 impl Capabilities {
-    fn for_backend(kind: &str, version: &Version) -> Option<Self> {
+    fn for_backend(kind: &str, version: &Version) -> Self {
         let all = version.json("memory://", &["backends", "--json"]);
         let found = all.as_array().unwrap().iter().find(|backend| backend["kind"] == kind);
-        Some(Self(found?["capabilities"].clone()))
+        Self(found.unwrap_or_else(|| panic!("no backend {kind}"))["capabilities"].clone())
     }
 
     fn has(&self, capability: &str) -> bool {
@@ -43,9 +43,26 @@ pub(crate) enum InspectionSupport {
 
 /// Runs all checks on a backend, with each version in turn as the holder.
 pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
+    check_without_lease_ids(kind, url, inspection);
     let [released, current] = both_versions();
-    let capabilities = Capabilities::for_backend(kind, &released).unwrap_or_else(|| panic!("no backend {kind}"));
-    let name = |what: &str| format!("released-{}-{what}", std::process::id());
+    let can_detach = Capabilities::for_backend(kind, &released).has("detach");
+    jobs::check_long_lease(url, &name("lease"), can_detach);
+    if can_detach {
+        for (first, second) in [(&released, &current), (&current, &released)] {
+            jobs::check_lease_id(first, second, url, &name("lease-id"));
+            jobs::check_renewal(first, second, url, &name("renewal"));
+        }
+    }
+}
+
+fn name(what: &str) -> String {
+    format!("released-{}-{what}", std::process::id())
+}
+
+/// Runs the checks in which each hold belongs to one process.
+pub(crate) fn check_without_lease_ids(kind: &str, url: &str, inspection: InspectionSupport) {
+    let [released, current] = both_versions();
+    let capabilities = Capabilities::for_backend(kind, &released);
     for (first, second) in [(&released, &current), (&current, &released)] {
         eprintln!("the {} version holds the lock, and the {} version waits", first.name, second.name);
         check_hand_off(first, second, url, &[&name("mutex")], &[&name("mutex")]);
@@ -70,10 +87,6 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
         if kind == "file" {
             ticks::check_crash(first, second, url, &name(&format!("crash-of-{}", first.name)));
         }
-        if capabilities.has("detach") {
-            jobs::check_lease_id(first, second, url, &name("lease-id"));
-            jobs::check_renewal(first, second, url, &name("renewal"));
-        }
         let supports_list = capabilities.has("list") && inspection == InspectionSupport::All;
         status_shows_the_hold(first, second, url, &name("status"), supports_list);
         if capabilities.has("force_release") {
@@ -85,7 +98,6 @@ pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
         schedules::check(url, &name("schedule"));
         ticks::check_attempts(url, &name("attempts"));
     }
-    jobs::check_long_lease(url, &name("lease"), capabilities.has("detach"));
     no_update_is_lost([&released, &current], url, &name("counter"));
     tokens::assert_rising(&tokens::collect_alternating([&released, &current], url, &[&name("token")], || ()));
     if capabilities.has("rw_lock") {

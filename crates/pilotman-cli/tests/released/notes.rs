@@ -3,8 +3,9 @@
 use pilotman_testkit::servers::is_skipped;
 use pilotman_testkit::servers::redis::Node;
 
-use crate::checks::{InspectionSupport, check};
+use crate::checks::{InspectionSupport, check_without_lease_ids};
 use crate::command::{both_versions, until};
+use crate::jobs::run;
 
 fn start_cache() -> Option<Node> {
     (!is_skipped("redis")).then(|| Node::start(&["--maxmemory", "64mb", "--maxmemory-policy", "volatile-lru"]).unwrap())
@@ -14,7 +15,32 @@ fn start_cache() -> Option<Node> {
 #[test]
 fn both_versions_share_locks_and_records() {
     let Some(node) = start_cache() else { return };
-    check("redis", &format!("{}?lease=5m", node.url()), InspectionSupport::All);
+    check_without_lease_ids("redis", &format!("{}?lease=5m", node.url()), InspectionSupport::All);
+}
+
+#[test]
+fn lease_id_of_the_release_frees_its_lock() {
+    let Some(node) = start_cache() else { return };
+    let [released, current] = both_versions();
+    let id = run(&released, &node.url(), "acquire --for 1h NAME", "m").expect(0);
+    run(&current, &node.url(), &format!("acquire --for 2h --lease-id {id} NAME"), "m").expect(0);
+    run(&current, &node.url(), &format!("release --lease-id {id} NAME"), "m").expect(0);
+    assert!(released.acquires(&node.url(), &["m"]) && current.acquires(&node.url(), &["m"]));
+}
+
+/// The release deletes only the key, which looks like an eviction. The upgrade page has the order that avoids this.
+#[test]
+fn note_that_the_release_leaves_behind_is_shown_and_can_be_removed() {
+    let Some(node) = start_cache() else { return };
+    let url = node.url();
+    let [released, current] = both_versions();
+    let id = run(&current, &url, "acquire --for 1h NAME", "m").expect(0);
+    assert!(!released.acquires(&url, &["m"]));
+    run(&released, &url, &format!("release --lease-id {id} NAME"), "m").expect(0);
+    assert!(released.acquires(&url, &["m"]));
+    assert_eq!(current.json(&url, &["status", "--json", "m"])["held"], true);
+    run(&current, &url, "release --force --yes NAME", "m").expect(0);
+    assert!(current.acquires(&url, &["m"]));
 }
 
 #[test]
@@ -24,7 +50,7 @@ fn force_release_of_the_release_frees_a_lock_with_a_note() {
     let [released, current] = both_versions();
     for (lock, rival) in [(&["m"][..], &["m"][..]), (&["--shared", "rw"], &["--exclusive", "rw"])] {
         let holder = current.hold(&url, lock);
-        released.run(&url, &[&["release", "--force"], lock].concat()).expect(0);
+        released.run(&url, &[&["release", "--force", "--yes"], lock].concat()).expect(0);
         holder.wait_with_stdin_open();
         assert!(current.acquires(&url, rival), "{lock:?}");
     }
