@@ -76,9 +76,11 @@ impl Default for Eviction {
 impl Eviction {
     /// Returns whether this policy has turned the notes on.
     pub(super) fn record(&self, policy: Policy) -> bool {
-        let has_begun = policy != Policy::Nothing && !self.takes_notes.swap(true, Ordering::AcqRel);
+        let needs_notes = policy != Policy::Nothing;
+        // The notes come first, because acquires start as soon as a policy is known.
+        let took_notes = self.takes_notes.fetch_or(needs_notes, Ordering::AcqRel);
         self.mildest.fetch_min(policy as u8, Ordering::AcqRel);
-        has_begun
+        needs_notes && !took_notes
     }
 }
 
