@@ -20,8 +20,8 @@ pub struct OsOptions {
     pub names: NameRule,
     /// Whether all users of the machine share the locks. Otherwise only this user can open them. Default: `false`.
     pub shared: bool,
-    /// Linux: the directory of the lock table. Default: `/dev/shm`. A missing directory is created with mode 0700, or
-    /// 1777 with [`shared`](Self::shared).
+    /// Linux: the absolute path of the lock table's directory. Default: `/dev/shm`. A missing directory is created with
+    /// mode 0700, or 1777 with [`shared`](Self::shared).
     pub directory: Option<PathBuf>,
     /// Windows: whether the locks are shared by all Windows sessions (`Global\`) or only within the current session
     /// (`Local\`). Default: all sessions.

@@ -247,6 +247,21 @@ fn doctor_warns_of_second_lock_table_in_user_namespace() {
     assert_eq!(text, "0\n1\n1\n0\n75\n");
 }
 
+#[cfg(feature = "os")]
+#[test]
+fn second_lock_table_of_a_user_grants_nothing_while_the_first_is_in_use() {
+    let script = r#"mkdir -m 700 /var/tmp/os; export PILOTMAN_BACKEND='os://?directory=/var/tmp/os'
+        other="unshare --map-user=4242 $PILOTMAN"
+        beside_holder() { $PILOTMAN run x env -u PILOTMAN_HELD "$@" >output 2>&1 && echo 0 || echo $?; }
+        beside_holder $other run -n x true; grep -c 'shared=true' output
+        beside_holder $other doctor
+        beside_holder $other list
+        $other run x echo alone
+        beside_holder $PILOTMAN run y true"#;
+    let Some(text) = run_in_namespace(script) else { return };
+    assert_eq!(text, "78\n1\n78\n0\nalone\n0\n");
+}
+
 #[test]
 fn disk_that_fills_during_a_wait_is_not_contention() {
     for options in ["--token", "--token --retry-unreachable", "--skip-if-held --at-least 1h"] {

@@ -17,6 +17,7 @@ use super::entries::AttemptResult;
 use super::inspect;
 use super::latch::{ATTEMPT_TIMEOUT, RELEASE_TIMEOUT, RETRY_TIMEOUT};
 use super::lock_id::{LockId, domain, physical_name};
+use super::second_table;
 use super::shared::Shared;
 use super::watch::{BUSY_RETRY_INTERVAL, OsWatch};
 use crate::OsOptions;
@@ -36,7 +37,7 @@ impl OsBackend {
     ///
     /// # Errors
     ///
-    /// Returns [`Misconfigured`](pilotman_core::ErrorKind::Misconfigured) for Windows-only options, and
+    /// Returns [`Misconfigured`](pilotman_core::ErrorKind::Misconfigured) for Windows-only options or a relative directory, and
     /// [`Unsupported`](pilotman_core::ErrorKind::Unsupported) on a system other than Linux and Windows.
     pub fn new(options: OsOptions) -> Result<Self> {
         Ok(Self { shared: Arc::new(Shared::new(options)?) })
@@ -57,7 +58,15 @@ impl OsBackend {
         // attempt does block: otherwise it would report a free lock as held.
         let process = if caller_will_wait { self.shared.try_join_table()? } else { Some(self.shared.join_table()?) };
         let result = match process {
-            Some(process) => process.attempt(attempt.spec.prepared(), attempt.id, attempt.waits, caller_will_wait)?,
+            Some(process) => {
+                second_table::check(&process)?;
+                let lock_id = attempt.spec.prepared::<LockId>();
+                if process.removed.have_hold_on(lock_id.key) {
+                    AttemptResult::Contended
+                } else {
+                    process.attempt(lock_id, attempt.id, attempt.waits, caller_will_wait)?
+                }
+            }
             None => AttemptResult::Busy,
         };
         Ok(match result {
@@ -122,7 +131,7 @@ impl Backend for OsBackend {
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async { self.shared.join_table().map(drop) })
+        Box::pin(async { second_table::check(&*self.shared.join_table()?) })
     }
 
     fn local(&self) -> Option<&dyn LocalBackend> {

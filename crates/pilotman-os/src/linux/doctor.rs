@@ -1,14 +1,14 @@
 //! The `doctor` checks for the lock table's usage, location and permissions.
 
-use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::Ordering;
 
 use pilotman_core::Result;
-use pilotman_core::backend::{Finding, parent_namespace_uid};
+use pilotman_core::backend::Finding;
 
 use super::layout::{ENTRIES, MEMBERS, TID};
+use super::second_table;
 use super::shared::Shared;
-use super::table::{FILE_PREFIX, Table, check_creatable, copies_blocks};
+use super::table::{Table, check_creatable, copies_blocks};
 
 /// The lowest uid of a regular user. Lower uids belong to system users, whose files systemd keeps at logout.
 const FIRST_REGULAR_USER: u32 = 1000;
@@ -43,13 +43,6 @@ pub(crate) fn diagnose(shared: &Shared) -> Result<Vec<Finding>> {
             vec![Finding::fine("table", format!("{path} does not exist yet; the first lock creates it"))]
         }
     };
-    if let Some(directory) = shared.options.directory.as_ref().filter(|directory| directory.is_relative()) {
-        let message = format!(
-            "{} is a relative path, so processes with different working directories don't exclude each other",
-            directory.display()
-        );
-        findings.push(Finding::warning("directory", message).advice("give the directory as an absolute path"));
-    }
     if copies_blocks(shared.location.nearest_existing_directory()) {
         findings.push(
             Finding::warning(
@@ -69,28 +62,9 @@ pub(crate) fn diagnose(shared: &Shared) -> Result<Vec<Finding>> {
             "every user of this machine can write the table, and so can break locks and crash other users' processes",
         ));
     } else {
-        findings.extend(user_namespace_finding(shared));
+        findings.extend(second_table::diagnose(&shared.location));
     }
     Ok(findings)
-}
-
-/// Warns if this user has another uid, and so another table, in another user namespace.
-fn user_namespace_finding(shared: &Shared) -> Option<Finding> {
-    let uid = rustix::process::geteuid().as_raw();
-    let uid_in_name = |entry: std::fs::DirEntry| {
-        let named = entry.file_name().to_str()?.strip_prefix(FILE_PREFIX)?.parse().ok()?;
-        (named != uid && entry.metadata().ok()?.uid() == uid).then_some(named)
-    };
-    // From outside a namespace, the only trace of it is a table that this user owns under another uid.
-    let other = Some(parent_namespace_uid(uid))
-        .filter(|outer| *outer != uid)
-        .or_else(|| std::fs::read_dir(&shared.location.directory).ok()?.flatten().find_map(uid_in_name))?;
-    let message = format!(
-        "this user has id {uid} here and id {other} in another user namespace; each id has its own lock table, so \
-         their processes don't exclude each other"
-    );
-    let advice = "keep the user's id in the namespace, or set shared=true and a directory that only this user can open";
-    Some(Finding::warning("namespace", message).advice(advice))
 }
 
 /// Returns a note that says when systemd removes the table from `/dev/shm`. `owner` is the uid of the table's owner.

@@ -25,7 +25,19 @@ pub(crate) async fn inspect(shared: &Shared, target: &Target) -> Result<Inspecti
     inspection.name = Some(target.name.as_str().to_owned());
     inspection.physical = physical_name(&shared.location, domain(lock_id.kind), lock_id.key);
     inspection.waiters = Some(0);
-    let Some(process) = shared.join_existing_table()? else { return Ok(inspection) };
+    for process in shared.tables_with_holds()? {
+        inspect_table(shared, &process, target, &lock_id, &mut inspection).await?;
+    }
+    Ok(inspection)
+}
+
+async fn inspect_table(
+    shared: &Shared,
+    process: &Process,
+    target: &Target,
+    lock_id: &LockId,
+    inspection: &mut Inspection,
+) -> Result<()> {
     let own_domain = [domain(lock_id.kind)];
     for domain_name in if target.name.is_physical() { &own_domain[..] } else { &DOMAINS } {
         let key = if target.name.is_physical() {
@@ -33,31 +45,37 @@ pub(crate) async fn inspect(shared: &Shared, target: &Target) -> Result<Inspecti
         } else {
             key(shared.options.names, domain_name, target.name.as_str())?
         };
-        let snapshots = retry_while_stalled(shared, || Snapshot::all_in_bucket(&process, bucket(key))).await?;
+        let snapshots = retry_while_stalled(shared, || Snapshot::all_in_bucket(process, bucket(key))).await?;
         let holders_before = inspection.holders.len();
         for snapshot in snapshots.iter().filter(|snapshot| snapshot.key == key) {
-            snapshot.add_to(&process, &mut inspection);
+            snapshot.add_to(process, inspection);
         }
         // A waiting writer keeps readers out even if nobody holds the lock.
         let mut writers = snapshots.iter().filter(|snapshot| snapshot.key == key && snapshot.keeps_readers_out);
         if inspection.holders.len() == holders_before
-            && let Some(writer) = writers.find(|snapshot| !snapshot.is_dead(&process))
+            && let Some(writer) = writers.find(|snapshot| !snapshot.is_dead(process))
         {
-            inspection.holders.push(writer.holder(&process).into_waiting_writer());
+            inspection.holders.push(writer.holder(process).into_waiting_writer());
         }
     }
-    Ok(inspection)
+    Ok(())
 }
 
 /// Returns the locks that are held or waited for.
 pub(crate) async fn list(shared: &Shared) -> Result<Vec<Inspection>> {
-    let Some(process) = shared.join_existing_table()? else { return Ok(Vec::new()) };
-    let mut found: BTreeMap<String, Inspection> = BTreeMap::new();
+    let mut found = BTreeMap::new();
+    for process in shared.tables_with_holds()? {
+        list_table(shared, &process, &mut found).await?;
+    }
+    Ok(found.into_values().filter(|found| !found.holders.is_empty() || found.waiters != Some(0)).collect())
+}
+
+async fn list_table(shared: &Shared, process: &Process, found: &mut BTreeMap<String, Inspection>) -> Result<()> {
     for (index, bucket) in process.table.buckets.iter().enumerate() {
         if bucket.head.load(Ordering::SeqCst) == 0 {
             continue;
         }
-        for snapshot in retry_while_stalled(shared, || Snapshot::all_in_bucket(&process, index)).await? {
+        for snapshot in retry_while_stalled(shared, || Snapshot::all_in_bucket(process, index)).await? {
             let physical = physical_name(&shared.location, domain(snapshot.kind), snapshot.key);
             let inspection = found.entry(physical).or_insert_with_key(|physical| {
                 let mut inspection = Inspection::default();
@@ -66,23 +84,35 @@ pub(crate) async fn list(shared: &Shared) -> Result<Vec<Inspection>> {
                 inspection.waiters = Some(0);
                 inspection
             });
-            snapshot.add_to(&process, inspection);
+            snapshot.add_to(process, inspection);
         }
     }
-    Ok(found.into_values().filter(|found| !found.holders.is_empty() || found.waiters != Some(0)).collect())
+    Ok(())
 }
 
 /// Force-releases the holds of a target, and returns them. If `shown` is given, releases only the holds listed in it.
 pub(crate) async fn force_release(shared: &Shared, target: &Target, shown: Option<&[Holder]>) -> Result<Vec<Holder>> {
     let lock_id = LockId::new(shared.options.names, &shared.location, target)?;
-    let Some(process) = shared.join_existing_table()? else { return Ok(Vec::new()) };
+    let mut broken = Vec::new();
+    for process in shared.tables_with_holds()? {
+        broken.extend(break_holds(shared, &process, &lock_id, shown).await?);
+    }
+    Ok(broken)
+}
+
+async fn break_holds(
+    shared: &Shared,
+    process: &Process,
+    lock_id: &LockId,
+    shown: Option<&[Holder]>,
+) -> Result<Vec<Holder>> {
     // Describe the holders first, because a holder may exit as soon as its hold is broken.
     let described = match shown {
         Some(shown) => shown.to_vec(),
         None => {
-            let all = retry_while_stalled(shared, || Snapshot::all_in_bucket(&process, lock_id.bucket())).await?;
+            let all = retry_while_stalled(shared, || Snapshot::all_in_bucket(process, lock_id.bucket())).await?;
             let holds = all.iter().filter(|snapshot| snapshot.key == lock_id.key && snapshot.state == HELD);
-            holds.filter_map(|snapshot| snapshot.live_holder(&process)).collect()
+            holds.filter_map(|snapshot| snapshot.live_holder(process)).collect()
         }
     };
     // Tokens are unique, so a token identifies a hold.
@@ -100,7 +130,7 @@ pub(crate) async fn force_release(shared: &Shared, target: &Target, shown: Optio
         })
     })
     .await?;
-    Ok(broken.iter().filter_map(|hold| description(hold).cloned().or_else(|| hold.live_holder(&process))).collect())
+    Ok(broken.iter().filter_map(|hold| description(hold).cloned().or_else(|| hold.live_holder(process))).collect())
 }
 
 /// Repeats `work` while another process holds the *latch* (the internal lock on a hash bucket of the table), without

@@ -13,6 +13,7 @@ use super::failure::failed;
 use super::latch::ATTEMPT_TIMEOUT;
 use super::layout::MEMBERS;
 use super::process::{Process, free_member, has_stopped, is_dead};
+use super::removed::{self, RemovedTables};
 use super::robust::Robust;
 use super::table::{Table, TablePath};
 use super::{dying, fork, thread};
@@ -23,7 +24,7 @@ use crate::sync::lock;
 const PANIC_PAUSE: Duration = Duration::from_millis(10);
 
 /// Returns this process as a member of the table at `location`, and joins the table if necessary. Returns `None`
-/// while another process resets the table.
+/// while another process resets the table, or a removed table may still grant locks.
 pub(crate) fn join(location: &TablePath) -> Result<Option<Arc<Process>>> {
     // A forked child uses the next mutex, because a thread of its parent may have held one at the fork.
     static JOINED: [Mutex<Vec<Weak<Process>>>; 8] = [const { Mutex::new(Vec::new()) }; 8];
@@ -37,12 +38,31 @@ pub(crate) fn join(location: &TablePath) -> Result<Option<Arc<Process>>> {
         return Ok(known);
     }
     let Some(table) = Table::open(location)? else { return Ok(None) };
-    let new = start(Arc::new(table))?;
+    let Some(removed) = join_removed_tables(&table)? else { return Ok(None) };
+    let new = start(Arc::new(table), removed)?;
     joined.push(Arc::downgrade(&new));
     Ok(Some(new))
 }
 
-fn start(table: Arc<Table>) -> Result<Arc<Process>> {
+/// Joins the tables that `table` has replaced. Returns `None` while one of them may still grant locks.
+fn join_removed_tables(table: &Table) -> Result<Option<RemovedTables>> {
+    // The search reads the descriptors of all processes, so it is made only until it has found nothing once.
+    if table.header.has_all_holds.load(Ordering::SeqCst) == 1 {
+        return Ok(Some(RemovedTables::default()));
+    }
+    let tables = removed::open_all(&table.location);
+    if tables.iter().any(removed::may_still_grant) {
+        return Ok(None);
+    }
+    let joined = tables.into_iter().map(|table| start(Arc::new(table), RemovedTables::default()));
+    let removed = RemovedTables::new(joined.collect::<Result<_>>()?);
+    if removed.with_holds().is_empty() {
+        table.header.has_all_holds.store(1, Ordering::SeqCst);
+    }
+    Ok(Some(removed))
+}
+
+fn start(table: Arc<Table>, removed: RemovedTables) -> Result<Arc<Process>> {
     // The robust futex list is leaked, because the lock thread and the kernel use it until that thread ends.
     let robust: &'static Robust = Box::leak(Box::new(Robust::new()));
     let (sender, receiver) = mpsc::channel();
@@ -79,7 +99,7 @@ fn start(table: Arc<Table>) -> Result<Arc<Process>> {
         Ok(Err(errno)) => return Err(fail(errno)),
         Err(_) => return Err(fail(Errno::AGAIN)),
     };
-    let process = Arc::new(Process::new(table, robust, tid, index));
+    let process = Arc::new(Process::new(table, robust, tid, index, removed));
     process_cell.get_or_init(|| Arc::downgrade(&process));
     process.wake(process.member());
     // Remove the entries of dead processes now. Otherwise they would pile up if nobody ever waits for a lock.

@@ -59,6 +59,9 @@ pub(crate) struct Header {
     pub(crate) last_queue_position: CachePadded<AtomicU64>,
     /// The high-water mark: entries from this index on have never been used, and scans skip them.
     pub(crate) first_unused: CachePadded<AtomicU32>,
+    /// 1 once a process has found no hold in any table that was removed from this path. Until then, each process that
+    /// joins looks for such tables.
+    pub(crate) has_all_holds: AtomicU32,
 }
 
 impl Layout {

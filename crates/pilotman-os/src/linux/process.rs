@@ -1,7 +1,7 @@
 //! This process's membership in a lock table, and liveness checks for other members.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use pilotman_core::backend::{AttemptId, Events};
@@ -11,6 +11,7 @@ use super::dying;
 use super::fork;
 use super::layout::{DIED, ENTRIES, Member, TID, TableEntry};
 use super::lock_id::LockId;
+use super::removed::RemovedTables;
 use super::robust::Robust;
 use super::stalled_owner::StalledOwners;
 use super::table::Table;
@@ -18,7 +19,7 @@ use super::wait::TableWait;
 use crate::sync::lock;
 
 /// How often to check that the table still exists, in milliseconds.
-const TABLE_CHECK_INTERVAL_MS: u64 = 1000;
+pub(super) const TABLE_CHECK_INTERVAL_MS: u64 = 1000;
 
 /// This process's membership in a lock table.
 pub(crate) struct Process {
@@ -45,6 +46,10 @@ pub(crate) struct Process {
     pub(super) stalled_owners: StalledOwners,
     /// Failed releases, to be retried. Each has the lock, the attempt, and `true` for a hold or `false` for a wait.
     pub(super) pending: Mutex<Vec<(LockId, AttemptId, bool)>>,
+    /// The tables that were at this path before.
+    pub(super) removed: RemovedTables,
+    /// Whether this process has found no second table of its user in use.
+    pub(super) has_only_table: AtomicBool,
 }
 
 /// The state of the process that owns an entry.
@@ -58,7 +63,13 @@ pub(crate) enum Liveness {
 
 impl Process {
     /// Creates the state for the member that the lock thread `tid` has claimed.
-    pub(super) fn new(table: Arc<Table>, robust: &'static Robust, tid: u32, index: u32) -> Self {
+    pub(super) fn new(
+        table: Arc<Table>,
+        robust: &'static Robust,
+        tid: u32,
+        index: u32,
+        removed: RemovedTables,
+    ) -> Self {
         let generation = table.members[index as usize].generation.load(Ordering::SeqCst);
         Self {
             robust,
@@ -74,6 +85,8 @@ impl Process {
             stalled_owners: StalledOwners::default(),
             last_check: AtomicU64::new(now()),
             pending: Mutex::default(),
+            removed,
+            has_only_table: AtomicBool::new(false),
             table,
         }
     }

@@ -13,6 +13,7 @@ use pilotman_core::{Error, Result};
 use super::join::join;
 use super::layout::LABEL_BYTES;
 use super::process::{Process, now};
+use super::removed;
 use super::stalled_owner::StalledOwners;
 use super::table::TablePath;
 use crate::OsOptions;
@@ -122,7 +123,8 @@ impl Shared {
     }
 
     fn reset_error(&self) -> Error {
-        Error::unavailable(format!("another process is resetting {}", self.location.path.display())).no_effect(true)
+        let path = self.location.path.display();
+        Error::unavailable(format!("another process is resetting {path}, or it has just been removed")).no_effect(true)
     }
 
     /// Calls `work` with each table that might contain holds, newest first, until `work` returns `Some`.
@@ -146,11 +148,20 @@ impl Shared {
         first_error.map_or(Ok(None), Err)
     }
 
-    /// Like [`join_table`](Self::join_table), but returns `None` instead of creating a missing table.
+    /// Like [`join_table`](Self::join_table), but returns `None` instead of creating a table that nobody has used.
     pub(crate) fn join_existing_table(&self) -> Result<Option<Arc<Process>>> {
-        if matches!(rustix::fs::lstat(&self.location.path), Err(rustix::io::Errno::NOENT)) {
+        let is_missing = matches!(rustix::fs::lstat(&self.location.path), Err(rustix::io::Errno::NOENT));
+        if is_missing && removed::open_all(&self.location).is_empty() {
             return Ok(None);
         }
         self.join_table().map(Some)
+    }
+
+    /// Returns the removed tables that still have holds, and then the current one if it exists.
+    pub(crate) fn tables_with_holds(&self) -> Result<Vec<Arc<Process>>> {
+        let Some(current) = self.join_existing_table()? else { return Ok(Vec::new()) };
+        let mut tables = current.removed.with_holds();
+        tables.push(current);
+        Ok(tables)
     }
 }

@@ -48,10 +48,13 @@ pub(crate) struct TablePath {
 impl TablePath {
     pub(crate) fn new(directory: &Path, shared: bool) -> Result<Self> {
         let refuse = |why: &str| Error::misconfigured(format!("the directory of the lock table {why}"));
-        let directory = std::path::absolute(directory)
-            .map_err(|error| refuse("is not a valid path").with_source(error))?
-            .components()
-            .collect::<PathBuf>();
+        let absolute =
+            std::path::absolute(directory).map_err(|error| refuse("is not a valid path").with_source(error))?;
+        if directory.is_relative() {
+            return Err(refuse("is a relative path, so each working directory would have its own locks")
+                .with_advice(format!("give the absolute path, which from here is {}", absolute.display())));
+        }
+        let directory = absolute.components().collect::<PathBuf>();
         let file = if shared {
             format!("{FILE_PREFIX}shared")
         } else {
@@ -75,7 +78,7 @@ pub(crate) struct Table {
     /// Holds a shared `flock` while this process uses the table, so that nobody resets it.
     file: OwnedFd,
     /// The device and inode numbers of the file.
-    id: (u64, u64),
+    pub(super) id: (u64, u64),
 }
 
 // SAFETY: the memory is shared with other processes already; it consists of atomics only.
@@ -164,6 +167,28 @@ impl Table {
             }
         }
         Err(Error::unavailable(format!("{} keeps being replaced", location.path.display())).no_effect(true))
+    }
+
+    /// Maps the file at `path`, without the lock that its users have. Returns `None` unless it is a table of this user
+    /// and of this boot.
+    pub(super) fn look_at(location: &TablePath, path: &Path) -> Option<Self> {
+        let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOCTTY;
+        let file = rustix::fs::open(path, flags, Mode::empty()).ok()?;
+        let stat = rustix::fs::fstat(&file).ok()?;
+        directory::check_file(path, &stat, location.shared, SIZE as u64).ok()?;
+        let table = Self::map(location, file, (stat.st_dev, stat.st_ino)).ok()?;
+        let is_of_this_boot = table.compare_context(&PidContext::current().ok()?) != ContextMatch::OtherBoot;
+        (table.header.magic.load(Ordering::Acquire) == MAGIC && is_of_this_boot).then_some(table)
+    }
+
+    pub(super) fn has_this_pid_namespace(&self) -> bool {
+        PidContext::current().is_ok_and(|context| self.compare_context(&context) != ContextMatch::OtherNamespace)
+    }
+
+    /// Returns when the file was last changed or removed, in milliseconds since 1970.
+    pub(super) fn changed_at(&self) -> Option<u64> {
+        let stat = rustix::fs::fstat(&self.file).ok()?;
+        u64::try_from(i128::from(stat.st_ctime) * 1000 + i128::from(stat.st_ctime_nsec) / 1_000_000).ok()
     }
 
     fn map(location: &TablePath, file: OwnedFd, id: (u64, u64)) -> Result<Self, Errno> {

@@ -529,13 +529,11 @@ fn waiter_is_not_granted_a_lock_in_a_removed_table() {
 }
 
 #[test]
-fn doctor_warns_about_a_relative_directory() {
-    use pilotman_core::backend::Backend;
-    let directory = tempfile::tempdir().unwrap();
-    let up: PathBuf = std::env::current_dir().unwrap().components().skip(1).map(|_| "..").collect();
-    let relative = up.join(directory.path().strip_prefix("/").unwrap());
-    for (path, warns) in [(directory.path(), false), (&relative, true)] {
-        let findings = pollster::block_on(OsBackend::new(OsOptions::new().directory(path)).unwrap().diagnose());
-        assert_eq!(format!("{:?}", findings.unwrap()).contains("relative path"), warns, "{}", path.display());
+fn relative_directory_is_refused_with_the_path_that_keeps_its_locks() {
+    for directory in ["locks", "~/locks"] {
+        let error = OsBackend::new(OsOptions::new().directory(directory)).unwrap_err();
+        let absolute = std::env::current_dir().unwrap().join(directory);
+        assert_eq!(error.kind(), ErrorKind::Misconfigured);
+        assert!(error.advice().unwrap().ends_with(absolute.to_str().unwrap()), "{error}");
     }
 }

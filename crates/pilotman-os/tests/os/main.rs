@@ -13,6 +13,8 @@ mod order;
 #[cfg(any(target_os = "linux", windows))]
 mod panics;
 #[cfg(target_os = "linux")]
+mod removed;
+#[cfg(target_os = "linux")]
 mod sandbox;
 #[cfg(target_os = "linux")]
 mod stopped;
