@@ -42,6 +42,8 @@ type SharedRequest = Shared<BoxFuture<'static, Answer>>;
 /// A cache of Entra ID tokens that refreshes them in the background.
 pub(crate) struct Bearer {
     credential: Arc<dyn TokenCredential>,
+    /// The user's `connect-timeout`, or zero. A refresh gets at least this long.
+    connect_timeout: Duration,
     state: Arc<Mutex<State>>,
 }
 
@@ -85,8 +87,8 @@ enum Next {
 }
 
 impl Bearer {
-    pub(crate) fn new(credential: Arc<dyn TokenCredential>) -> Arc<Self> {
-        Arc::new(Self { credential, state: Arc::default() })
+    pub(crate) fn new(credential: Arc<dyn TokenCredential>, connect_timeout: Option<Duration>) -> Arc<Self> {
+        Arc::new(Self { credential, connect_timeout: connect_timeout.unwrap_or_default(), state: Arc::default() })
     }
 
     /// Returns whether storage requests can be sent without waiting for the credential.
@@ -116,7 +118,7 @@ impl Bearer {
             && !(state.is_too_soon_to_refresh(now) && (valid_token.is_some() || state.last_error.is_some()))
         {
             let limit = if valid_token.is_some() { REFRESH_TIMEOUT } else { NO_TOKEN_TIMEOUT };
-            let (request, new_task) = self.new_request(state.scopes.clone(), limit);
+            let (request, new_task) = self.new_request(state.scopes.clone(), limit.max(self.connect_timeout));
             state.request = Some(request);
             task = Some(new_task);
         }
@@ -265,7 +267,7 @@ mod tests {
     impl ScriptedCredential {
         fn with_replies(replies: &[Reply]) -> (Arc<Self>, Arc<Bearer>) {
             let script = Arc::new(Self(Mutex::new((0, replies.iter().copied().collect()))));
-            (script.clone(), Bearer::new(script))
+            (script.clone(), Bearer::new(script, None))
         }
 
         fn calls(&self) -> usize {

@@ -6,6 +6,19 @@ use pilotman_core::{Error, Result};
 /// The environment variable that Azure's own tools read.
 pub(crate) const VARIABLE: &str = "AZURE_STORAGE_CONNECTION_STRING";
 
+/// The settings that don't concern locks, such as the endpoints of the account's other services.
+const IGNORED: [&str; 9] = [
+    "accountkeyname",
+    "blobsecondaryendpoint",
+    "developmentstorageproxyuri",
+    "fileendpoint",
+    "filesecondaryendpoint",
+    "queueendpoint",
+    "queuesecondaryendpoint",
+    "tableendpoint",
+    "tablesecondaryendpoint",
+];
+
 /// The parts of a connection string that concern blobs.
 #[derive(Default)]
 pub(crate) struct ConnectionString {
@@ -24,7 +37,7 @@ impl ConnectionString {
     pub(crate) fn parse(text: &str) -> Result<Self> {
         let mut parsed = Self::default();
         let mut seen_names = Vec::new();
-        for part in unquote(text).split(';').map(str::trim).filter(|part| !part.is_empty()) {
+        for (part, number) in unquote(text).split(';').map(str::trim).filter(|part| !part.is_empty()).zip(1..) {
             let Some((name, value)) = part.split_once('=') else {
                 return Err(invalid("has a part that is not Name=value"));
             };
@@ -46,8 +59,14 @@ impl ConnectionString {
                     return Err(invalid("has a proxy for the emulator, which is not supported")
                         .with_advice("set the address of the emulator with BlobEndpoint"));
                 }
-                // Ignore secondary endpoints, and the settings of the account's other services.
-                _ => {}
+                name if IGNORED.contains(&name) => {}
+                // A mistyped endpoint or suffix would select another server, and so other locks.
+                _ => {
+                    return Err(invalid(&format!("has an unknown setting in part {number}")).with_advice(
+                        "correct or remove it; blobs need only AccountName, AccountKey, SharedAccessSignature, \
+                         BlobEndpoint, EndpointSuffix and DefaultEndpointsProtocol",
+                    ));
+                }
             }
             seen_names.push(name);
         }
@@ -118,6 +137,15 @@ mod tests {
     }
 
     #[test]
+    fn settings_of_other_services_and_of_secondaries_are_ignored() {
+        for service in ["Queue", "Table", "File", "BlobSecondary", "QueueSecondary", "TableSecondary", "FileSecondary"]
+        {
+            let text = format!("AccountName=contoso;AccountKey=c2VjcmV0;{service}Endpoint=https://other.example/");
+            assert_eq!(parse_parts(&text).0, "https://contoso.blob.core.windows.net/");
+        }
+    }
+
+    #[test]
     fn errors_name_the_problem_without_secrets() {
         for (text, part) in [
             ("", "has no account"),
@@ -129,6 +157,8 @@ mod tests {
             ("AccountName=contoso;SharedAccessSignature=hunter2", "shared access signature"),
             ("UseDevelopmentStorage=true;DevelopmentStorageProxyUri=http://h", "proxy"),
             ("BlobEndpoint=hunter2", "endpoint"),
+            ("AccountName=contoso;BlobEndpiont=https://blobs.example", "unknown setting in part 2"),
+            ("AccountName=contoso;AccountKey=;aHVudGVyMg==", "unknown setting in part 3"),
         ] {
             let error = AzureBlob::connection_string(text, "locks").unwrap_err().to_string();
             assert!(error.contains(part), "{text}: {error}");

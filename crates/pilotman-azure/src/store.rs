@@ -79,7 +79,7 @@ impl Store {
     /// Returns `Misconfigured` for contradictory options.
     pub(crate) fn new(options: AzureBlob) -> Result<Self> {
         let bearer = match &options.access {
-            Access::Identity(credential) => Some(Bearer::new(credential.clone())),
+            Access::Identity(credential) => Some(Bearer::new(credential.clone(), options.connect_timeout)),
             _ => None,
         };
         let (clients, url) = match &options.location {

@@ -132,21 +132,22 @@ async fn timeout_error_mentions_the_missing_token() {
     assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("Entra ID token"), "{error}");
 }
 
-/// A credential that takes as long as `az` can after the managed identity has timed out.
+/// A credential that responds after this time.
 #[derive(Debug)]
-struct SlowCredential;
+struct SlowCredential(Duration);
 
 #[async_trait::async_trait]
 impl TokenCredential for SlowCredential {
     async fn get_token(&self, _: &[&str], _: Option<TokenRequestOptions<'_>>) -> Result<AccessToken> {
-        tokio::time::sleep(Duration::from_secs(7)).await;
+        tokio::time::sleep(self.0).await;
         Ok(AccessToken::new("token", azure_core::time::OffsetDateTime::now_utc() + Duration::from_secs(3600)))
     }
 }
 
 #[tokio::test]
 async fn first_token_may_take_longer_unless_the_connect_timeout_is_set_in_real_time() {
-    let azure = || tls_options(&azurite(), &some_ca()).credential(Arc::new(SlowCredential));
+    // `az` can take this long after the managed identity has timed out.
+    let azure = || tls_options(&azurite(), &some_ca()).credential(Arc::new(SlowCredential(Duration::from_secs(7))));
     let error_of = async |azure| {
         let locks = pilotman_core::Locks::new(pilotman_azure::AzureBackend::new(azure).unwrap());
         locks.mutex("a").acquire().await.unwrap_err().to_string()
@@ -154,4 +155,14 @@ async fn first_token_may_take_longer_unless_the_connect_timeout_is_set_in_real_t
     let (default, set) = tokio::join!(error_of(azure()), error_of(azure().connect_timeout(Duration::from_secs(5))));
     assert!(default.contains("doesn't use TLS"), "{default}");
     assert!(set.contains("no Entra ID token arrived within 5s"), "{set}");
+}
+
+#[tokio::test]
+#[ignore = "long: waits for longer than a credential may take by default"]
+async fn credential_gets_all_of_a_long_connect_timeout() {
+    let azure = tls_options(&azurite(), &some_ca()).credential(Arc::new(SlowCredential(Duration::from_secs(22))));
+    let backend = pilotman_azure::AzureBackend::new(azure.connect_timeout(Duration::from_secs(60))).unwrap();
+    let error = pilotman_core::Locks::new(backend).mutex("a").acquire().await.unwrap_err();
+    // The request that follows the token fails, because the emulator has no TLS.
+    assert!(error.to_string().contains("doesn't use TLS"), "{error}");
 }
