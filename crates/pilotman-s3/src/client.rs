@@ -204,7 +204,7 @@ impl HttpService for Transport {
         }
         let reply = request.extensions().get::<Reply>().cloned();
         let response = self.http.call(request).await?;
-        self.versioned_ceph.check(response.headers());
+        self.versioned_ceph.note(response.headers());
         if let Some(reply) = reply {
             let header = |name: &'static str| response.headers().get(name)?.to_str().ok();
             let parse_date = |text: &str| httpdate::parse_http_date(text).ok();

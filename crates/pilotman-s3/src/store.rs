@@ -186,7 +186,11 @@ impl Store for Objects {
     }
 
     fn warnings(&self) -> Vec<Finding> {
-        client::ignored_profile(&self.options).into_iter().chain(self.versioned_ceph.warning()).collect()
+        client::ignored_profile(&self.options).into_iter().collect()
+    }
+
+    fn check_exclusion(&self) -> Result<()> {
+        self.versioned_ceph.check()
     }
 
     /// Gets the credentials and a connection, which can take longer than a request may.
@@ -250,7 +254,7 @@ impl Store for Objects {
         {
             logs::debug!(%error, "can't tell whether the bucket has versioning");
         }
-        Ok(missing_object.into_iter().chain(self.warnings()).collect())
+        Ok(missing_object.into_iter().chain(self.warnings()).chain(self.versioned_ceph.problem()).collect())
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use pilotman_core::backend::Finding;
-use pilotman_core::unstable::logs;
+use pilotman_core::{Error, Result};
 use reqwest::header::HeaderMap;
 
 const WHAT: &str = "the bucket is on Ceph and has had versioning, so two processes can hold one lock";
@@ -17,19 +17,21 @@ const ADVICE: &str = "use a bucket that has never had versioning, and stop all m
 pub(crate) struct VersionedCeph(Arc<AtomicBool>);
 
 impl VersionedCeph {
-    pub(crate) fn check(&self, response: &HeaderMap) {
-        static IS_LOGGED: AtomicBool = AtomicBool::new(false);
+    pub(crate) fn note(&self, response: &HeaderMap) {
         // Only Ceph sends the first header, and only a versioned bucket the second.
-        if !response.contains_key("x-rgw-object-type") || !response.contains_key("x-amz-version-id") {
-            return;
-        }
-        self.0.store(true, Ordering::Relaxed);
-        if !IS_LOGGED.swap(true, Ordering::Relaxed) {
-            logs::warn!(lock.backend = "s3", "{WHAT}; {ADVICE}");
+        if response.contains_key("x-rgw-object-type") && response.contains_key("x-amz-version-id") {
+            self.0.store(true, Ordering::Relaxed);
         }
     }
 
-    pub(crate) fn warning(&self) -> Option<Finding> {
-        self.0.load(Ordering::Relaxed).then(|| Finding::warning("versioning", WHAT).advice(ADVICE))
+    pub(crate) fn check(&self) -> Result<()> {
+        if self.0.load(Ordering::Relaxed) {
+            return Err(Error::misconfigured(WHAT).with_advice(ADVICE).no_effect(true));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn problem(&self) -> Option<Finding> {
+        self.0.load(Ordering::Relaxed).then(|| Finding::problem("versioning", WHAT).advice(ADVICE))
     }
 }

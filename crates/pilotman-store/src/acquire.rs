@@ -24,6 +24,7 @@ const BACKLOG_TIME: Duration = Duration::from_millis(GRACE_MS / 2);
 
 impl<S: Store> Lock<S> {
     pub(crate) async fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
+        self.requests.store.check_exclusion()?;
         self.attempt_began.notify_waiters();
         let mut contender = Contender::new(self, attempt, Role::single());
         loop {
@@ -50,6 +51,7 @@ impl<S: Store> Lock<S> {
     }
 
     pub(crate) async fn wait(&self, attempt: &Attempt) -> Result<Grant> {
+        self.requests.store.check_exclusion()?;
         let environment = self.requests.environment();
         let (shortest, longest) = S::POLL.unwrap_or(WATCH_RETRY);
         let longest = attempt.spec.options.retry.unwrap_or(longest);

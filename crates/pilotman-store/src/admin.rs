@@ -27,7 +27,17 @@ struct Listed<V> {
 
 impl<S: Store> StoreBackend<S> {
     fn inspection(&self, key: String, name: Option<String>, mut view: View<S::Version>) -> Inspection {
-        view.record.remove_expired(self.requests.now());
+        let clock = &self.requests.environment().clock;
+        let own_time = stamp(clock.wall_time());
+        if view.store_time > self.requests.store_clock.latest_write(own_time) {
+            // A reverse proxy may have replaced the store's time. Only a write could tell which clock is wrong, so
+            // believe the one by which the holds last longer.
+            view.store_time = own_time;
+            for hold in &mut view.record.holds {
+                hold.expires = clock.now().after(hold.lasts(own_time, S::CLOCK_RESOLUTION));
+            }
+        }
+        view.record.remove_expired(clock.now());
         let mut inspection = Inspection::default();
         inspection.name = name;
         inspection.physical = key;

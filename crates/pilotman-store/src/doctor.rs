@@ -32,6 +32,7 @@ impl<S: Store> StoreBackend<S> {
     pub(crate) async fn reach(&self) -> Result<()> {
         let lock = self.lock(&Name::new(PROBE)?, Family::Mutex)?;
         self.ready_to_write().await?;
+        self.store().check_exclusion()?;
         let Err(error) = lock.read().await.map(drop) else { return Ok(()) };
         let is_skipped = !error.is_retryable() && matches!(self.reason_to_skip(&lock).await, Ok(Some(_)));
         if is_skipped { Ok(()) } else { Err(error) }

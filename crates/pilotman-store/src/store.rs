@@ -205,6 +205,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Fails if the store is known to give two holders. Only attempts ask, so locks can still be read and released.
+    #[doc(hidden)]
+    fn check_exclusion(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// Returns why a check must leave `key` alone, although other locks may work.
     #[doc(hidden)]
     fn reason_to_skip(&self, _key: &str) -> impl Future<Output = Result<Option<String>>> + Send {

@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::backend::Severity;
-use pilotman_core::{JobOutcome, JobStart};
+use pilotman_core::clock::{Clock, ManualClock};
+use pilotman_core::{JobOutcome, JobStart, Locks, Primitive};
+use pilotman_store::StoreBackend;
 
 use crate::memory::Memory;
 use crate::{HOUR, LIMIT, foreign_hold, leave_a_hold, requests};
@@ -25,6 +27,22 @@ async fn a_proxy_that_is_ahead_ends_no_hold() {
         assert!(locks.warnings()[0].what.contains("40 s ahead of"));
     }
     guard.finish().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_proxy_that_is_ahead_hides_no_holder_and_a_dead_one_still_disappears() {
+    for (seconds, passed, holders) in [(40, Duration::ZERO, 1), (40, HOUR, 0), (0, HOUR, 0)] {
+        let store = Memory::default();
+        leave_a_hold(&store, 30_000);
+        store.server().time = passed;
+        let clock = ManualClock::new();
+        clock.advance(store.server().now().duration_since(clock.wall_time()).unwrap());
+        let locks = Locks::builder(StoreBackend::new(store.behind_proxy(seconds))).clock(clock).build();
+        let inspection = locks.inspect("x", Primitive::Mutex).await.unwrap();
+        assert_eq!(inspection.holders.len(), holders, "{seconds} s ahead, after {passed:?}");
+        assert_eq!(locks.list().await.unwrap()[0].holders, inspection.holders);
+        assert!(!requests(&store).contains(&"put"));
+    }
 }
 
 #[tokio::test]

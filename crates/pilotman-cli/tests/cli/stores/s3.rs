@@ -83,19 +83,44 @@ fn ignored_profile_gets_one_warning() {
     }
 }
 
+const VERSIONED_CEPH: &str = "x-rgw-object-type: Normal\r\nx-amz-version-id: 3HL4kqtJlcpXroDT\r\n";
+
+/// Runs a command on a store that adds these headers to the answers of reads. Returns its status and its output.
+fn run_with_headers(server: &Server, headers: &'static str, arguments: &str) -> (i32, String) {
+    let gateway = server.gateway(move |_, head| head.starts_with("GET").then_some(Fault::AddHeaders(headers)));
+    let output = pilotman(&gateway.url, arguments).output().unwrap();
+    (code(&output), out(&output) + &err(&output))
+}
+
 #[test]
-fn versioned_bucket_on_ceph_gets_one_warning() {
-    const CEPH: &str = "x-rgw-object-type: Normal\r\n";
-    const VERSIONED: &str = "x-amz-version-id: 3HL4kqtJlcpXroDT\r\n";
-    const VERSIONED_CEPH: &str = "x-rgw-object-type: Normal\r\nx-amz-version-id: 3HL4kqtJlcpXroDT\r\n";
-    for (headers, warnings) in [(VERSIONED_CEPH, 1), (CEPH, 0), (VERSIONED, 0), ("", 0)] {
-        for (arguments, warnings) in [("run job true", warnings), ("doctor", warnings), ("run -q job true", 0)] {
-            // Each command is the first to use its prefix.
+fn versioned_bucket_on_ceph_grants_no_lock() {
+    for arguments in ["run -q job echo started", "run -n job echo started", "elect leader echo started", "doctor"] {
+        // Each command is the first to use its prefix.
+        let Some(server) = Server::minio() else { return };
+        let (code, text) = run_with_headers(&server, VERSIONED_CEPH, arguments);
+        assert_eq!((code, text.matches("is on Ceph").count()), (78, 1), "{arguments}: {text}");
+        assert!(!text.contains("started"), "{text}");
+    }
+}
+
+#[test]
+fn versioned_bucket_on_ceph_lets_an_operator_look_and_release() {
+    let Some(server) = Server::minio() else { return };
+    let acquired = pilotman(&server.url(), "acquire --for 5m deploy").output().unwrap();
+    assert_eq!(code(&acquired), 0, "{acquired:?}");
+    for arguments in ["list", "release --force --yes deploy", "status deploy"] {
+        let (code, text) = run_with_headers(&server, VERSIONED_CEPH, arguments);
+        assert!(code == 0 && text.contains("deploy"), "{arguments}: {code}: {text}");
+    }
+}
+
+#[test]
+fn ceph_without_versioning_and_versioning_elsewhere_are_accepted() {
+    for headers in ["x-rgw-object-type: Normal\r\n", "x-amz-version-id: 3HL4kqtJlcpXroDT\r\n"] {
+        for arguments in ["run job true", "doctor"] {
             let Some(server) = Server::minio() else { return };
-            let gateway = server.gateway(move |_, head| head.starts_with("GET").then_some(Fault::AddHeaders(headers)));
-            let output = pilotman(&gateway.url, arguments).output().unwrap();
-            let text = out(&output) + &err(&output);
-            assert_eq!((code(&output), text.matches("is on Ceph").count()), (0, warnings), "{arguments}: {text}");
+            let (code, text) = run_with_headers(&server, headers, arguments);
+            assert!(code == 0 && !text.contains("Ceph"), "{arguments}: {text}");
         }
     }
 }
