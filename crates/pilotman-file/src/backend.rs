@@ -95,6 +95,10 @@ impl FileBackend {
         Ok(Box::new(FileWatch::new(&self.shared, slot, attempt, joins_queue)?))
     }
 
+    pub(crate) fn check_mount(&self) -> Result<()> {
+        self.shared.check_mount(&self.shared.options.directory)
+    }
+
     /// Checks that locks work: creates, locks and removes a file.
     pub(crate) fn check_locking(&self) -> Result<()> {
         let shared = &self.shared;
@@ -176,7 +180,7 @@ impl Backend for FileBackend {
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async { self.check_locking() })
+        Box::pin(async { self.check_mount().and_then(|()| self.check_locking()) })
     }
 
     fn local(&self) -> Option<&dyn LocalBackend> {
@@ -256,7 +260,7 @@ impl Backend for FileBackend {
                 Some(_) => self.check_locking().and_then(|()| doctor::diagnose(&self.shared))?,
                 None => vec![doctor::diagnose_missing(path)?],
             };
-            findings.extend(doctor::diagnose_location(path));
+            findings.extend(doctor::diagnose_location(&self.shared));
             Ok(findings)
         })
     }

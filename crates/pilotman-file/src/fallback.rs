@@ -14,7 +14,7 @@ use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Name, NameRule
 
 use crate::FileBackend;
 use crate::admin::holders::{is_same_hold, is_same_taker};
-use crate::admin::inspect;
+use crate::admin::{doctor, inspect};
 use crate::disk::failure::skip_unusable;
 use crate::disk::sys;
 use crate::records::mutex_of;
@@ -100,7 +100,10 @@ impl Backend for FallbackBackend {
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async { self.main.check_locking().and_then(|()| self.check_fallback()) })
+        Box::pin(async {
+            self.main.check().await?;
+            if self.uses_fallback()? { self.fallback.check().await } else { Ok(()) }
+        })
     }
 
     fn local(&self) -> Option<&dyn LocalBackend> {
@@ -239,7 +242,10 @@ impl Backend for FallbackBackend {
                 let message = format!("jobs that can't see the main lock directory will fail: {error}");
                 findings.push(Finding::warning("fallback", message));
             }
-            self.check_fallback()?;
+            if self.uses_fallback()? {
+                self.fallback.check_locking()?;
+                findings.extend(doctor::diagnose_location(&self.fallback.shared));
+            }
             Ok(findings)
         })
     }
@@ -307,11 +313,6 @@ impl FallbackBackend {
         // Ignore an unsafe fallback, such as one that another user created. Processes that use it as their only
         // directory report the error.
         Ok(skip_unusable(self.fallback.check_exists())? && id(&self.main) != id(&self.fallback))
-    }
-
-    /// Checks that locks work in the fallback directory, if it is used.
-    fn check_fallback(&self) -> Result<()> {
-        if self.uses_fallback()? { self.fallback.check_locking() } else { Ok(()) }
     }
 
     fn fallback_spec<'a>(&self, specs: &'a Specs) -> Result<Option<&'a Arc<Spec>>> {

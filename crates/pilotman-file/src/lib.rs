@@ -30,8 +30,8 @@
 //! # What can give two holders
 //!
 //! If somebody removes or replaces a held lock file, the next process locks a new file. The holder finds out at
-//! `ensure_held`, or within a second if it awaits `lost()`. On SMB, on some NFS and FUSE mounts, and in the shared
-//! folders of Docker Desktop, `flock` can succeed twice. So keep the directory on a local disk.
+//! `ensure_held`, or within a second if it awaits `lost()`. Keep the directory on a local disk. On Linux, the backend
+//! refuses the mounts on which `flock` is known to succeed twice, such as SMB, but it doesn't know them all.
 //!
 //! The [crate's README](https://crates.io/crates/pilotman-file) lists every such case, and has the permissions and
 //! the limits.
@@ -74,7 +74,7 @@ pub use backend::FileBackend;
 pub use fallback::FallbackBackend;
 pub use options::FileOptions;
 #[cfg(feature = "url")]
-pub use url::{URL_FORMAT, mount_warning};
+pub use url::URL_FORMAT;
 
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]

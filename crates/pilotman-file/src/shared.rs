@@ -1,22 +1,22 @@
 //! The state that all locks of a backend share.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use pilotman_core::LossReason;
 use pilotman_core::backend::{AttemptId, Environment};
 use pilotman_core::clock::{Clock, SystemClock, Time};
 use pilotman_core::random::{Random, SystemRandom};
 use pilotman_core::unstable::logs;
+use pilotman_core::{LossReason, Result, Waiver};
 
 use crate::FileOptions;
 use crate::disk::directory::Trust;
 use crate::disk::file::LockFile;
 use crate::disk::lock_path::LockPath;
-use crate::disk::sys;
+use crate::disk::{mounts, sys};
 use crate::sync::lock;
 use crate::wakeup::events::{Interest, Subscription, subscribe};
 use crate::wakeup::waiters::{OtherWaiters, Waiters};
@@ -24,6 +24,8 @@ use crate::wakeup::waiters::{OtherWaiters, Waiters};
 /// Without a waiter table, a release can't tell whether others wait. So once per this many releases, this
 /// process assumes that they do, and lets them go first.
 const RELEASES_PER_ASSUMED_WAITER: u32 = 16;
+/// With `names=exact`, each lock can have its own directory, so only this many are remembered.
+const MAX_ACCEPTED_DIRECTORIES: usize = 1024;
 
 #[derive(Debug)]
 pub(crate) struct Shared {
@@ -32,6 +34,8 @@ pub(crate) struct Shared {
     environment: OnceLock<Environment>,
     waiters: Mutex<HashMap<PathBuf, Arc<Waiters>>>,
     releases_without_table: AtomicU32,
+    /// The directories whose mount has passed its check.
+    accepted_directories: Mutex<HashSet<PathBuf>>,
 }
 
 impl Shared {
@@ -43,6 +47,7 @@ impl Shared {
             environment: OnceLock::new(),
             waiters: Mutex::default(),
             releases_without_table: AtomicU32::new(0),
+            accepted_directories: Mutex::default(),
         }
     }
 
@@ -50,6 +55,24 @@ impl Shared {
         if self.environment.set(environment).is_err() {
             logs::warn!("the file backend was started twice; keeping its first environment");
         }
+    }
+
+    pub(crate) fn allows_unsafe_mount(&self) -> bool {
+        self.environment.get().is_some_and(|environment| environment.allows(Waiver::Mount))
+    }
+
+    /// Fails if `directory` is on a mount whose locks are known to be unsafe, unless the program accepts that.
+    pub(crate) fn check_mount(&self, directory: &Path) -> Result<()> {
+        if lock(&self.accepted_directories).contains(directory) || self.allows_unsafe_mount() {
+            return Ok(());
+        }
+        mounts::check(directory)?;
+        let mut accepted = lock(&self.accepted_directories);
+        if accepted.len() == MAX_ACCEPTED_DIRECTORIES {
+            accepted.clear();
+        }
+        accepted.insert(directory.to_owned());
+        Ok(())
     }
 
     /// Returns the labels that this program attaches to its holds, such as `deploy=blue`, or an empty string.

@@ -4,10 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use pilotman_core::address::{Address, UrlFormat, split_scheme};
-use pilotman_core::backend::{Backend, Finding};
+use pilotman_core::backend::Backend;
 use pilotman_core::{Error, Result};
 
-use crate::disk::mounts::Danger;
 use crate::disk::sys;
 use crate::{FileBackend, FileOptions};
 
@@ -49,16 +48,6 @@ impl FileOptions {
     pub fn from_url(url: &str) -> Result<Self> {
         URL_FORMAT.read(url, read)
     }
-}
-
-/// Returns a warning if this is a `file://` URL on a network mount that is known to give two holders or to repeat jobs.
-/// It is for the command, and no part of the stable API.
-#[doc(hidden)]
-pub fn mount_warning(url: &str) -> Option<Finding> {
-    let directory = read(&mut URL_FORMAT.address(url).ok()?).ok()?.directory;
-    let danger = Danger::at(&directory)?;
-    let is_known = matches!(danger, Danger::Smb | Danger::NfsWithLocalLocks | Danger::Sshfs | Danger::Gluster);
-    is_known.then(|| danger.warning(&directory))
 }
 
 fn parse(text: &str) -> Result<Address> {

@@ -195,7 +195,7 @@ pub mod unstable {
     pub use pilotman_core::unstable::*;
 
     pub use crate::builder::waivers_from_env;
-    pub use crate::registry::{find as url_format, hosts_in_path, is_local_url, missing_feature, mount_warning};
+    pub use crate::registry::{find as url_format, hosts_in_path, is_local_url, missing_feature};
 }
 
 #[cfg(doctest)]

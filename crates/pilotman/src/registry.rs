@@ -167,18 +167,6 @@ pub fn is_local_url(address: &str) -> bool {
     find(address).is_ok_and(|format| matches!(format.kind, "file" | "memory" | "os"))
 }
 
-/// Returns a warning if the address is a directory on a network mount whose locks are known to fail.
-#[cfg(feature = "file")]
-pub fn mount_warning(address: &str) -> Option<pilotman_core::backend::Finding> {
-    pilotman_file::mount_warning(address)
-}
-
-/// Returns `None`, because this build has no file backend.
-#[cfg(not(feature = "file"))]
-pub fn mount_warning(_: &str) -> Option<pilotman_core::backend::Finding> {
-    None
-}
-
 /// Returns the URL format of the backend that handles this address.
 pub fn find(address: &str) -> Result<&'static UrlFormat> {
     let scheme = match split_scheme(address) {

@@ -2,7 +2,7 @@
 
 use pilotman::backend::Finding;
 
-use super::{Backend, Origin, VARIABLE, default, describe};
+use super::{Backend, Origin, VARIABLE, default};
 
 const IN_CONTAINER: &str = "the default backend keeps its files inside this container";
 
@@ -31,19 +31,9 @@ impl Backend {
     /// Returns a warning for a candidate that may lead beside another one.
     pub(crate) fn election_warning(&self) -> Option<String> {
         if !self.is_private_to_container() {
-            return self.mount_warning();
-        }
-        Some(self.offer_default(&format!("{IN_CONTAINER}, so each container leads; {}", container_advice())))
-    }
-
-    /// Returns a warning if the user has chosen a directory on a mount whose locks fail. It is for commands that keep
-    /// running. From `run`, it would become a mail for each job.
-    pub(crate) fn mount_warning(&self) -> Option<String> {
-        // The default backend is meant for one machine, even if the home directory is on a file server.
-        if self.origin == Origin::Default {
             return None;
         }
-        pilotman::unstable::mount_warning(&self.url).as_ref().map(describe)
+        Some(self.offer_default(&format!("{IN_CONTAINER}, so each container leads; {}", container_advice())))
     }
 
     pub(super) fn container_note(&self) -> Option<Finding> {

@@ -130,6 +130,8 @@ mod tls;
     feature = "redis"
 ))]
 mod top;
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
+mod unsafe_mounts;
 
 // With this `#[test]`, plain `cargo test` skips the tests whose servers are not installed.
 #[cfg(unix)]

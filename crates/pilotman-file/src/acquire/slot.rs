@@ -1,5 +1,8 @@
 //! A *slot*: the open files and other state of one name, primitive and set of options, kept between attempts and holds.
 
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use pilotman_core::backend::{Attempt, AttemptId, FreeTurns, Grant, Holding, Outcome, Released};
 use pilotman_core::unstable::logs;
 use pilotman_core::{LockOptions, LossReason, Primitive, Result, Target};
@@ -26,6 +29,9 @@ pub(crate) struct FileSlot {
     pub(crate) queue: Option<Queue>,
     counter: Counter,
     needs_token: bool,
+    /// The directory of the files. With a path as the lock's name, it need not be the backend's.
+    directory: PathBuf,
+    has_safe_mount: AtomicBool,
 }
 
 /// The files of each primitive. A waiting writer locks (*closes*) the `gate` file to keep new readers out.
@@ -83,7 +89,8 @@ impl FileSlot {
                 return Err(pilotman_core::Error::unsupported("the file backend does not support upgradeable reads"));
             }
         };
-        Ok(Self { files, queue, counter, needs_token: options.token })
+        let has_safe_mount = AtomicBool::new(false);
+        Ok(Self { files, queue, counter, needs_token: options.token, directory: base.directory, has_safe_mount })
     }
 
     /// Makes one attempt. `caller_will_wait` is true for the first attempt of a wait, and otherwise equals
@@ -106,6 +113,10 @@ impl FileSlot {
     /// The first half of an attempt: only locks the file. The caller must [confirm](Self::confirm) or
     /// [undo](Self::undo) a grant.
     pub(crate) fn try_lock(&self, shared: &Shared, attempt: &Attempt, caller_will_wait: bool) -> Result<Outcome> {
+        if !self.has_safe_mount.load(Ordering::Relaxed) {
+            shared.check_mount(&self.directory)?;
+            self.has_safe_mount.store(true, Ordering::Relaxed);
+        }
         // A waiter that can't open some of the permit files bypasses the queue, so that its queue ticket expires.
         // Otherwise its ticket would block later waiters, even when a permit that only they can open is free.
         let uses_queue =

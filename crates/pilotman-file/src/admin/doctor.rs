@@ -5,8 +5,7 @@ use std::path::Path;
 use pilotman_core::Result;
 use pilotman_core::backend::Finding;
 
-use crate::disk::mounts::Danger;
-use crate::disk::{directory, sys};
+use crate::disk::{directory, mounts, sys};
 use crate::shared::Shared;
 use crate::wakeup::events;
 
@@ -59,15 +58,16 @@ pub(crate) fn diagnose(shared: &Shared) -> Result<Vec<Finding>> {
 }
 
 /// Reports a location in which locks may not exclude each other. The directory need not exist.
-pub(crate) fn diagnose_location(path: &Path) -> Option<Finding> {
+pub(crate) fn diagnose_location(shared: &Shared) -> Option<Finding> {
     /// Leaves room for a separator and a name of 64 characters within `MAX_PATH`.
     const MAX_DOTNET_DIRECTORY: usize = 194;
 
+    let path = &shared.options.directory;
     if cfg!(windows) {
         let message = "the directory's path is so long that .NET Framework may lock files with other names";
         let is_long = path.to_string_lossy().encode_utf16().count() > MAX_DOTNET_DIRECTORY;
         return is_long
             .then(|| Finding::note("location", message).advice("to share locks with .NET, use a shorter path"));
     }
-    Danger::at(path).map(|danger| danger.warning(path))
+    mounts::diagnose(path, shared.allows_unsafe_mount())
 }

@@ -40,7 +40,7 @@ pub(super) fn choose_backend(
 ) -> Result<Backend, Failure> {
     let backend = Backend::choose_for_job(backend, "pilotman cron".as_ref(), Labels::new())?;
     let slips = backend.slips(crontab.jobs.iter().map(|job| job.name.as_str()));
-    for warning in backend.warning().iter().chain(&slips).chain(&backend.mount_warning()) {
+    for warning in backend.warning().iter().chain(&slips) {
         reporter.warn(warning);
     }
     if let Some(warning) = backend.default_warning() {
