@@ -31,8 +31,8 @@
 //! # What can give two holders
 //!
 //! On Linux, processes exclude each other only if they use the same table. Containers usually have a `/dev/shm` each,
-//! so use the file backend between them. If somebody removes the table, the next process creates a new one. A holder
-//! finds out at `ensure_held`, or within a second if it awaits `lost()`.
+//! so use the file backend between them. If somebody removes the table, a holder finds out at `ensure_held`, or within
+//! a second if it awaits `lost()`. Until it lets go, its lock stays taken for the processes that can see it in `/proc`.
 //!
 //! The [crate's README](https://crates.io/crates/pilotman-os) lists every such case, and has the permissions and
 //! the limits.
