@@ -1,10 +1,40 @@
-//! Reads two fields that the TLS library ignores. Other database clients check the common name if there are no subject
-//! alternative names. The public key is needed for version 1 certificates, which the commands in PostgreSQL's
-//! documentation produce.
+//! Reads three fields that the TLS library keeps to itself. Other database clients check the common name if there are
+//! no subject alternative names. The public key is needed for version 1 certificates, which the commands in
+//! PostgreSQL's documentation produce. The signature's hash function is needed for channel binding.
 
 use x509_cert::certificate::{CertificateInner, Raw};
-use x509_cert::der::oid::db::{rfc4519::COMMON_NAME, rfc5280::ID_CE_SUBJECT_ALT_NAME};
-use x509_cert::der::{Any, Decode, Encode};
+use x509_cert::der::oid::db::{rfc4519::COMMON_NAME, rfc5280::ID_CE_SUBJECT_ALT_NAME, rfc5912};
+use x509_cert::der::{Any, Decode, Encode, oid::ObjectIdentifier};
+
+/// RFC 3279 defines it, but the library's list lacks it.
+const ECDSA_WITH_SHA_1: ObjectIdentifier = ObjectIdentifier::new_unwrap("1.2.840.10045.4.1");
+
+/// The hash function with which a certificate was signed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SignatureHash {
+    /// SHA-1.
+    Sha1,
+    /// SHA-256.
+    Sha256,
+    /// SHA-384.
+    Sha384,
+    /// SHA-512.
+    Sha512,
+}
+
+impl SignatureHash {
+    /// Returns the hash function of a certificate in DER, or `None` for any other signature, such as Ed25519.
+    pub fn of(der: &[u8]) -> Option<Self> {
+        let hashes = [
+            (Self::Sha1, [rfc5912::SHA_1_WITH_RSA_ENCRYPTION, ECDSA_WITH_SHA_1]),
+            (Self::Sha256, [rfc5912::SHA_256_WITH_RSA_ENCRYPTION, rfc5912::ECDSA_WITH_SHA_256]),
+            (Self::Sha384, [rfc5912::SHA_384_WITH_RSA_ENCRYPTION, rfc5912::ECDSA_WITH_SHA_384]),
+            (Self::Sha512, [rfc5912::SHA_512_WITH_RSA_ENCRYPTION, rfc5912::ECDSA_WITH_SHA_512]),
+        ];
+        let algorithm = Certificate::read(der)?.0.signature_algorithm().oid;
+        hashes.into_iter().find(|(_, algorithms)| algorithms.contains(&algorithm)).map(|(hash, _)| hash)
+    }
+}
 
 /// A certificate. The `Raw` profile allows serial numbers of any length, as the TLS library does.
 pub(crate) struct Certificate(CertificateInner<Raw>);

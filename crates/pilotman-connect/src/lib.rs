@@ -51,6 +51,9 @@ mod tls;
 mod verifier;
 
 #[cfg(feature = "tls")]
+#[doc(hidden)]
+pub use certificate::SignatureHash;
+#[cfg(feature = "tls")]
 pub use diagnosis::{tls_cause, tls_error};
 pub use host::{Host, connect_any, connect_timed_out, host_and_port};
 pub use panics::{catch_connect_panic, catch_panic};

@@ -24,10 +24,18 @@ const SEQUENCE: u8 = 0x30;
 pub enum CertificateCheck {
     /// Check nothing; accept even unreadable certificates.
     Nothing,
+    /// Accept any certificate, if the server has its private key.
+    Key,
     /// A trusted authority must have issued the certificate.
     Authority,
     /// A trusted authority must have issued the certificate for this host.
     AuthorityAndName,
+}
+
+impl CertificateCheck {
+    pub(crate) fn needs_authority(self) -> bool {
+        matches!(self, Self::Authority | Self::AuthorityAndName)
+    }
 }
 
 /// The certificates for connections to one server. They are reloaded for each connection, except for the system's root

@@ -41,8 +41,7 @@ pub(crate) struct Verifier {
 impl Verifier {
     pub(crate) fn new(certificates: &Certificates, check: CertificateCheck) -> Result<Self> {
         let provider = crypto_provider()?;
-        let trust =
-            if check == CertificateCheck::Nothing { Trust::default() } else { certificates.trust(&provider)? };
+        let trust = if check.needs_authority() { certificates.trust(&provider)? } else { Trust::default() };
         Ok(Self { provider, check, accepts_legacy: true, trust: trust.into(), reloaded: None })
     }
 
@@ -73,7 +72,7 @@ impl ServerCertVerifier for Verifier {
             Some(Err(error)) => logs::warn!(%error, "can't reload the authorities; keeping the old ones"),
             None => {}
         }
-        if self.check == CertificateCheck::Nothing || trust.pins.iter().any(|pin| pin == end_entity) {
+        if !self.check.needs_authority() || trust.pins.iter().any(|pin| pin == end_entity) {
             return Ok(ServerCertVerified::assertion());
         }
         let Some(authorities) = &trust.authorities else {
@@ -195,6 +194,17 @@ mod tests {
             assert_eq!(handshake(&client, pinned, other), Err(CertificateError::BadSignature.into()), "{version:?}");
         }
         assert!(handshake(&trusting(pinned).https_config().unwrap(), pinned, pinned).is_err());
+    }
+
+    #[test]
+    fn key_check_accepts_an_unknown_certificate_only_with_its_key() {
+        let unknown = include_bytes!("../tests/version-1.pem");
+        let other = include_bytes!("../tests/other-key.pem");
+        for version in [&TLS13, &TLS12] {
+            let client = Certificates::default().config(CertificateCheck::Key, &[version]).unwrap();
+            assert_eq!(handshake(&client, unknown, unknown), Ok(()), "{version:?}");
+            assert_eq!(handshake(&client, unknown, other), Err(CertificateError::BadSignature.into()), "{version:?}");
+        }
     }
 
     #[test]

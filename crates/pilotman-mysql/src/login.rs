@@ -134,7 +134,7 @@ impl Connector {
             #[cfg(unix)]
             Transport::Tunnel(address) => {
                 let (Host::Tcp(host, _) | Host::Unix(host)) = &server.host;
-                let config = mysql.certificates.config(tls::certificate_check(mysql)?, rustls::ALL_VERSIONS)?;
+                let config = mysql.certificates.config(tls::certificate_check(mysql), rustls::ALL_VERSIONS)?;
                 let name = mysql.tls_name.as_ref().unwrap_or(host);
                 let tcp_timeout = mysql.sessions.silence_times().tunnel_timeout();
                 catch_panic(Box::pin(crate::tunnel::log_in(options, address, name, config, tcp_timeout))).await

@@ -25,7 +25,7 @@ pub enum TlsMode {
     /// Requires encryption, and a certificate issued by a trusted authority for this host or [`MySql::tls_name`].
     VerifyFull,
     /// Requires encryption, and a certificate issued by an authority in [`MySql::ca`]. On Unix, the host name in the
-    /// certificate is not checked.
+    /// certificate is not checked. Without such an authority, this is [`Self::VerifyFull`].
     VerifyCa,
 }
 
@@ -62,6 +62,8 @@ pub struct MySql {
     pub(crate) database: Option<String>,
     pub(crate) application_name: String,
     pub(crate) tls: TlsMode,
+    /// Whether the user has set `tls`. If not, an authority implies a mode.
+    has_tls_mode: bool,
     pub(crate) tls_name: Option<String>,
     pub(crate) certificates: Certificates,
     pub(crate) connect_timeout: ConnectTimeout,
@@ -121,6 +123,7 @@ impl MySql {
             database: None,
             application_name: "pilotman".to_owned(),
             tls: TlsMode::default(),
+            has_tls_mode: false,
             tls_name: None,
             certificates: Certificates::default(),
             connect_timeout: ConnectTimeout::default(),
@@ -145,16 +148,8 @@ impl MySql {
         /// `performance_schema.session_connect_attrs`). Default: `pilotman`. Servers see the name only on connections
         /// without TLS, because the driver sends it too late on encrypted connections.
         application_name,
-        /// Sets how connections are encrypted. Default: [`TlsMode::Prefer`].
-        tls,
         /// Sets the name that the server's certificate must have. Default: the host.
         tls_name,
-        /// Sets the trusted certificate authorities, in PEM. They replace those of the system. On Unix, a server whose
-        /// own certificate is among them is trusted, whatever its name and issuer.
-        ca,
-        /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and
-        /// must not block for long.
-        ca_from,
         /// Sets the client's certificate and its key, in PEM.
         client_certificate,
         /// Sets a function that returns the certificate and key for [`Self::client_certificate`]. It is called for each
@@ -171,6 +166,35 @@ impl MySql {
         /// Sets the session limits and timeouts. Sessions with holds are checked four times a second regardless of the
         /// heartbeat, because the driver doesn't report a closed connection by itself.
         sessions,
+    }
+
+    /// Sets how connections are encrypted. Default: [`TlsMode::VerifyCa`] if an [authority](Self::ca) is set, and
+    /// otherwise [`TlsMode::Prefer`].
+    pub fn tls(mut self, mode: TlsMode) -> Self {
+        self.tls = mode;
+        self.has_tls_mode = true;
+        self
+    }
+
+    /// Sets the trusted certificate authorities, in PEM. They replace those of the system. On Unix, a server whose own
+    /// certificate is among them is trusted, whatever its name and issuer.
+    pub fn ca(self, pem: impl AsRef<[u8]>) -> Self {
+        self.with_authorities(Source::given(pem.as_ref().to_vec()))
+    }
+
+    /// Sets a function that returns the authorities for [`Self::ca`]. It is called for each new connection, and must
+    /// not block for long.
+    pub fn ca_from(self, source: impl Fn() -> Result<Vec<u8>> + Send + Sync + 'static) -> Self {
+        self.with_authorities(Source::asked(source))
+    }
+
+    fn with_authorities(mut self, authorities: Source<Vec<u8>>) -> Self {
+        self.certificates.authorities = Some(authorities);
+        // A user who names an authority expects a check, as from the `mysql` client.
+        if !self.has_tls_mode {
+            self.tls = TlsMode::VerifyCa;
+        }
+        self
     }
 
     /// Sets the password, in UTF-8. Default: none.

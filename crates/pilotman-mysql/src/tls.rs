@@ -4,29 +4,27 @@
 
 use mysql_async::{ClientIdentity, SslOpts};
 use pilotman_connect::{CertificateCheck, crypto_provider, install_crypto_provider};
+use pilotman_core::Result;
 use pilotman_core::address::normalize_pem;
-use pilotman_core::{Error, Result};
 
 use crate::options::{MySql, TlsMode};
 
 /// Returns how strictly the server's certificate is checked.
-pub(crate) fn certificate_check(mysql: &MySql) -> Result<CertificateCheck> {
+pub(crate) fn certificate_check(mysql: &MySql) -> CertificateCheck {
     match (mysql.tls, mysql.certificates.authorities.is_some()) {
-        (TlsMode::Disable | TlsMode::Prefer, _) | (TlsMode::Require, false) => Ok(CertificateCheck::Nothing),
-        (TlsMode::VerifyFull, _) | (TlsMode::Require, true) => Ok(CertificateCheck::AuthorityAndName),
-        (TlsMode::VerifyCa, true) => Ok(CertificateCheck::Authority),
-        // Anybody can get a certificate from the system's authorities, so such a certificate proves nothing without a
-        // host name check.
-        (TlsMode::VerifyCa, false) => Err(Error::misconfigured("ssl-mode=verify-ca needs a certificate authority")
-            .with_advice("set ca-file, or use ssl-mode=verify-identity")
-            .no_effect(true)),
+        (TlsMode::Disable | TlsMode::Prefer, _) | (TlsMode::Require, false) => CertificateCheck::Nothing,
+        (TlsMode::VerifyCa, true) => CertificateCheck::Authority,
+        // Anybody can get a certificate from the system's authorities, so only its name identifies the server.
+        (TlsMode::VerifyCa, false) | (TlsMode::VerifyFull, _) | (TlsMode::Require, true) => {
+            CertificateCheck::AuthorityAndName
+        }
     }
 }
 
 /// Returns the settings for one connection. The driver can't verify the certificate authority without also verifying
 /// the host name.
 pub(crate) fn options(mysql: &MySql) -> Result<SslOpts> {
-    let verifies_certificate = certificate_check(mysql)? != CertificateCheck::Nothing;
+    let verifies_certificate = certificate_check(mysql) != CertificateCheck::Nothing;
     // The driver takes no provider, and panics if the process has none.
     install_crypto_provider();
     crypto_provider()?;

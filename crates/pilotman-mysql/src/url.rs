@@ -1,7 +1,7 @@
 //! Parses `mysql://` and `mariadb://` URLs.
 
 use pilotman_core::address::secret::{self, LOGIN_OPTIONS, PASSWORD};
-use pilotman_core::address::{Address, Query, UrlFormat, tls};
+use pilotman_core::address::{Address, Query, UrlFormat, UrlOption, tls};
 use pilotman_core::backend::Identity;
 use pilotman_core::{Error, Result};
 use pilotman_session::{SESSION_OPTIONS, database_in_path, take_sessions};
@@ -31,8 +31,14 @@ pilotman_core::url_options! {
     const OPTIONS;
     /// The path of a Unix socket, instead of hosts.
     SOCKET = "socket" | "unix_socket";
-    /// `disabled`, `preferred`, `required`, `verify-ca` or `verify-identity`.
-    SSL_MODE = "ssl-mode" | "ssl_mode" | "sslMode" | "sslmode", default "`preferred`";
+    /// `disabled`, `preferred`, `required`, `verify-ca` or `verify-identity`. Without `ca-file`, `verify-ca` means
+    /// `verify-identity`.
+    SSL_MODE = "ssl-mode" | "ssl_mode" | "sslMode" | "sslmode", default "`preferred`; `verify-ca` with a `ca-file`";
+    /// From Prisma: `strict` means `ssl-mode=verify-identity`, and `accept_invalid_certs` means `required`. Beside this
+    /// option, `sslcert` is the `ca-file`.
+    SSL_ACCEPT = "sslaccept";
+    /// From Node's mysql2: only `{"rejectUnauthorized":true}`, which means `ssl-mode=verify-identity`.
+    NODE_SSL = "ssl";
     /// The file with the trusted certificate authorities or the server's own certificate, in PEM or DER.
     /// The TLS files are read for each session.
     CA_FILE = "ca-file" | "ssl-ca" | "ssl_ca" | "sslca", default "the system's";
@@ -159,8 +165,9 @@ fn read(address: &mut Address) -> Result<MySql> {
     Ok(mysql.sessions(sessions))
 }
 
-fn with_tls(mut mysql: MySql, query: &mut Query) -> Result<MySql> {
-    let mode = match query.take_word(SSL_MODE).as_deref() {
+/// Takes the option `ssl-mode`.
+fn take_mode(query: &mut Query) -> Result<Option<TlsMode>> {
+    Ok(match query.take_word(SSL_MODE).as_deref() {
         None => None,
         Some("disabled") => Some(TlsMode::Disable),
         Some("preferred") => Some(TlsMode::Prefer),
@@ -171,14 +178,47 @@ fn with_tls(mut mysql: MySql, query: &mut Query) -> Result<MySql> {
             return Err(Error::misconfigured("unknown ssl-mode")
                 .with_advice("use disabled, preferred, required, verify-ca or verify-identity"));
         }
-    };
-    if let Some(mode) = mode {
+    })
+}
+
+fn take_prisma_mode(query: &mut Query) -> Result<Option<TlsMode>> {
+    match query.take_word(SSL_ACCEPT).as_deref() {
+        None => Ok(None),
+        Some("strict") => Ok(Some(TlsMode::VerifyFull)),
+        Some("accept-invalid-certs") => Ok(Some(TlsMode::Require)),
+        Some(_) => Err(Error::misconfigured("unknown sslaccept").with_advice("use strict or accept_invalid_certs")),
+    }
+}
+
+fn take_node_mode(query: &mut Query) -> Result<Option<TlsMode>> {
+    match query.take(NODE_SSL).as_deref() {
+        None => Ok(None),
+        Some(r#"{"rejectUnauthorized":true}"#) => Ok(Some(TlsMode::VerifyFull)),
+        Some(_) => Err(Error::misconfigured("this value of the option 'ssl' is not supported").with_advice(
+            "replace it with ssl-mode=verify-identity, or with ssl-mode=required to check no certificate",
+        )),
+    }
+}
+
+fn with_tls(mut mysql: MySql, query: &mut Query) -> Result<MySql> {
+    let prisma_mode = take_prisma_mode(query)?;
+    let mut modes = [take_mode(query)?, prisma_mode, take_node_mode(query)?].into_iter().flatten();
+    if let Some(mode) = modes.next() {
+        // Choosing one could drop a check that the other asks for.
+        if modes.any(|other| other != mode) {
+            return Err(Error::misconfigured("the options ssl-mode, sslaccept and ssl ask for different checks")
+                .with_advice("keep only ssl-mode; verify-identity makes all checks"));
+        }
         mysql = mysql.tls(mode);
     }
     if let Some(name) = query.take(SERVER_NAME) {
         mysql = mysql.tls_name(name);
     }
-    if let Some(ca) = tls::authorities(query, CA_FILE)? {
+    let mut ca = tls::authorities(query, CA_FILE)?;
+    if ca.is_none() && prisma_mode.is_some() {
+        ca = tls::authorities(query, UrlOption { names: &["sslcert"], ..CA_FILE })?;
+    }
+    if let Some(ca) = ca {
         mysql = mysql.ca_from(move || ca.read());
     }
     Ok(match tls::identity(query, CERT_FILE, KEY_FILE)? {

@@ -155,12 +155,17 @@ impl Backend for PostgresBackend {
     }
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
+        self.connector.postgres.check_database()?;
         let scope = self.connector.postgres.scope;
         self.connector.sole_lock.add(&target.name);
         if options.token {
             self.connector.sequence.is_wanted.store(true, Ordering::Relaxed);
         }
         Ok(Arc::new(PostgresRequest::new(target, self.key(target)?, options.token, scope)))
+    }
+
+    fn warnings(&self) -> Vec<Finding> {
+        Vec::from_iter(self.connector.postgres.database_problem())
     }
 
     fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {

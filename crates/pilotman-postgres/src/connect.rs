@@ -12,11 +12,10 @@ use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, QueueTimer, Tokens};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
-use tokio_postgres::config::SslMode;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::tls::NoTlsStream;
-use tokio_postgres::{AsyncMessage, Client, Config, NoTls};
+use tokio_postgres::{AsyncMessage, Client, Config};
 
+use crate::authentication::{self, SettledTls};
 use crate::failure;
 use crate::options::{Postgres, TlsMode};
 use crate::statements::parse_notice_interval;
@@ -41,6 +40,7 @@ pub(crate) struct Connector {
     /// Whether a test has shown that the pooler doesn't share sessions. The test then isn't repeated.
     pub(crate) is_pooler_checked: AtomicBool,
     pub(crate) has_warned_of_lost_cancels: AtomicBool,
+    pub(crate) is_record_table_checked: AtomicBool,
 }
 
 /// The state of the fencing token sequence, shared by all sessions.
@@ -51,9 +51,6 @@ pub(crate) struct Sequence {
     pub(crate) is_wanted: AtomicBool,
     /// Whether the sequence exists and is valid.
     pub(crate) is_validated: AtomicBool,
-    /// Whether the sequence can't be *raised*, that is, advanced to the server's time: the role lacks `UPDATE` on it,
-    /// or its maximum is too low.
-    pub(crate) is_unraisable: AtomicBool,
 }
 
 /// What a new session is for.
@@ -116,13 +113,14 @@ impl Identity {
 impl Connector {
     pub(crate) fn new(postgres: Postgres) -> Self {
         Self {
-            postgres,
+            postgres: postgres.with_implied_tls(),
             environment: EnvironmentCell::default(),
             sequence: Sequence::default(),
             sole_lock: SoleLock::default(),
             primaries: Primaries::default(),
             is_pooler_checked: AtomicBool::new(false),
             has_warned_of_lost_cancels: AtomicBool::new(false),
+            is_record_table_checked: AtomicBool::new(false),
         }
     }
 
@@ -224,14 +222,15 @@ impl Connector {
         &self,
         host: &Host,
         connected: wire::Connected,
-    ) -> Result<(Client, tokio_postgres::Connection<KeyRecorder, NoTlsStream>, SessionKeySlot), (Error, bool)> {
-        let (stream, key_slot) = KeyRecorder::new(connected.stream);
+    ) -> Result<(Client, tokio_postgres::Connection<KeyRecorder, KeyRecorder>, SessionKeySlot), (Error, bool)> {
+        let (stream, key_slot) = KeyRecorder::new(&self.postgres, connected);
         let config = self.config().map_err(|error| (error, false))?;
         let user = config.get_user().unwrap_or_default().to_owned();
         let work = async {
-            config.connect_raw(stream, NoTls).await.map_err(|error| {
+            config.connect_raw(stream, SettledTls).await.map_err(|error| {
                 let is_refused = error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
-                    || failure::is_tls_alert(&error);
+                    || failure::is_tls_alert(&error)
+                    || authentication::is_clear_text_request(&error);
                 let is_wrong_password = error.code() == Some(&SqlState::INVALID_PASSWORD);
                 let password = config.get_password().filter(|_| is_wrong_password).unwrap_or_default();
                 let error = failure::connect_error(&host.to_string(), &user, error);
@@ -252,9 +251,9 @@ impl Connector {
             name = client_name::describe(&name, std::process::id(), &host, self.sole_lock.name());
         }
         // TLS is handled below the driver, in `wire`.
-        config.ssl_mode(SslMode::Disable).application_name(name);
-        let system_user = || std::env::var("USER").ok().filter(|user| !user.is_empty());
-        let user = postgres.user.clone().or_else(system_user).unwrap_or_else(|| "postgres".to_owned());
+        SettledTls::configure(&mut config, postgres);
+        config.application_name(name);
+        let user = postgres.user_name();
         config.dbname(postgres.database.as_deref().unwrap_or(&user)).user(user);
         if let Some(password) = &postgres.password {
             config.password(password.read()?);

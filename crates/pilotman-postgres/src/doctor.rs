@@ -13,7 +13,8 @@ use crate::key::PostgresKey;
 use crate::options::{DEFAULT_PORT, Postgres, Scope, TlsMode};
 use crate::request::{Mode, PostgresRequest};
 use crate::session::PostgresSession;
-use crate::tokens::{FITS_CLOCK, IS_INCREASING};
+use crate::tls::TlsOrigin;
+use crate::tokens::{self, FITS_CLOCK, IS_INCREASING};
 
 /// Queries the numbers of free and total connections, the size of the lock table, and
 /// `client_connection_check_interval`. The last two columns say whether the role may use PL/pgSQL and `pg_sleep`, and
@@ -132,6 +133,7 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
     let rights =
         session.query_value(&privileges_query(&session.connector.postgres)).await.map_err(failure::statement_error)?;
     let record_rights = query_if_permitted(session, &record_privileges_query(&session.connector.postgres)).await?;
+    let schema_problems = session.schema_problems().await?;
     let standbys = query_if_permitted(session, STANDBYS_QUERY).await?;
     let lacks_standby = query_if_permitted(session, LACKS_STANDBY_QUERY).await?;
     let may_terminate = query_if_permitted(session, MAY_TERMINATE_QUERY).await?;
@@ -199,15 +201,6 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
                 .advice("set sslmode=verify-full or verify-ca"),
         );
     }
-    if postgres.tls == TlsMode::VerifyCa && postgres.certificates.authorities.is_none() {
-        findings.push(
-            Finding::problem(
-                "tls",
-                "without ca-file, sslmode=verify-ca accepts a certificate of any public authority for any host",
-            )
-            .advice("set sslmode=verify-full, or name your own authority with ca-file"),
-        );
-    }
     findings.extend(environment_finding(postgres));
     findings.push(match text(3).as_str() {
         _ if session.identity.is_pooled() => Finding::note(
@@ -254,16 +247,8 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
             .advice("connect to the new primary, and set target_session_attrs=read-write unless the role is read-only"),
         );
     }
-    if postgres.user.is_none() && postgres.database.is_none() {
-        findings.push(
-            Finding::warning(
-                "user",
-                "no user or database is configured, so a process with a different USER, or with none (common under \
-                 cron), takes its locks in a different database",
-            )
-            .advice("set the user and the database"),
-        );
-    }
+    findings.extend(postgres.database_problem());
+    findings.extend(schema_problems);
     Ok(findings)
 }
 
@@ -286,10 +271,8 @@ fn environment_finding(postgres: &Postgres) -> Option<Finding> {
     let names_other_port = std::env::var("PGPORT").is_ok_and(|port| port.parse() != Ok(DEFAULT_PORT));
     let variables = [
         ("PGPORT", names_other_port && postgres.hosts.iter().any(has_default_port)),
-        ("PGSSLMODE", postgres.tls == TlsMode::Prefer),
-        ("PGSSLROOTCERT", postgres.certificates.authorities.is_none()),
+        ("PGSSLROOTCERT", postgres.tls_origin != TlsOrigin::Variable && postgres.certificates.authorities.is_none()),
         ("PGUSER", postgres.user.is_none()),
-        ("PGDATABASE", postgres.database.is_none()),
         ("PGTARGETSESSIONATTRS", !postgres.skips_read_only),
     ];
     let ignored: Vec<_> = variables
@@ -353,22 +336,14 @@ fn sequence_finding(sequence: &str, rights: &str) -> Finding {
     match rights {
         "raise" => Finding::fine("tokens", "the role may use and raise the sequence of the fencing tokens"),
         "make" => Finding::fine("tokens", "the role may create the sequence of the fencing tokens"),
-        "use" => Finding::warning(
-            "tokens",
-            "the role may use the sequence of the fencing tokens, but not raise it: tokens can repeat after a crash",
-        )
-        .advice(grant),
+        "use" => tokens::no_update_right(sequence),
         "other" => Finding::warning("tokens", format!("{sequence} is not a sequence, so token requests will fail"))
             .advice("set token-sequence to another name"),
         "invalid" => {
             Finding::warning("tokens", "the sequence doesn't keep fencing tokens in order, so token requests will fail")
                 .advice(format!("run: alter sequence {sequence} increment 1 minvalue 0 cache 1 no cycle"))
         }
-        "small" => Finding::warning(
-            "tokens",
-            "the sequence's maximum is too low for clock-based tokens: they can repeat after a crash",
-        )
-        .advice(format!("run: alter sequence {sequence} as bigint no maxvalue")),
+        "small" => tokens::too_small(sequence),
         "nothing" => Finding::warning(
             "tokens",
             "the role lacks permission to use the token sequence, so token requests will fail",

@@ -172,6 +172,9 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
     if let Some(cause) = tls_cause(&error) {
         return tls_error(&host, cause);
     }
+    if let Some(refusal) = crate::authentication::refusal(host, &error) {
+        return refusal;
+    }
     let Some(db) = error.as_db_error() else {
         // The server sent no error, but the driver may have refused the login method.
         let inner = error.source().map(ToString::to_string).unwrap_or_default();

@@ -57,6 +57,8 @@
 // - `key`: maps names to keys of advisory locks
 // - `request`: a request for one lock
 // - `connect`, `wire`: opens connections, and refuses unsafe ones
+// - `tls`, `authentication`: the checks of the server's certificate, and the protection of the password
+// - `database`, `schemas`: refuses a database or a name that differs between clients
 // - `session`: the state of one session, and its calls to the server
 // - `locking`: the acquire, wait and release operations that the session pool calls
 // - `exclusive`: prepared and batched statements for exclusive locks
@@ -71,9 +73,11 @@
 // - `inspect`, `doctor`: lock holders and configuration checks
 // - `fence`: fenced writes
 // - `user_connection`: locking on caller-supplied connections and transactions
+mod authentication;
 mod backend;
 mod batch;
 mod connect;
+mod database;
 mod doctor;
 mod exclusive;
 mod failure;
@@ -88,9 +92,11 @@ mod permits;
 mod pooler;
 mod records;
 mod request;
+mod schemas;
 mod session;
 mod statements;
 mod table;
+mod tls;
 mod tokens;
 mod url;
 mod user_connection;

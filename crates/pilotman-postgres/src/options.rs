@@ -2,9 +2,11 @@
 
 use std::fmt;
 
-use pilotman_connect::{CertificateCheck, Certificates, ConnectTimeout, Host, Source, host_and_port};
+use pilotman_connect::{Certificates, ConnectTimeout, Host, Source, host_and_port};
 use pilotman_core::{Error, NameRule, Result};
 use pilotman_session::{ObjectNames, SessionOptions, option_setters};
+
+use crate::tls::TlsOrigin;
 
 /// The default port of PostgreSQL.
 pub(crate) const DEFAULT_PORT: u16 = 5432;
@@ -22,8 +24,8 @@ pub enum TlsMode {
     /// Requires encryption, and accepts any certificate. If a certificate authority is set, checks the certificate as
     /// [`Self::VerifyCa`] does.
     Require,
-    /// Requires encryption, and a certificate issued by a trusted authority. Set your own authority with
-    /// [`Postgres::ca`], because anybody can get a certificate from the authorities that the system trusts.
+    /// Requires encryption, and a certificate issued by an authority in [`Postgres::ca`]. Without one, this is
+    /// [`Self::VerifyFull`], because anybody can get a certificate from the authorities that the system trusts.
     VerifyCa,
     /// Requires encryption, and a certificate issued by a trusted authority for this host.
     VerifyFull,
@@ -64,6 +66,8 @@ pub struct Postgres {
     pub(crate) database: Option<String>,
     pub(crate) application_name: String,
     pub(crate) tls: TlsMode,
+    pub(crate) tls_origin: TlsOrigin,
+    pub(crate) requires_channel_binding: bool,
     pub(crate) server_name: Option<String>,
     pub(crate) startup_options: Option<String>,
     pub(crate) certificates: Certificates,
@@ -130,6 +134,8 @@ impl Postgres {
             database: None,
             application_name: "pilotman".to_owned(),
             tls: TlsMode::default(),
+            tls_origin: TlsOrigin::Default,
+            requires_channel_binding: false,
             server_name: None,
             startup_options: None,
             certificates: Certificates::default(),
@@ -149,12 +155,11 @@ impl Postgres {
     option_setters! {
         /// Sets the role. Default: `$USER`, or `postgres` if that is unset or empty.
         user,
-        /// Sets the database. Each database has its own locks. Default: the name of the role.
+        /// Sets the database. Each database has its own locks. Default: the name of the role. Locks are refused if
+        /// neither is set, or if you leave the default although `PGDATABASE` names another database.
         database,
         /// Sets the name that `pg_stat_activity` shows for the sessions. Default: `pilotman`.
         application_name,
-        /// Sets how connections are encrypted. Default: [`TlsMode::Prefer`].
-        tls,
         /// Sets the trusted certificate authorities, in PEM. They replace those of the system. A server whose own
         /// certificate is in this list is accepted, whatever its name, issuer and expiry.
         ca,
@@ -176,6 +181,23 @@ impl Postgres {
         dotnet_rw,
         /// Sets the session limits and timeouts.
         sessions,
+    }
+
+    /// Sets how connections are encrypted. Unix sockets never are.
+    ///
+    /// The default is the strictest of [`TlsMode::Prefer`], the mode in `PGSSLMODE`, and [`TlsMode::VerifyCa`] if an
+    /// [authority](Self::ca) is set. Unless you set a mode, the password never goes to another machine in clear text.
+    pub fn tls(mut self, mode: TlsMode) -> Self {
+        self.tls = mode;
+        self.tls_origin = TlsOrigin::Mode;
+        self
+    }
+
+    /// Sets whether the login must use SCRAM's channel binding, which proves that TLS ends at a server that knows the
+    /// password. It needs TLS, but no trusted certificate. Default: `false`.
+    pub fn require_channel_binding(mut self, require: bool) -> Self {
+        self.requires_channel_binding = require;
+        self
     }
 
     /// Sets the password. Default: none.
@@ -248,16 +270,6 @@ impl Postgres {
     pub fn lock_table(mut self, name: impl Into<String>) -> Result<Self> {
         self.lock_table = Some(OBJECT_NAMES.check("table", name.into())?);
         Ok(self)
-    }
-
-    /// Returns how strictly the server's certificate is verified.
-    pub(crate) fn certificate_check(&self) -> CertificateCheck {
-        match self.tls {
-            TlsMode::Disable | TlsMode::Prefer => CertificateCheck::Nothing,
-            TlsMode::Require if self.certificates.authorities.is_none() => CertificateCheck::Nothing,
-            TlsMode::Require | TlsMode::VerifyCa => CertificateCheck::Authority,
-            TlsMode::VerifyFull => CertificateCheck::AuthorityAndName,
-        }
     }
 
     /// Returns the quoted name of the sequence for SQL.

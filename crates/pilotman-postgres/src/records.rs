@@ -69,6 +69,7 @@ impl RecordTable for PostgresSession {
     }
 
     async fn upsert(&mut self, id: &str, name: &str, record: &NewRecord, _: bool) -> Result<Upserted> {
+        self.check_record_table().await?;
         let table = self.connector.postgres.quoted_record_table();
         let NewRecord { version: RecordVersion { token, revision }, value, .. } = record;
         // This name is only for display. Keep printable ASCII, which every database encoding supports, and drop

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_connect::{ConnectTimeout, Host, catch_panic};
-use pilotman_core::backend::{Backend, Environment};
+use pilotman_core::backend::{Backend, Environment, Finding};
 use pilotman_core::{Error, NameRule, Result};
 use pilotman_session::sql::{Client, Database, Failure, Rows};
 use pilotman_session::table::{Connect, POSTGRES, driver_backend};
@@ -70,6 +70,10 @@ impl Connect for TableConnector {
     fn database(&self) -> String {
         let Postgres { database, user, .. } = &self.0.postgres;
         database.clone().or_else(|| user.clone()).unwrap_or_default()
+    }
+
+    fn problem(&self) -> Option<Finding> {
+        self.0.postgres.database_problem()
     }
 
     fn skips_read_only(&self) -> bool {

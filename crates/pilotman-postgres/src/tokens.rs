@@ -2,9 +2,10 @@
 
 use std::sync::atomic::Ordering;
 
+use pilotman_core::backend::Finding;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::TokenFloor;
+use pilotman_session::{TokenFloor, search_path};
 use tokio_postgres::SimpleQueryMessage;
 
 use crate::connect::{Connector, Purpose, Sequence};
@@ -55,25 +56,61 @@ impl Connector {
         self.postgres.quoted_sequence().replace('\'', "''")
     }
 
-    /// Returns the query for [`Sequence::validate`]. It yields no row if the sequence is missing.
+    /// Returns the query for [`Sequence::validate`].
     pub(crate) fn sequence_query(&self) -> String {
+        let other_schema = self.postgres.other_schema_sql(&self.postgres.quoted_sequence());
         format!(
-            "select {IS_INCREASING}, {FITS_CLOCK} and pg_catalog.has_sequence_privilege(seqrelid,'UPDATE') \
-             from pg_catalog.pg_sequence where seqrelid=pg_catalog.to_regclass('{}')",
+            "select {},(select case when not ({IS_INCREASING}) then 'invalid' when not ({FITS_CLOCK}) then 'small' \
+             when pg_catalog.has_sequence_privilege(seqrelid,'UPDATE') then 'raise' else 'use' end \
+             from pg_catalog.pg_sequence where seqrelid=pg_catalog.to_regclass('{}'))",
+            other_schema.as_deref().unwrap_or("null"),
             self.sequence_name()
         )
     }
 }
 
+/// Why a sequence gives no tokens.
+pub(crate) enum Flaw {
+    Missing,
+    /// Its name has no schema, and leads to this one instead of `public`.
+    OtherSchema(String),
+    /// It doesn't satisfy [`IS_INCREASING`].
+    NotIncreasing,
+    /// It doesn't satisfy [`FITS_CLOCK`].
+    TooSmall,
+    NoUpdateRight,
+}
+
+/// Returns the problem of a sequence whose maximum is below the clock. After a failover, it couldn't be raised.
+pub(crate) fn too_small(sequence: &str) -> Finding {
+    let what = format!("the maximum of the sequence {sequence} is too low, so fencing tokens can repeat after a crash");
+    Finding::problem("tokens", what).advice(format!("run: alter sequence {sequence} as bigint no maxvalue"))
+}
+
+/// Returns the problem of a role that may not raise the sequence.
+pub(crate) fn no_update_right(sequence: &str) -> Finding {
+    let what = format!("the role may not raise the sequence {sequence}, so fencing tokens can repeat after a crash");
+    Finding::problem("tokens", what).advice(format!("grant usage, update on sequence {sequence} to this role"))
+}
+
 impl Sequence {
-    /// Records the result of [`Connector::sequence_query`]. Returns whether the sequence exists and can give tokens.
-    pub(crate) fn validate(&self, found: &[SimpleQueryMessage]) -> bool {
-        let is_true = |index: usize| statements::first_row(found).and_then(|row| row.get(index)) == Some("t");
-        if is_true(0) {
-            self.is_unraisable.store(!is_true(1), Ordering::Release);
-            self.is_validated.store(true, Ordering::Release);
-        }
-        is_true(0)
+    /// Records the result of [`Connector::sequence_query`]. Returns `None` if the sequence can give tokens.
+    ///
+    /// A flaw isn't recorded, so the next request notices if somebody has mended it.
+    pub(crate) fn validate(&self, found: &[SimpleQueryMessage]) -> Option<Flaw> {
+        let column = |index: usize| statements::first_row(found).and_then(|row| row.get(index));
+        let flaw = match (column(0), column(1)) {
+            (Some(schema), _) => Flaw::OtherSchema(schema.to_owned()),
+            (None, None) => Flaw::Missing,
+            (None, Some("raise")) => {
+                self.is_validated.store(true, Ordering::Release);
+                return None;
+            }
+            (None, Some("use")) => Flaw::NoUpdateRight,
+            (None, Some("small")) => Flaw::TooSmall,
+            (None, Some(_)) => Flaw::NotIncreasing,
+        };
+        Some(flaw)
     }
 }
 
@@ -112,29 +149,37 @@ impl PostgresSession {
 
     /// Returns the lower bound of the next token. Call it before sending [`Self::next_number_sql`].
     pub(crate) fn token_floor(&self) -> TokenFloor {
-        let is_unraisable = self.sequence().is_unraisable.load(Ordering::Acquire);
-        self.sequence().tokens.floor(if is_unraisable { 0 } else { self.identity.began_micros })
+        self.sequence().tokens.floor(self.identity.began_micros)
     }
 
-    /// Checks once that the sequence exists and satisfies [`IS_INCREASING`]. Creates the sequence if it is missing.
+    /// Checks once that the sequence has no [`Flaw`]. Creates the sequence if it is missing.
     pub(crate) async fn ensure_sequence(&self) -> Result<()> {
         if self.has_validated_sequence() {
             return Ok(());
         }
-        let sql = self.connector.sequence_query();
-        let mut found = self.query(&sql).await.map_err(failure::statement_error)?;
-        if statements::first_row(&found).is_none() {
+        let mut flaw = self.find_flaw().await?;
+        if matches!(flaw, Some(Flaw::Missing)) {
             self.create_sequence().await?;
-            found = self.query(&sql).await.map_err(failure::statement_error)?;
+            flaw = self.find_flaw().await?;
         }
-        if !self.sequence().validate(&found) {
-            return Err(Error::misconfigured(format!(
-                "the sequence {} can't be used for fencing tokens",
-                self.connector.postgres.quoted_sequence()
-            ))
-            .with_advice("use a sequence that increases from 0 or more, without a cycle and with a cache of 1"));
+        let sequence = self.connector.postgres.quoted_sequence();
+        match flaw {
+            None => Ok(()),
+            Some(Flaw::OtherSchema(schema)) => {
+                Err(search_path::problem("token-sequence", &sequence, &schema).into_refusal())
+            }
+            Some(Flaw::TooSmall) => Err(too_small(&sequence).into_refusal()),
+            Some(Flaw::NoUpdateRight) => Err(no_update_right(&sequence).into_refusal()),
+            Some(Flaw::Missing | Flaw::NotIncreasing) => {
+                Err(Error::misconfigured(format!("the sequence {sequence} can't be used for fencing tokens"))
+                    .with_advice("use a sequence that increases from 0 or more, without a cycle and with a cache of 1"))
+            }
         }
-        Ok(())
+    }
+
+    async fn find_flaw(&self) -> Result<Option<Flaw>> {
+        let found = self.query(&self.connector.sequence_query()).await.map_err(failure::statement_error)?;
+        Ok(self.sequence().validate(&found))
     }
 
     /// Creates the sequence. Succeeds if another client has just created it.
@@ -201,21 +246,10 @@ impl PostgresSession {
             logs::warn!(lock.backend = "postgres", "the fencing token sequence was dropped; creating it again");
             return Ok(Drawn::NoSequence(raise));
         };
-        let tokens = &self.sequence().tokens;
-        let is_unraisable = self.sequence().is_unraisable.load(Ordering::Acquire);
-        match tokens.accept(number, floor) {
+        match self.sequence().tokens.accept(number, floor) {
             // A pooler may have moved this session to another server since the session began. So a pooled session
-            // raises the sequence for every token, unless the sequence can't be raised.
-            Some(token) if is_unraisable || is_recent && !self.identity.is_pooled() => Ok(Drawn::Token(token)),
-            None if is_unraisable => {
-                // Let the next request notice that somebody has followed the advice.
-                self.sequence().is_validated.store(false, Ordering::Release);
-                Err(Error::misconfigured(format!(
-                    "the sequence {} has gone back to {number}, and this role can't raise it",
-                    self.connector.postgres.quoted_sequence()
-                ))
-                .with_advice("grant update on it, and make sure that its maximum is at least 9007199254740991"))
-            }
+            // raises the sequence for every token.
+            Some(token) if is_recent && !self.identity.is_pooled() => Ok(Drawn::Token(token)),
             _ => Ok(Drawn::TooLow(raise)),
         }
     }

@@ -19,12 +19,12 @@ pub const URL_FORMAT: UrlFormat = UrlFormat {
     forms: &[
         (
             "postgres://[USER[:PASSWORD]@]HOST[:PORT],…[/DATABASE]",
-            "The primary among these servers. The default user is `$USER`. `postgresql://` is an alias.",
+            "The primary among these servers. Name the user, the database or both. `postgresql://` is an alias.",
         ),
         ("postgres:///DATABASE?host=DIRECTORY", "A server on a Unix socket."),
         ("postgres+table://…", "The same as `postgres://…` with `scope=lease`."),
     ],
-    options: &[LOGIN_OPTIONS, OPTIONS, SESSION_OPTIONS, LIBPQ_OPTIONS],
+    options: &[LOGIN_OPTIONS, OPTIONS, SESSION_OPTIONS, LIBPQ_OPTIONS, PRISMA_OPTIONS],
     parse,
     create: |address| read(address)?.into_backend(),
 };
@@ -37,8 +37,9 @@ pilotman_core::url_options! {
     HOST = "host";
     /// From libpq: one port for all hosts, or a comma-separated list with one for each.
     PORT = "port";
-    /// `disable`, `prefer` (also `allow`), `require`, `verify-ca` or `verify-full`.
-    SSLMODE = "sslmode" | "ssl-mode", default "`prefer`";
+    /// `disable`, `prefer` (also `allow`), `require`, `verify-ca` or `verify-full`. Without `ca-file`, `verify-ca`
+    /// means `verify-full`.
+    SSLMODE = "sslmode" | "ssl-mode", default "`prefer`, or `verify-ca` with a `ca-file`; a stricter `PGSSLMODE` wins";
     /// The file with the trusted certificate authorities, in PEM or DER. The TLS files are read for each session.
     /// `sslrootcert=system` selects the default, and implies `sslmode=verify-full`.
     CA_FILE = "ca-file" | "sslrootcert" | "ssl-root-cert" | "ssl-ca", default "the system's";
@@ -79,7 +80,7 @@ pilotman_core::url_options! {
     CONNECT_TIMEOUT_SECONDS = "connect_timeout";
     /// From libpq: only `any`, `read-write` or `primary`. `read-write` also skips a primary that is read-only.
     TARGET_SESSION_ATTRS = "target_session_attrs";
-    /// From libpq: only `disable` or `prefer`.
+    /// From libpq: `require` binds the login to the server's certificate. `disable` and `prefer` don't.
     CHANNEL_BINDING = "channel_binding";
     /// From libpq: only `disable` or `prefer`.
     GSSENCMODE = "gssencmode";
@@ -94,6 +95,14 @@ pilotman_core::url_options! {
         "sslsni" | "sslcompression" | "fallback_application_name";
     /// From sqlx: accepted but ignored.
     STATEMENT_CACHE_CAPACITY = "statement-cache-capacity";
+}
+
+pilotman_core::url_options! {
+    const PRISMA_OPTIONS;
+    /// From Prisma: `true` means `scope=transaction`, unless the URL sets `scope` or `pooler`.
+    PGBOUNCER = "pgbouncer";
+    /// From Prisma: accepted but ignored. `max-sessions` limits the sessions.
+    CONNECTION_LIMIT = "connection_limit";
 }
 
 impl Postgres {
@@ -214,9 +223,11 @@ fn read(address: &mut Address) -> Result<Postgres> {
         postgres = postgres.options(options.join(" "));
     }
     query.take(STATEMENT_CACHE_CAPACITY);
+    query.take(CONNECTION_LIMIT);
     postgres.skips_read_only = query.take_exact("target_session_attrs", "read-write");
     take_libpq_options(query)?;
     postgres = with_tls(postgres, query)?;
+    postgres = with_channel_binding(postgres, query)?;
     postgres = with_scope_and_pooler(postgres, query, is_table)?;
     Ok(postgres.sessions(take_sessions(query)?))
 }
@@ -230,9 +241,8 @@ fn server_option((key, text): (Option<String>, String)) -> String {
 
 /// Accepts a libpq option only if its value matches what the backend does anyway.
 fn take_libpq_options(query: &mut Query) -> Result<()> {
-    const ACCEPTED: [(UrlOption, &[&str], &str); 6] = [
+    const ACCEPTED: [(UrlOption, &[&str], &str); 5] = [
         (TARGET_SESSION_ATTRS, &["any", "read-write", "primary"], "locks live on the primary"),
-        (CHANNEL_BINDING, &["disable", "prefer"], "channel binding is not supported; use sslmode=verify-full"),
         (GSSENCMODE, &["disable", "prefer"], "GSSAPI is not supported; use TLS (sslmode)"),
         (SSLNEGOTIATION, &["postgres"], "direct TLS is not supported"),
         (LOAD_BALANCE_HOSTS, &["disable"], "all clients must lock on the same server"),
@@ -290,20 +300,35 @@ fn with_tls(mut postgres: Postgres, query: &mut Query) -> Result<Postgres> {
     })
 }
 
+fn with_channel_binding(postgres: Postgres, query: &mut Query) -> Result<Postgres> {
+    match query.take_word(CHANNEL_BINDING).as_deref() {
+        None | Some("disable" | "prefer") => Ok(postgres),
+        Some("require") if postgres.tls == TlsMode::Disable => {
+            Err(Error::misconfigured("channel_binding=require needs TLS").with_advice("remove sslmode=disable"))
+        }
+        Some("require") => Ok(postgres.require_channel_binding(true)),
+        Some(_) => Err(Error::misconfigured("the option 'channel_binding' must be disable, prefer or require")),
+    }
+}
+
 fn with_scope_and_pooler(postgres: Postgres, query: &mut Query, is_table: bool) -> Result<Postgres> {
+    let pooler = query.take_word(POOLER);
+    let has_transaction_pooler = query.take_bool(PGBOUNCER)? == Some(true) && pooler.is_none();
     let postgres = match query.take_word(SCOPE).as_deref().or(is_table.then_some("lease")) {
         Some("lease") => postgres.scope(Scope::Lease),
         _ if is_table => {
             return Err(Error::misconfigured("postgres+table:// means scope=lease")
                 .with_advice("remove the option 'scope', or start the URL with postgres://"));
         }
+        // Unlike the table, this scope has the same locks as the server's direct URL.
+        None if has_transaction_pooler => postgres.scope(Scope::Transaction),
         None | Some("session") => postgres,
         Some("transaction") => postgres.scope(Scope::Transaction),
         Some(_) => {
             return Err(Error::misconfigured("the option 'scope' must be session, transaction or lease"));
         }
     };
-    match query.take_word(POOLER).as_deref() {
+    match pooler.as_deref() {
         None => Ok(postgres),
         Some("session") => Ok(postgres.trust_pooler(true)),
         Some(_) => Err(Error::misconfigured("pooler can only be session, for a pooler in session mode")
@@ -368,6 +393,10 @@ mod tests {
         );
         let mut sessions = SessionOptions::default();
         sessions.max_sessions = 5;
+        assert_parses("postgres://h?pgbouncer=true", host("h").scope(Scope::Transaction));
+        for explicit in ["scope=session", "pooler=session"] {
+            assert_parses(&format!("postgres://h?pgbouncer=true&{explicit}"), host("h"));
+        }
         assert_parses("postgres://h?rw=dotnet", host("h").dotnet_rw(true));
         assert_parses("postgres://h?max-sessions=5", host("h").sessions(sessions));
     }
@@ -421,7 +450,7 @@ mod tests {
             ("postgres://h?token-sequence=a.b.c", "sequence"),
             ("postgres://u@h?user=v", "user name is given twice"),
             ("postgres://h?target_session_attrs=standby", "primary"),
-            ("postgres://h?channel_binding=require", "verify-full"),
+            ("postgres://h?channel_binding=yes", "prefer or require"),
         ] {
             let error = parsed(text).unwrap_err().to_string();
             assert!(error.contains(expected), "{text}: {error}");

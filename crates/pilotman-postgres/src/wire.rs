@@ -19,7 +19,9 @@ use pilotman_session::SilenceTimes;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
+use tokio_postgres::tls::{ChannelBinding, TlsStream};
 
+use crate::authentication::{self, ClearTextGuard};
 use crate::options::{Postgres, Scope, TlsMode};
 
 /// The length and code of a TLS request.
@@ -43,11 +45,13 @@ pub(crate) struct Connected {
     pub(crate) encrypted: bool,
     /// Why TLS failed, if this stream is the unencrypted fallback.
     pub(crate) tls_error: Option<Error>,
+    /// The channel binding, if the options require one.
+    end_point: Option<Vec<u8>>,
 }
 
 impl Connected {
     fn new(stream: impl Stream + 'static, address: Option<SocketAddr>, encrypted: bool) -> Self {
-        Self { stream: Box::new(stream), address, encrypted, tls_error: None }
+        Self { stream: Box::new(stream), address, encrypted, tls_error: None, end_point: None }
     }
 }
 
@@ -145,9 +149,15 @@ async fn open_stream(
             return Ok(Connected::new(stream, address, false));
         }
         b'N' => {
-            return Err(Error::misconfigured(format!("{host} has no TLS, but sslmode requires it"))
-                .with_advice("enable it on the server (ssl = on), or set sslmode=prefer")
-                .into());
+            let origin = postgres.tls_origin.name();
+            let way_out = if postgres.requires_channel_binding {
+                "remove channel_binding and set sslmode=prefer"
+            } else {
+                "set sslmode=prefer"
+            };
+            let error = Error::misconfigured(format!("{host} has no TLS, but {origin} requires it"))
+                .with_advice(format!("enable it on the server (ssl = on), or {way_out}"));
+            return Err(error.no_effect(true).into());
         }
         // Don't show the text of the server's error: before TLS, its sender is not authenticated.
         b'E' => {
@@ -175,7 +185,9 @@ async fn open_stream(
         Some(cause) => ConnectError::Tls(tls_error(host, cause)),
         None => ConnectError::Other(failed(error)),
     };
-    Ok(Connected::new(connected.map_err(refused)?, address, true))
+    let stream = connected.map_err(refused)?;
+    let end_point = postgres.requires_channel_binding.then(|| authentication::end_point(host, stream.get_ref().1));
+    Ok(Connected { end_point: end_point.transpose()?, ..Connected::new(stream, address, true) })
 }
 
 /// Returns the TCP timeout for a vanished host.
@@ -239,17 +251,28 @@ impl SessionKeySlot {
     }
 }
 
-/// A stream that records the session key while the driver reads it.
+/// The driver's stream. It records the session key, and applies the checks of [`authentication`] to the login.
 pub(crate) struct KeyRecorder {
     stream: Box<dyn Stream>,
     key_slot: SessionKeySlot,
     scanner: Option<KeyScanner>,
+    clear_text_guard: Option<ClearTextGuard>,
+    end_point: Option<Vec<u8>>,
 }
 
 impl KeyRecorder {
-    pub(crate) fn new(stream: Box<dyn Stream>) -> (Self, SessionKeySlot) {
+    pub(crate) fn new(postgres: &Postgres, connected: Connected) -> (Self, SessionKeySlot) {
+        let Connected { stream, address, encrypted, end_point, .. } = connected;
+        let clear_text_guard = if encrypted { None } else { ClearTextGuard::if_needed(postgres, address) };
         let key_slot = SessionKeySlot::default();
-        (Self { stream, key_slot: key_slot.clone(), scanner: Some(KeyScanner::default()) }, key_slot)
+        let scanner = Some(KeyScanner::default());
+        (Self { stream, key_slot: key_slot.clone(), scanner, clear_text_guard, end_point }, key_slot)
+    }
+}
+
+impl TlsStream for KeyRecorder {
+    fn channel_binding(&self) -> ChannelBinding {
+        self.end_point.clone().map_or_else(ChannelBinding::none, ChannelBinding::tls_server_end_point)
     }
 }
 
@@ -317,6 +340,9 @@ impl AsyncRead for KeyRecorder {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        if let Some(guard) = &mut self.clear_text_guard {
+            guard.check(&buffer.filled()[before..])?;
+        }
         if let Some(scanner) = &mut self.scanner
             && let Some(scanned) = scanner.scan(&mut buffer.filled_mut()[before..])
         {

@@ -74,6 +74,8 @@ pilotman_core::url_options! {
     const NODE_OPTIONS;
     /// The number of the database, instead of the path.
     DB = "db", default "0";
+    /// `true` turns on TLS, as `rediss://` does.
+    SSL = "ssl", default "by the scheme";
     /// The file with the trusted certificate authorities, or with the server's own certificate, in PEM or DER. The TLS
     /// files are read for each new connection.
     CA_FILE = "ca-file", default "the system's";
@@ -195,7 +197,7 @@ fn with_options(
     if let Some(name) = query.take(CLIENT_NAME) {
         node = node.client_name(name)?;
     }
-    node = with_tls(node.tls(is_tls), is_tls, query)?;
+    node = with_tls(node, is_tls, query)?;
     node = with_foreign_locks(with_key_format(node, query)?, query)?;
     if query.take_dotnet(RW)? {
         node = node.dotnet_rw(true);
@@ -262,7 +264,13 @@ fn socket(address: &Address) -> Result<RedisNode> {
     }
 }
 
-fn with_tls(mut node: RedisNode, is_tls: bool, query: &mut Query) -> Result<RedisNode> {
+fn with_tls(mut node: RedisNode, has_tls_scheme: bool, query: &mut Query) -> Result<RedisNode> {
+    let is_tls = query.take_bool(SSL)?.unwrap_or(has_tls_scheme);
+    if has_tls_scheme && !is_tls {
+        return Err(Error::misconfigured("this URL's scheme turns TLS on, but ssl=false turns it off")
+            .with_advice("remove ssl=false, or use a scheme without TLS, such as redis://"));
+    }
+    node = node.tls(is_tls);
     let ca = tls::authorities(query, CA_FILE)?;
     let identity = tls::identity(query, CERT_FILE, KEY_FILE)?;
     let server_name = query.take(SERVER_NAME);

@@ -94,6 +94,8 @@ mod pool;
 pub mod record_table;
 mod records;
 mod row_lock;
+#[doc(hidden)]
+pub mod search_path;
 mod setters;
 mod silence;
 #[cfg(feature = "table")]

@@ -102,6 +102,16 @@ impl Finding {
         self.advice = Some(advice.into());
         self
     }
+
+    /// Returns the error that refuses a lock because of this finding, with the same text and advice.
+    #[doc(hidden)]
+    pub fn into_refusal(self) -> crate::Error {
+        let error = crate::Error::misconfigured(self.what).no_effect(true);
+        match self.advice {
+            Some(advice) => error.with_advice(advice),
+            None => error,
+        }
+    }
 }
 
 impl fmt::Display for Finding {

@@ -46,6 +46,52 @@ fn certificate(arguments: &[&str]) -> Vec<u8> {
     output.stdout
 }
 
+async fn check(server: &Server, options: &str) -> pilotman_core::Result<()> {
+    locks_with(MySql::from_url(&format!("{}?{options}", server.url()))?).check().await
+}
+
+#[tokio::test]
+async fn authority_in_the_url_is_checked_without_a_mode() {
+    let server = Server::start(Flavour::MariaDb, &[]).unwrap();
+    let own = format!("ssl-ca={}", server.certificates().unwrap().ca.display());
+    let other = format!("ssl-ca={}", other_authority(&server).ca.display());
+    assert_error(&check(&server, &other).await.unwrap_err(), ErrorKind::Misconfigured, "is not trusted");
+    for options in [own.clone(), format!("{own}&server-name=db.example"), format!("{other}&ssl-mode=preferred")] {
+        check(&server, &options).await.unwrap();
+    }
+
+    let without_tls = Server::start_with(Flavour::MariaDb, Encryption::Off, &[]).unwrap();
+    assert_error(&check(&without_tls, &own).await.unwrap_err(), ErrorKind::Misconfigured, "doesn't support TLS");
+    let socket = MySql::host(without_tls.socket().to_str().unwrap()).unwrap().user(LOCKER).password(PASSWORD);
+    locks_with(socket.ca(fs::read(server.certificates().unwrap().ca).unwrap())).check().await.unwrap();
+}
+
+#[tokio::test]
+async fn urls_of_planetscale_check_the_authority_and_the_name() {
+    let server = Server::start(Flavour::MariaDb, &[]).unwrap();
+    let ca = server.certificates().unwrap().ca.display().to_string();
+    for strict in ["sslaccept=strict", r#"ssl={"rejectUnauthorized":true}"#, "ssl-mode=verify-ca"] {
+        assert_error(&check(&server, strict).await.unwrap_err(), ErrorKind::Misconfigured, "is not trusted");
+    }
+    for trusted in [
+        format!("sslaccept=strict&sslcert={ca}"),
+        format!("sslaccept=strict&ssl-mode=verify-identity&ca-file={ca}"),
+        format!(r#"ssl={{"rejectUnauthorized":true}}&ca-file={ca}"#),
+    ] {
+        check(&server, &trusted).await.unwrap();
+        let error = check(&server, &format!("{trusted}&server-name=db.example")).await.unwrap_err();
+        assert_error(&error, ErrorKind::Misconfigured, "another name");
+    }
+    check(&server, "sslaccept=accept_invalid_certs").await.unwrap();
+    for (options, advice) in [
+        ("sslaccept=strict&ssl-mode=preferred", "keep only ssl-mode"),
+        ("sslaccept=yes", "use strict"),
+        ("ssl=true", "ssl-mode=verify-identity"),
+    ] {
+        assert_error(&check(&server, options).await.unwrap_err(), ErrorKind::Misconfigured, advice);
+    }
+}
+
 #[tokio::test]
 #[ignore = "long: starts its own servers"]
 async fn server_certificate_can_be_pinned() {
@@ -100,7 +146,7 @@ async fn certificate_without_alternative_names_is_checked() {
         assert_error(&error, ErrorKind::Misconfigured, "is not trusted");
     }
     let without_ca_file = MySql::from_url(&format!("{}?ssl-mode=verify-ca", server.url())).unwrap();
-    assert_error(&locks_with(without_ca_file).check().await.unwrap_err(), ErrorKind::Misconfigured, "needs");
+    assert_error(&locks_with(without_ca_file).check().await.unwrap_err(), ErrorKind::Misconfigured, "is not trusted");
     assert_eq!(finding(&locks_with_tls(&server, "preferred", &ca), "tls").await.severity, Severity::Warning);
     assert!(
         locks_with_tls(&server, "verify-ca", &ca).diagnose().await.unwrap().iter().all(|found| found.about != "tls")

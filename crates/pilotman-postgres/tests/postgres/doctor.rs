@@ -46,10 +46,10 @@ async fn findings_appear_and_vanish_with_their_causes() {
         ("create table pilotman_fencing_token()", "tokens", Severity::Warning, "not a sequence"),
         ("drop table pilotman_fencing_token", "tokens", Severity::Fine, "may create"),
         ("create sequence pilotman_fencing_token", "tokens", Severity::Warning, "will fail"),
-        ("grant usage on sequence pilotman_fencing_token to plain", "tokens", Severity::Warning, "not raise"),
+        ("grant usage on sequence pilotman_fencing_token to plain", "tokens", Severity::Problem, "not raise"),
         ("grant update on sequence pilotman_fencing_token to plain", "tokens", Severity::Fine, "raise"),
         ("alter sequence pilotman_fencing_token cache 20", "tokens", Severity::Warning, "cache 1"),
-        ("alter sequence pilotman_fencing_token as integer cache 1", "tokens", Severity::Warning, "can repeat"),
+        ("alter sequence pilotman_fencing_token as integer cache 1", "tokens", Severity::Problem, "can repeat"),
         ("alter sequence pilotman_fencing_token as bigint no maxvalue", "tokens", Severity::Fine, "raise"),
         ("revoke usage on schema public from public, plain", "tokens", Severity::Warning, "usage on its schema"),
         ("grant usage on schema public to plain", "tokens", Severity::Fine, "raise"),
@@ -167,7 +167,7 @@ async fn vanished_clients_are_a_warning_only_for_waits_without_notices_before_ve
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn user_defaults_to_postgres_with_a_warning() {
+async fn user_defaults_to_postgres() {
     if std::env::var_os("USER").is_some() {
         let mut test = std::process::Command::new(std::env::current_exe().unwrap());
         let output = test.arg("user_defaults_to_postgres").env_remove("USER").env("LOGNAME", "other").output().unwrap();
@@ -177,25 +177,24 @@ async fn user_defaults_to_postgres_with_a_warning() {
     let server = Cluster::start(&[]).unwrap();
     server.sql("create role postgres login password 'x'").unwrap();
     let options = pilotman_postgres::Postgres::host(format!("127.0.0.1:{}", server.port())).unwrap().password("x");
-    assert_eq!(finding(options.clone(), "user").await.severity, Severity::Warning);
+    assert_eq!(finding(options.clone(), "user").await.severity, Severity::Problem);
     for options in [options.clone().user("postgres"), options.database("postgres")] {
         assert!(locks(options).diagnose().await.unwrap().iter().all(|finding| finding.about != "user"));
     }
 }
 
 /// Each finding, what triggers it, and what clears it. Some are tested in the other modules.
-const TESTED_FINDINGS: [(&str, &str, &str); 13] = [
+const TESTED_FINDINGS: [(&str, &str, &str); 12] = [
     ("connections", "alter role … connection limit 9", "connection limit -1"),
-    ("environment", "PGSSLMODE is set, but sslmode is not", "sslmode is set"),
+    ("environment", "PGUSER is set, but no user is", "the user is set"),
     ("failover", "always reported, with or without a standby", "never"),
     ("locks", "no permission to run the lock functions or to read pg_locks (otherwise it is a note)", "the grant"),
     ("pooler", "PgBouncer in transaction mode, or pooler=session", "a direct connection"),
     ("read-only", "the server has default_transaction_read_only=on", "only the role or the URL has it"),
     ("records", "no permission to use or create the record table, or wrong columns", "grants as advised"),
     ("silent sessions", "no permission to run pg_terminate_backend, or a switch of roles", "grants as advised"),
-    ("tls", "ca-file with sslmode=prefer, or verify-ca without ca-file", "verify-ca with ca-file"),
+    ("tls", "ca-file with sslmode=prefer", "verify-ca with ca-file"),
     ("tokens", "no permission to use, raise or create the sequence", "grants as advised"),
-    ("user", "neither a user nor a database is given", "one of them is given"),
     ("vanished clients", "PostgreSQL 12 without permission to use PL/pgSQL", "the grant, or PostgreSQL 14 or newer"),
     ("waits", "no permission to use PL/pgSQL or pg_locks", "the grant"),
 ];
@@ -275,27 +274,6 @@ async fn revoked_default_grants_and_an_unused_ca_are_reported() {
     assert_eq!(severities(TlsMode::Prefer).await, [Severity::Problem, Severity::Warning, Severity::Warning].map(Some));
 }
 
-/// Runs in a child process, whose environment sets `PGSSLMODE` and makes the system trust the server's certificate
-/// authority.
-#[tokio::test(flavor = "multi_thread")]
-async fn tls_that_checks_less_than_psql_is_reported() {
-    let Ok(port) = std::env::var("TLS_SERVER_PORT") else {
-        let server = Cluster::start_with(Encryption::Optional, &[]).unwrap();
-        let mut test = std::process::Command::new(std::env::current_exe().unwrap());
-        test.arg("tls_that_checks_less_than_psql").env("TLS_SERVER_PORT", server.port().to_string());
-        test.env("PGSSLMODE", "verify-full").env("SSL_CERT_FILE", server.certificates().unwrap().ca);
-        let output = test.output().unwrap();
-        assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
-        return;
-    };
-    let options = options_for_port(port.parse().unwrap());
-    let ignored = finding(options.clone(), "environment").await;
-    assert!(ignored.severity == Severity::Warning && ignored.what.contains("PGSSLMODE"), "{ignored}");
-    assert_eq!(finding(options.clone().tls(TlsMode::VerifyCa), "tls").await.severity, Severity::Problem);
-    let findings = locks(options.tls(TlsMode::VerifyFull).server_name("localhost")).diagnose().await.unwrap();
-    assert!(!findings.iter().any(|found| found.about == "tls" || found.what.contains("PGSSLMODE")), "{findings:?}");
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn second_role_is_advised_of_the_grants_that_it_needs() {
     let server = Cluster::start(&[]).unwrap();
@@ -307,7 +285,7 @@ async fn second_role_is_advised_of_the_grants_that_it_needs() {
     let second = || options_for_port(server.port()).user("second").password("x");
     for grant in [
         "grant usage on schema public to",
-        "grant usage, update on sequence pilotman_fencing_token to",
+        r#"grant usage, update on sequence "public"."pilotman_fencing_token" to"#,
         "grant select, insert, update on table pilotman_record to",
     ] {
         assert_error(&run(second()).await.unwrap_err(), ErrorKind::Misconfigured, &[grant]);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, Outcome, Spec};
+use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, Outcome, Severity, Spec};
 use pilotman_core::{ErrorKind, LockOptions, Locks, Name, Primitive, Target};
 use pilotman_postgres::{PostgresBackend, Scope};
 use pilotman_testkit::client::keep_defaults;
@@ -72,24 +72,33 @@ async fn dropped_or_reset_sequence_is_repaired() {
     }
 }
 
-/// An earlier version (commit 83581d7) required only `USAGE` on the sequence, so such a role must still get tokens.
+/// After a failover, the numbers of a sequence that nobody raises can start again.
 #[tokio::test(flavor = "multi_thread")]
-async fn role_with_only_usage_gets_tokens_until_the_sequence_goes_back() {
+async fn sequence_that_cannot_be_raised_gives_no_tokens() {
     let server = Cluster::start(&[]).unwrap();
     let admin = client(server.port()).await;
-    let sql = "create role plain login password 'x';create sequence pilotman_fencing_token;\
-               grant usage on sequence pilotman_fencing_token to plain";
-    admin.batch_execute(sql).await.unwrap();
-    let locks = locks(options_for_port(server.port()).user("plain").password("x"));
-    let tokens = [token(&locks, "m").await, token(&locks, "m").await];
-    assert_eq!(tokens, [1, 2]);
-    admin.batch_execute("alter sequence pilotman_fencing_token restart").await.unwrap();
-    let error = locks.mutex("m").fenced().unwrap().acquire().await.unwrap_err();
-    assert_error(&error, ErrorKind::Misconfigured, &["gone back", "grant update"]);
-    let left = value(&admin, "select 1 from pg_locks where locktype='advisory'").await;
-    assert_eq!(left, None, "the lock is held without its token");
-    admin.batch_execute("grant update on sequence pilotman_fencing_token to plain").await.unwrap();
-    assert!(token(&locks, "m").await > 2, "the grant takes effect without a restart");
+    admin.batch_execute("create role plain login password 'x'").await.unwrap();
+    for scope in [Scope::Session, Scope::Transaction] {
+        for (kind, rights) in [("bigint", "usage"), ("integer", "usage, update")] {
+            let sql = format!("create sequence tokens as {kind};grant {rights} on sequence tokens to plain");
+            admin.batch_execute(&sql).await.unwrap();
+            let options = options_for_port(server.port()).user("plain").password("x").scope(scope);
+            let locks = locks(options.token_sequence("public.tokens").unwrap());
+            let error = locks.mutex("m").fenced().unwrap().acquire().await.map(drop).unwrap_err();
+            assert_error(&error, ErrorKind::Misconfigured, &["can repeat"]);
+            let left = value(&admin, "select 1 from pg_locks where locktype='advisory'").await;
+            assert_eq!(left, None, "the lock is held without its token");
+            locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
+
+            let findings = locks.diagnose().await.unwrap();
+            let found = findings.iter().find(|finding| finding.about == "tokens").unwrap();
+            assert_eq!((found.severity, found.advice.as_deref()), (Severity::Problem, error.advice()));
+            let way_out = error.advice().unwrap().replace("run: ", "").replace("this role", "plain");
+            admin.batch_execute(&way_out).await.unwrap();
+            assert!(token(&locks, "m").await > 1 << 50, "the token follows the clock, without a restart");
+            admin.batch_execute("drop sequence tokens").await.unwrap();
+        }
+    }
 }
 
 /// Tokens keep increasing when this version shares the sequence with an older version that only calls `nextval`.

@@ -139,6 +139,17 @@ async fn program_can_install_its_provider_after_its_first_lock() {
     assert_error(&lock_once(options).await.unwrap_err(), ErrorKind::Misconfigured, &["no TLS version"]);
 }
 
+#[tokio::test]
+async fn ssl_option_turns_on_tls_with_its_checks() {
+    let tls = Tls::start(&[]).unwrap();
+    let url = format!("redis://:{ADMIN_PASSWORD}@127.0.0.1:{}/0?ssl=True", tls.node.port());
+    let check = async |url: &str| locks(RedisNode::from_url(url)?).check().await;
+    check(&format!("{url}&ca-file={}", tls.certificates.ca.display())).await.unwrap();
+    assert_error(&check(&url).await.unwrap_err(), ErrorKind::Misconfigured, &["not trusted"]);
+    let error = check(&format!("{}?ssl=false", tls.url())).await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, &["remove ssl=false"]);
+}
+
 /// A load balancer behaves like this while its server restarts.
 #[tokio::test]
 async fn close_during_the_handshake_is_unavailable() {

@@ -2,7 +2,7 @@
 //! application out.
 
 use pilotman_core::Result;
-use pilotman_core::backend::{Finding, printable};
+use pilotman_core::backend::Finding;
 use pilotman_core::unstable::logs;
 use pilotman_store::BLOCKED_WRITES;
 
@@ -10,8 +10,11 @@ use super::dialect::{LOCKED, LOCKED_ADVICE, Refusal, refusal_error};
 use super::requests::{Connections, RequestError, Table};
 use super::statements::Statements;
 use crate::client::Request;
+use crate::search_path;
 
-const SCHEMA_ADVICE: &str = "name the same schema everywhere, as in lock-table=app.locks";
+/// A condition of PostgreSQL: the `search_path` comes from the server's settings, and not from the URL or the program.
+const HAS_SERVERS_PATH: &str =
+    "(SELECT source NOT IN ('client','session') FROM pg_catalog.pg_settings WHERE name='search_path')";
 /// A table of this size takes about 35 MB, and `list` a second.
 const MANY_ROWS: u64 = 100_000;
 
@@ -39,32 +42,19 @@ impl<C: Connections> Table<C> {
         C::DIALECT.is_postgres && !self.statements.table.contains('.')
     }
 
-    /// Returns a warning if another schema has a table of the same name.
-    pub(super) async fn find_namesake(&self) -> Result<Option<Finding>> {
-        let schema = self.value(&self.statements.other_schema()).await?;
+    /// Returns a problem if other roles may find another table. Call it only if the table
+    /// [follows the search path](Self::follows_search_path).
+    pub(super) async fn find_schema_problem(&self) -> Result<Option<Finding>> {
         let table = &self.statements.table;
-        if schema.is_empty() {
-            return Ok(None);
-        }
-        let what = format!(
-            "the schema {} has another table {table}, whose locks don't exclude these",
-            printable(&schema, 100)
-        );
-        logs::warn!(lock.backend = C::DIALECT.kind, "{what}; {SCHEMA_ADVICE}");
-        Ok(Some(Finding::warning("schema", what).advice(SCHEMA_ADVICE)))
+        let Some(schema) = search_path::other_schema_sql(table) else { return Ok(None) };
+        let schema = self.value(&format!("CASE WHEN {HAS_SERVERS_PATH} THEN {schema} END")).await?;
+        Ok((!schema.is_empty()).then(|| search_path::problem("lock-table", table, &schema)))
     }
 
     pub(super) fn noticed(&self) -> Vec<Finding> {
         let is_locked = self.is_locked.load(std::sync::atomic::Ordering::Relaxed);
         let locked = is_locked.then(|| Finding::problem("locked", LOCKED).advice(LOCKED_ADVICE));
-        self.namesake
-            .get()
-            .cloned()
-            .flatten()
-            .into_iter()
-            .chain(self.current_database.warning())
-            .chain(locked)
-            .collect()
+        self.connections.problem().into_iter().chain(self.current_database.warning()).chain(locked).collect()
     }
 
     /// Returns whether the first write will create the table. Fails if the user may neither read nor create it.
@@ -130,10 +120,9 @@ impl<C: Connections> Table<C> {
         findings.extend(self.find_missing_standby().await?);
         findings.extend(self.find_many_rows().await?);
         if self.follows_search_path() {
-            let what = format!("the search_path selects the table {table}, so two roles may not exclude each other");
-            findings.push(Finding::warning("schema", what).advice(SCHEMA_ADVICE));
-            findings.extend(self.find_namesake().await?);
+            findings.extend(self.find_schema_problem().await?);
         }
+        findings.extend(self.connections.problem());
         findings.extend(self.connections.compare_hosts(self.environment.get()?).await);
         Ok(findings)
     }

@@ -42,6 +42,12 @@ pub trait Connect: Send + Sync + 'static {
     /// Returns the name of the database, or the empty text.
     fn database(&self) -> String;
 
+    /// Returns the problem of the options for which locks are refused, if any.
+    #[doc(hidden)]
+    fn problem(&self) -> Option<Finding> {
+        None
+    }
+
     /// Returns whether to skip a primary on which the role is read-only.
     #[doc(hidden)]
     fn skips_read_only(&self) -> bool {
@@ -200,6 +206,10 @@ impl<C: Connect> Connections for ConnectionPool<C> {
 
     fn limit(&self) -> usize {
         self.limit
+    }
+
+    fn problem(&self) -> Option<Finding> {
+        self.inner.connector.problem()
     }
 
     fn identity(&self) -> Option<String> {

@@ -48,6 +48,11 @@ pub(super) trait Connections: fmt::Debug + Send + Sync + 'static {
         0
     }
 
+    /// Returns the problem of the options for which locks are refused, if any.
+    fn problem(&self) -> Option<Finding> {
+        None
+    }
+
     /// Names the database without a secret, if that is possible.
     fn identity(&self) -> Option<String> {
         None
@@ -102,8 +107,8 @@ pub(super) struct Table<C> {
     pub(super) environment: EnvironmentCell,
     /// Whether a statement has found the table locked since the last successful write.
     pub(super) is_locked: Arc<AtomicBool>,
-    /// The warning about a table of the same name, once the catalog has been read.
-    pub(super) namesake: OnceCell<Option<Finding>>,
+    /// The problem of a name without a schema, once the catalog has been read.
+    pub(super) schema_problem: OnceCell<Option<Finding>>,
     pub(super) current_database: CurrentDatabase,
 }
 
@@ -146,7 +151,7 @@ impl<C: Connections> Table<C> {
             connections: Arc::new(connections),
             environment: EnvironmentCell::default(),
             is_locked: Arc::default(),
-            namesake: OnceCell::new(),
+            schema_problem: OnceCell::new(),
         }
     }
 

@@ -216,15 +216,6 @@ impl Statements {
         )
     }
 
-    /// Returns PostgreSQL's expression for another schema that has a table of this name, which must be unqualified.
-    pub(super) fn other_schema(&self) -> String {
-        format!(
-            "SELECT min(relnamespace::regnamespace::text) FROM pg_catalog.pg_class WHERE relname={} \
-             AND relkind IN ('r','p') AND NOT pg_catalog.pg_table_is_visible(oid)",
-            literal(&self.table)
-        )
-    }
-
     /// Returns PostgreSQL's expression for whether the user may create the table.
     pub(super) fn may_create(&self) -> String {
         let schema = self.table.rsplit('.').nth(1).map_or_else(|| "current_schema".to_owned(), literal);

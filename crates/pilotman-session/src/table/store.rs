@@ -200,19 +200,24 @@ impl<C: Connections> Store for Table<C> {
     }
 
     fn ready_to_write(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        if self.namesake.initialized() || !self.follows_search_path() {
+        if self.schema_problem.initialized() || !self.follows_search_path() {
             return None;
         }
         Some(Box::pin(async {
             let environment = self.environment.get()?;
-            // The locks work without the catalog, so a failure costs only the warning.
+            // The locks work without the catalog, so a failure refuses nothing.
             let find = || async {
-                let found = environment.within(environment.operation_timeout(), self.find_namesake()).await;
-                found.inspect_err(|error| logs::warn!(%error, "can't look for other tables of this name")).ok()?
+                let found = environment.within(environment.operation_timeout(), self.find_schema_problem()).await;
+                found.inspect_err(|error| logs::warn!(%error, "can't check the lock table's schema")).ok()?
             };
-            self.namesake.get_or_init(find).await;
+            self.schema_problem.get_or_init(find).await;
             Ok(())
         }))
+    }
+
+    fn check_exclusion(&self) -> Result<()> {
+        let problem = self.connections.problem().or_else(|| self.schema_problem.get()?.clone());
+        problem.map_or(Ok(()), |problem| Err(problem.into_refusal()))
     }
 
     fn warnings(&self) -> Vec<Finding> {

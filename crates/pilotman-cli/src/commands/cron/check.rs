@@ -4,6 +4,8 @@
 
 use std::rc::Rc;
 
+use pilotman::backend::Severity;
+
 use super::crontab::{self, Crontab};
 use super::prepare::{PreparedJob, check_without_backend, choose_backend, open_chosen};
 use crate::args::Verbosity;
@@ -60,6 +62,11 @@ async fn check_with_backend(
             reporter.warn(&format!("a start would fail here: {}", failure.message));
         }
         Err(failure) => return Err(failure.into()),
+    }
+    // No request has been sent, so a problem that the backend knows of is one of its options.
+    let mut warnings = client.locks.warnings().into_iter();
+    if let Some(problem) = warnings.find(|finding| finding.severity == Severity::Problem) {
+        return Err(Failure::from(problem.into_refusal()).into());
     }
     // A backend that finds its server in a file reads that only when it needs it.
     if client.backend.lacks_server(&client.locks)? {

@@ -44,6 +44,16 @@ fn check_refuses_what_would_fail_at_each_due_time() {
     }
 }
 
+#[cfg(feature = "postgres")]
+#[test]
+fn check_refuses_a_database_that_depends_on_the_user() {
+    for scope in ["session", "lease"] {
+        let output = check(&format!("postgres://127.0.0.1:1?scope={scope}"), "");
+        assert!(code(&output) == 78 && err(&output).contains("name the database"), "{output:?}");
+        assert_eq!(code(&check(&format!("postgres://127.0.0.1:1/shop?scope={scope}"), "")), 0);
+    }
+}
+
 #[cfg(feature = "memory")]
 #[test]
 fn start_runs_the_other_jobs_beside_one_with_an_impossible_lease() {

@@ -75,20 +75,16 @@ fn doctor_reports_a_table_that_the_user_cannot_create() {
 }
 
 #[test]
-fn table_name_without_a_schema_gets_warnings() {
+fn table_name_that_differs_by_role_is_refused() {
     let server = Postgres::start(&[]).unwrap();
-    let [ada, bob] = ["ada", "bob"].map(|name| with_option(&role(&server, name), "lock-table=locks"));
-    server.sql("CREATE SCHEMA AUTHORIZATION ada;CREATE SCHEMA AUTHORIZATION bob").unwrap();
-    assert!(out(&run(&ada, "doctor --json")).contains("search_path"));
-    assert_eq!([(); 2].map(|()| err(&run(&ada, "run job true"))), ["", ""]);
-    for (url, other) in [(&bob, "schema ada"), (&ada, "schema bob")] {
-        let warning = err(&run(url, "run job true"));
-        assert_eq!(warning.matches(other).count(), 1, "{warning}");
+    let url = with_option(&role(&server, "ada"), "lock-table=locks");
+    server.sql("CREATE SCHEMA AUTHORIZATION ada").unwrap();
+    for command in ["run job true", "doctor --json"] {
+        let output = pilotman(&url, command).output().unwrap();
+        assert!(code(&output) == 78 && (out(&output) + &err(&output)).contains("lock-table=ada.locks"), "{output:?}");
     }
-    assert_eq!(server.sql("SELECT count(*) FROM ada.locks,bob.locks").unwrap().trim(), "1");
-    let qualified = ada.replace("=locks", "=ada.locks");
-    assert_eq!(err(&run(&qualified, "run job true")), "");
-    assert!(!out(&run(&qualified, "doctor --json")).contains("search_path"));
+    assert_eq!(err(&run(&url.replace("=locks", "=ada.locks"), "run job true")), "");
+    run(&url, "list");
 }
 
 #[test]
