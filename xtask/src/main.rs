@@ -57,7 +57,7 @@ enum Task {
     Compat(compat::Options),
     /// Test the adapters and examples for other database clients.
     Clients(clients::Options),
-    /// Check pilotman in a project that has its own TLS on ring.
+    /// Check that a program keeps its own choice of a crypto provider for TLS.
     OwnStack(own_stack::Options),
     /// Build the API documentation with warnings denied, and update the generated tables.
     Docs(docs::Options),

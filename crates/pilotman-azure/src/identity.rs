@@ -14,7 +14,7 @@ use azure_identity::{
     ManagedIdentityCredential, ManagedIdentityCredentialOptions, UserAssignedId, WorkloadIdentityCredential,
     WorkloadIdentityCredentialOptions,
 };
-use pilotman_connect::{Certificates, crypto_provider};
+use pilotman_connect::{Certificates, crypto_provider, install_crypto_provider};
 use pilotman_core::address::unquote;
 use pilotman_core::{Error, Result};
 
@@ -103,8 +103,9 @@ fn managed_identity_options() -> Result<ClientOptions> {
 /// Returns options with our own HTTP client, because the SDK's default client panics if the system has no CA
 /// certificates.
 fn client_options(builder: reqwest::ClientBuilder) -> Result<ClientOptions> {
-    // reqwest panics in a build without a provider.
+    // With its own TLS settings, reqwest may panic if the process has no provider.
     crypto_provider()?;
+    install_crypto_provider();
     let builder = builder.redirect(reqwest::redirect::Policy::none()).connect_timeout(CONNECT_TIMEOUT);
     let client = builder.build().map_err(|error| {
         // The error doesn't say if the certificates couldn't be read for lack of descriptors.

@@ -8,7 +8,8 @@
 //! backend for heavily contended locks. **It was tested only on the emulator Azurite.**
 //!
 //! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `azure`, and pass a URL such as
-//! `azblob://locks?account=contoso&auth=entra` to `Locks::connect`. This crate also works alone:
+//! `azblob://locks?account=contoso&auth=entra` to `Locks::connect`. Also enable `tls`, unless your program's rustls has
+//! a crypto provider. This crate has that feature too, and also works alone:
 //!
 //! ```no_run
 //! use pilotman_core::Locks;

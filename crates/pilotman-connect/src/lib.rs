@@ -3,7 +3,8 @@
 //! Use this crate to write a backend; applications should depend on `pilotman` instead. [`connect_tcp`] and
 //! [`connect_any`] try several addresses without waiting for one that doesn't answer, and [`keep_alive`] detects a
 //! server that has vanished. A [`Source`] is a password or a certificate that is read again for each connection. The
-//! feature `tls` adds the loading and checking of certificates.
+//! feature `tls` adds the loading and checking of certificates. It enables no crypto provider of rustls, because
+//! that choice belongs to the program.
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -60,7 +61,7 @@ pub use panics::{catch_connect_panic, catch_panic};
 #[doc(hidden)]
 pub use pool_lookups::PoolLookups;
 #[cfg(feature = "tls")]
-pub use provider::{crypto_provider, install_crypto_provider};
+pub use provider::{crypto_provider, install_crypto_provider, require_crypto_provider};
 pub use resolver::ConnectTimeout;
 #[doc(hidden)]
 pub use resolver::Resolver;

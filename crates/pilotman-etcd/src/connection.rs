@@ -9,7 +9,9 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use http::uri::{PathAndQuery, Uri};
 use hyper::client::conn::http2::{self, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use pilotman_connect::{CertificateCheck, Host, keep_alive, optional_setting, tls_cause, tls_error};
+use pilotman_connect::{
+    CertificateCheck, Host, keep_alive, optional_setting, require_crypto_provider, tls_cause, tls_error,
+};
 use pilotman_core::backend::{Environment, within};
 use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::unstable::{explain_refusal, logs};
@@ -126,6 +128,9 @@ impl Connection {
         let (Host::Tcp(name, _), Some(address)) = (&host, address) else {
             return Err(Error::misconfigured("etcd needs a host and a port"));
         };
+        if options.tls.is_some() {
+            require_crypto_provider("etcd:// instead of etcds://")?;
+        }
         let stream = TcpStream::connect(address).await.map_err(|error| {
             not_connected(options, &host).with_advice("check that the member runs and is reachable").with_source(error)
         })?;

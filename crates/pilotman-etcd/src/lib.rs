@@ -5,7 +5,8 @@
 //! package. Building it needs no `protoc`.
 //!
 //! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `etcd`, and pass a URL such as
-//! `etcd://etcd1,etcd2,etcd3/app` to `Locks::connect`. This crate also works alone:
+//! `etcd://etcd1,etcd2,etcd3/app` to `Locks::connect`. For TLS, also enable `tls`, unless your program's rustls has a
+//! crypto provider. This crate has that feature too, and also works alone:
 //!
 //! ```no_run
 //! use pilotman_core::Locks;

@@ -8,7 +8,8 @@
 //! `cargo add k8s-openapi@0.29 --features earliest`.
 //!
 //! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `kubernetes`, and pass a URL such
-//! as `kubernetes://` to `Locks::connect`. This crate also works alone:
+//! as `kubernetes://` to `Locks::connect`. Also enable `tls`, unless your program's rustls has a crypto provider. This
+//! crate has that feature too, and also works alone:
 //!
 //! ```no_run
 //! use pilotman_core::Locks;

@@ -4,7 +4,8 @@
 //! database session that took it, and the backend opens its own sessions. **It has not been tested on a real server.**
 //!
 //! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `mssql`, and pass a URL such as
-//! `mssql://app@db.example/shop` to `Locks::connect`. This crate also works alone:
+//! `mssql://app@db.example/shop` to `Locks::connect`. Also enable `tls`, unless your program's rustls has a crypto
+//! provider. This crate has that feature too, and also works alone:
 //!
 //! ```no_run
 //! use pilotman_core::Locks;

@@ -6,7 +6,8 @@
 //! reader-writer locks and semaphores.
 //!
 //! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `mysql`, and pass a URL such as
-//! `mysql://app@db.example/shop` to `Locks::connect`. This crate also works alone:
+//! `mysql://app@db.example/shop` to `Locks::connect`. Also enable `tls`, unless your program's rustls has a crypto
+//! provider. This crate has that feature too, and also works alone:
 //!
 //! ```no_run
 //! use pilotman_core::Locks;

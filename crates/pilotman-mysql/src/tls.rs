@@ -3,7 +3,7 @@
 //! The workarounds here are for `mysql_async` 0.37.1.
 
 use mysql_async::{ClientIdentity, SslOpts};
-use pilotman_connect::{CertificateCheck, crypto_provider, install_crypto_provider};
+use pilotman_connect::{CertificateCheck, install_crypto_provider, require_crypto_provider};
 use pilotman_core::Result;
 use pilotman_core::address::normalize_pem;
 
@@ -26,8 +26,8 @@ pub(crate) fn certificate_check(mysql: &MySql) -> CertificateCheck {
 pub(crate) fn options(mysql: &MySql) -> Result<SslOpts> {
     let verifies_certificate = certificate_check(mysql) != CertificateCheck::Nothing;
     // The driver takes no provider, and panics if the process has none.
+    require_crypto_provider("ssl-mode=disabled")?;
     install_crypto_provider();
-    crypto_provider()?;
     let mut options = SslOpts::default();
     if verifies_certificate {
         let roots = mysql.certificates.trusted()?.into_iter().map(|root| root.as_ref().to_vec().into()).collect();

@@ -6,7 +6,8 @@
 //! few locks that it has waited for.
 //!
 //! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `postgres`, and pass a URL such as
-//! `postgres://app@db.example/shop` to `Locks::connect`. This crate also works alone:
+//! `postgres://app@db.example/shop` to `Locks::connect`. Also enable `tls`, unless your program's rustls has a crypto
+//! provider. This crate has that feature too, and also works alone:
 //!
 //! ```no_run
 //! use pilotman_core::Locks;

@@ -114,6 +114,9 @@ async fn open_stream(
     };
     let (name, mut stream) = match host {
         Host::Tcp(name, port) => {
+            if tls != TlsMode::Disable {
+                pilotman_connect::require_crypto_provider("sslmode=disable")?;
+            }
             let connected = match address {
                 Some(address) => TcpStream::connect(address).await,
                 None => connect_tcp(name, *port).await,

@@ -6,7 +6,8 @@
 //! token.
 //!
 //! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `redis`, and pass a URL such as
-//! `redis://127.0.0.1` to `Locks::connect`. This crate also works alone:
+//! `redis://127.0.0.1` to `Locks::connect`. For TLS, also enable `tls`, unless your program's rustls has a crypto
+//! provider. This crate has that feature too, and also works alone:
 //!
 //! ```no_run
 //! use pilotman_core::Locks;

@@ -5,7 +5,8 @@
 //! heavily contended locks. **It was tested on MinIO, but not on Amazon S3.**
 //!
 //! Most programs depend on [`pilotman`](https://docs.rs/pilotman), with its feature `s3`, and pass a URL such as
-//! `s3://reports/locks?region=eu-west-1` to `Locks::connect`. This crate also works alone:
+//! `s3://reports/locks?region=eu-west-1` to `Locks::connect`. Also enable `tls`, unless your program's rustls has a
+//! crypto provider. This crate has that feature too, and also works alone:
 //!
 //! ```no_run
 //! use pilotman_core::Locks;

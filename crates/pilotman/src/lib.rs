@@ -24,8 +24,8 @@
 //! }
 //! ```
 //!
-//! Each server needs its [Cargo feature](#backends-and-features): `cargo add pilotman --features redis`. The rest of
-//! this page introduces the API by task.
+//! Each server needs its [Cargo feature](#backends-and-features): `cargo add pilotman --features redis`. Most also
+//! need `tls`, unless your program's rustls has a crypto provider. The rest of this page introduces the API by task.
 //!
 //! # Take a lock
 //!
@@ -112,12 +112,17 @@
 //!
 //! | feature | what it adds |
 //! |---|---|
+//! | `tls` | aws-lc-rs as the crypto provider of rustls. Leave it out if your program has ring |
 //! | `schedule` | jobs that follow a cron expression |
 //! | `metrics-0-25` | [counters and histograms](pilotman_core#metrics), for an exporter on `metrics` 0.25 |
 //! | `metrics` | the same, for an exporter on `metrics` 0.24 |
 //! | `serde` | `Config`, which reads the settings from your configuration file |
 //! | `oracle-odpi` | Oracle's C client library as another driver |
 //! | `full` | everything but `kubernetes`, `metrics-0-25`, `mongodb`, `oracle` and `oracle-odpi` |
+//!
+//! pilotman uses the crypto provider that your program installs, or else the one that its rustls is built with. Without
+//! any, a URL that may use TLS fails at its first connection, even if the server has no TLS. `postgres://` and
+//! `mysql://` may use TLS by default. `azure`, `kubernetes`, `mssql` and `s3` always need a provider.
 //!
 //! To lock through a connection pool that you already have, add [`pilotman-sqlx`](https://docs.rs/pilotman-sqlx) or
 //! [`pilotman-diesel`](https://docs.rs/pilotman-diesel). To write a backend, start at [`backend`].

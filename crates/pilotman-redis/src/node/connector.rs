@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_connect::{CertificateCheck, Resolver, install_crypto_provider};
+use pilotman_connect::{CertificateCheck, Resolver, install_crypto_provider, require_crypto_provider};
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::unstable::explain_refusal;
 use pilotman_core::{Error, Result};
@@ -140,11 +140,13 @@ impl Connector {
     }
 
     fn tls_client(&self) -> Result<Option<TlsClient>> {
-        // The driver makes the handshake for a user-supplied client, and takes no provider.
+        // The driver makes the handshake for a user-supplied client, and takes no provider. It needs none if the
+        // program has chosen native-tls.
         if matches!(self.info.addr(), ConnectionAddr::TcpTls { .. }) {
             install_crypto_provider();
         }
         let (Some(tls), ConnectionAddr::Tcp(host, _)) = (&self.tls, self.info.addr()) else { return Ok(None) };
+        require_crypto_provider("redis:// instead of rediss://")?;
         let name = ServerName::try_from(tls.server_name.as_ref().unwrap_or(host).clone()).map_err(|_| {
             Error::misconfigured("the TLS server name is invalid")
                 .with_advice("set server-name to a DNS name or an IP address")
