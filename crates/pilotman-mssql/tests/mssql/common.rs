@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pilotman_core::{Error, ErrorKind, Locks};
-use pilotman_mssql::tiberius::{AuthMethod, Client, Config, EncryptionLevel};
+use tiberius::{AuthMethod, Client, Config, EncryptionLevel};
 use pilotman_mssql::{MsSql, MsSqlBackend, SessionOptions, TlsMode};
 pub(crate) use pilotman_testkit::wait::{until, with_timeout};
 use pilotman_testkit_mssql::StandIn;
