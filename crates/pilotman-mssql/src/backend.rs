@@ -138,7 +138,12 @@ impl Backend for MsSqlBackend {
     delegate_to_sessions!(MsSqlRequest);
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(self.sessions.visit(|session| Box::pin(async move { session.ping().await })))
+        Box::pin(self.sessions.visit(|session| {
+            Box::pin(async move {
+                session.ping().await?;
+                session.check_database()
+            })
+        }))
     }
 
     fn records(&self) -> Option<&dyn RecordStore> {

@@ -21,6 +21,8 @@ use crate::socket::Socket;
 use crate::statements::IDENTITY;
 use crate::wire::{self, Tiberius};
 
+/// The engine editions of Azure SQL Database, Managed Instance, and SQL database in Fabric.
+pub(crate) const AZURE_EDITIONS: [i64; 3] = [5, 8, 12];
 /// The server truncates a session's `program_name` to this many characters.
 const MAX_PROGRAM_NAME: usize = 128;
 /// How many times a server may redirect the login.
@@ -49,6 +51,10 @@ pub(crate) struct Identity {
     pub(crate) database: String,
     pub(crate) edition: i64,
     pub(crate) version: String,
+    /// Whether the server has availability groups turned on, or is on Azure.
+    pub(crate) has_replicas: bool,
+    /// The login's default schema.
+    pub(crate) schema: Option<String>,
 }
 
 impl Connector {
@@ -215,11 +221,14 @@ fn without_instance(server: &str) -> &str {
 
 /// Parses the result of [`IDENTITY`]. The string is the database's updateability, such as `READ_ONLY`.
 fn parse_identity(row: &Row) -> Option<(Identity, &str)> {
+    let edition = row.get(3)?.number().unwrap_or(0);
     let identity = Identity {
         id: i32::try_from(row.first()?.number()?).ok()?,
         database: row.get(1)?.text()?.to_owned(),
-        edition: row.get(3)?.number().unwrap_or(0),
+        edition,
         version: row.get(4)?.text().unwrap_or_default().to_owned(),
+        has_replicas: row.get(5)?.number() == Some(1) || AZURE_EDITIONS.contains(&edition),
+        schema: row.get(6)?.text().map(str::to_owned),
     };
     Some((identity, row.get(2)?.text().unwrap_or_default()))
 }

@@ -3,17 +3,14 @@
 use pilotman_core::Result;
 use pilotman_core::backend::Finding;
 
+use crate::connect::AZURE_EDITIONS;
 use crate::driver::{Row, Value};
 use crate::session::MsSqlSession;
 use crate::statements::{SEQUENCE_RIGHTS, SETTINGS};
 use crate::{failure, inspect, records, tokens};
 
-/// The engine editions of Azure SQL Database, Managed Instance, and SQL database in Fabric.
-const AZURE_EDITIONS: [i64; 3] = [5, 8, 12];
 /// The editions in which `KILL DATABASE CONNECTION` allows `KILL`. The others need `ALTER ANY CONNECTION`.
 const DATABASE_EDITIONS: [i64; 2] = [5, 12];
-/// The databases that aren't replicated, and so are writable on every replica.
-const SYSTEM_DATABASES: [&str; 4] = ["master", "model", "msdb", "tempdb"];
 
 /// Returns the findings about a server. `max_sessions` and `max_waiting` are this client's limits on open sessions and
 /// on simultaneous waits.
@@ -24,12 +21,12 @@ pub(crate) async fn diagnose(
     let rows = session.rows(SETTINGS, &[]).await.map_err(failure::statement_error)?;
     let row: &[Value] = rows.first().map_or(&[], Row::as_slice);
     // The columns of `SETTINGS`: 0 and 1 are the permissions to acquire and release locks, 2 and 3 the permissions to
-    // end sessions. 4 is `IsHadrEnabled`, 5 is `Updateability`, 6 the connection limit, and 7 the login.
+    // end sessions. 4 is `Updateability`, 5 the connection limit, and 6 the login.
     let number = |column: usize| row.get(column).and_then(Value::number);
     let is_allowed = |column: usize| number(column) == Some(1);
     let text = |column: usize| row.get(column).and_then(Value::text).unwrap_or_default();
     let identity = session.identity().clone();
-    let login = failure::printable(text(7));
+    let login = failure::printable(text(6));
     let mut findings = vec![
         Finding::fine("version", format!("SQL Server {}", failure::printable(&identity.version))),
         Finding::note(
@@ -45,14 +42,14 @@ pub(crate) async fn diagnose(
             Finding::problem("locks", format!("{login} lacks permission to execute sp_getapplock or sp_releaseapplock"))
                 .advice("grant EXECUTE on both; the role public has it unless it was revoked")
         },
-        match text(5) {
+        match text(4) {
             "READ_WRITE" => Finding::fine("primary", "the database accepts writes"),
             _ => {
                 Finding::problem("primary", "the database is read-only: its locks don't exclude the primary's clients")
                     .advice("connect to the primary")
             }
         },
-        failover_finding(number(4) == Some(1) || AZURE_EDITIONS.contains(&identity.edition), &identity.database),
+        failover_finding(session),
         Finding::fine("reconnecting", "if a session ends, its locks are reported as lost"),
         Finding::note(
             "waiting",
@@ -69,7 +66,7 @@ pub(crate) async fn diagnose(
     } else {
         Finding::fine("idle sessions", "sessions with locks are checked every half heartbeat")
     });
-    findings.push(match number(6) {
+    findings.push(match number(5) {
         Some(max_connections) if max_connections < i64::try_from(max_sessions).unwrap_or(i64::MAX) => Finding::warning(
             "connections",
             format!("the server supports {max_connections} connections, but this client may open {max_sessions}"),
@@ -99,10 +96,13 @@ pub(crate) async fn diagnose(
     Ok(findings)
 }
 
-fn failover_finding(has_replicas: bool, database: &str) -> Finding {
-    if !has_replicas {
+fn failover_finding(session: &MsSqlSession) -> Finding {
+    let database = &session.identity().database;
+    if let Some(refusal) = session.database_refusal() {
+        refusal.into_problem("failover")
+    } else if !session.identity().has_replicas {
         Finding::note("failover", "locks exist only in this server's memory, and end when it stops")
-    } else if SYSTEM_DATABASES.contains(&database) {
+    } else if session.is_database_unreplicated() {
         Finding::warning(
             "failover",
             format!(
@@ -117,6 +117,9 @@ fn failover_finding(has_replicas: bool, database: &str) -> Finding {
 }
 
 async fn sequence_finding(session: &mut MsSqlSession) -> Result<Finding> {
+    if let Some(refusal) = session.sequence_refusal().await? {
+        return Ok(refusal.into_problem("tokens"));
+    }
     let sequence = session.mssql().quoted_sequence();
     let schema = session.mssql().sequence_schema().map_or(Value::Null, Value::from);
     let rights =
@@ -128,19 +131,12 @@ async fn sequence_finding(session: &mut MsSqlSession) -> Result<Finding> {
     // One more than the last token that this client issued. Passing 0 makes `floor` ignore the session's start time.
     let min_next_token = session.tokens().floor(0).least();
     Ok(match tokens::settings(session, &sequence).await {
-        Ok(Some(settings)) if !settings.is_increasing() => {
-            Finding::warning("tokens", format!("the sequence {sequence} can't be used for fencing tokens"))
-                .advice("use an ascending sequence with MINVALUE 1 and NO CYCLE")
-        }
+        Ok(Some(settings)) if !settings.is_increasing() => tokens::unusable(&sequence).into_problem("tokens"),
+        Ok(Some(settings)) if !settings.fits_clock => tokens::too_small(&sequence).into_problem("tokens"),
         Ok(Some(settings)) if settings.last.is_some_and(|last| last + 1 < min_next_token) => Finding::warning(
             "tokens",
             format!("the sequence {sequence} is behind the last token issued; the next token request will advance it"),
         ),
-        Ok(Some(settings)) if !settings.fits_clock && may_use => Finding::warning(
-            "tokens",
-            format!("the maximum of {sequence} is too low for clock-based tokens, so a restore can repeat tokens"),
-        )
-        .advice("drop it, or replace it with a bigint sequence without MAXVALUE"),
         Ok(Some(_)) if may_use => {
             Finding::fine("tokens", format!("the login can use the fencing token sequence {sequence}"))
         }
@@ -174,7 +170,7 @@ mod tests {
     use crate::testing::{connection, locks};
 
     #[tokio::test]
-    async fn cycling_sequence_causes_a_warning() {
+    async fn cycling_sequence_is_reported() {
         let server = StandIn::start().unwrap();
         let sequence = crate::MsSql::host("127.0.0.1").unwrap().quoted_sequence();
         let sql = crate::statements::create_sequence(&sequence, 1).replace("NO CYCLE", "CYCLE");

@@ -54,6 +54,7 @@
 // - `driver`: the interface of a driver; `wire`: its implementation with tiberius
 // - `socket`, `transport`, `prelogin`, `tls`: the connection below the driver
 // - `connect`: opens sessions
+// - `defaults`: refuses a default database or schema that other clients may not share
 // - `session`: the state of one session, and its calls to the server
 // - `locking`: the acquire, wait and release operations that the session pool calls
 // - `waiting`: waits that block on the server
@@ -68,6 +69,7 @@
 mod ado;
 mod backend;
 mod connect;
+mod defaults;
 mod doctor;
 mod driver;
 mod failure;

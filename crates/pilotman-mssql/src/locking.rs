@@ -81,6 +81,7 @@ impl Session for MsSqlSession {
     type Cookie = Cookie;
 
     async fn try_lock(&mut self, request: &MsSqlRequest, _: &[Cookie]) -> Result<Attempted<Cookie>> {
+        self.check_database()?;
         let name = &request.resource.name;
         let permit = match request.mode {
             Mode::Permit(limit) => Permits { session: self, resource: &request.resource, limit }.attempt().await?,
@@ -96,6 +97,7 @@ impl Session for MsSqlSession {
     }
 
     async fn lock(&mut self, request: &MsSqlRequest, mut stop: Stop) -> Result<Option<Granted<Cookie>>> {
+        self.check_database()?;
         let permit = match request.mode {
             Mode::Permit(limit) => {
                 permits::wait(&mut Permits { session: self, resource: &request.resource, limit }, &mut stop).await?

@@ -103,6 +103,12 @@ impl RecordTable for MsSqlSession {
     }
 
     async fn upsert(&mut self, id: &str, name: &str, record: &NewRecord, _: bool) -> Result<Upserted> {
+        if !self.has_checked_table {
+            if let Some(refusal) = self.table_refusal().await? {
+                return Err(refusal.into_error());
+            }
+            self.has_checked_table = true;
+        }
         let table = self.mssql().quoted_record_table();
         // `MERGE` races without table hints. Here, an older row that arrives after the update makes the insert fail
         // with a key conflict. `NOT EXISTS` on the id alone would report that write as superseded.
@@ -184,6 +190,9 @@ impl RecordTable for MsSqlSession {
 
 /// Returns the doctor's finding about the table. A missing permission is only a note, because locks need no records.
 pub(crate) async fn finding(session: &mut MsSqlSession) -> Result<Finding> {
+    if let Some(refusal) = session.table_refusal().await? {
+        return Ok(refusal.into_problem("records"));
+    }
     let table = session.mssql().quoted_record_table();
     let may = |target: &str, permissions: &[&str]| {
         permissions.iter().map(|name| format!("HAS_PERMS_BY_NAME({target}, '{name}')")).collect::<Vec<_>>().join(" * ")

@@ -33,6 +33,8 @@ pub(crate) struct MsSqlSession {
     pub(crate) upgrades: usize,
     /// The lowest valid fencing token, by the server's clock. `None` until this session has checked the sequence.
     pub(crate) min_token: Option<u64>,
+    /// Whether the name of the record table is known to mean the same table for every login.
+    pub(crate) has_checked_table: bool,
     /// Whether the session must be closed, because it has ended or its holds or protocol state are unknown.
     pub(crate) is_lost: bool,
 }
@@ -47,7 +49,16 @@ impl Millis {
 
 impl MsSqlSession {
     pub(crate) fn new(connector: Arc<Connector>, client: Tiberius, identity: Identity) -> Self {
-        Self { connector, client, identity, held: HashSet::new(), upgrades: 0, min_token: None, is_lost: false }
+        Self {
+            connector,
+            client,
+            identity,
+            held: HashSet::new(),
+            upgrades: 0,
+            min_token: None,
+            has_checked_table: false,
+            is_lost: false,
+        }
     }
 
     pub(crate) fn mssql(&self) -> &MsSql {

@@ -18,7 +18,11 @@ pub(crate) const PING: &str = "SELECT 1";
 /// Returns the session's identity. Also turns off row count messages.
 pub(crate) const IDENTITY: &str = "SET NOCOUNT ON; SELECT CAST(@@SPID AS int), DB_NAME(), CAST(DATABASEPROPERTYEX(DB_NAME(), \
      'Updateability') AS nvarchar(30)), CAST(SERVERPROPERTY('EngineEdition') AS int), \
-     CAST(SERVERPROPERTY('ProductVersion') AS nvarchar(30))";
+     CAST(SERVERPROPERTY('ProductVersion') AS nvarchar(30)), CAST(SERVERPROPERTY('IsHadrEnabled') AS int), \
+     SCHEMA_NAME()";
+
+/// Returns 1 if two names mean the same existing object.
+pub(crate) const IS_SAME_OBJECT: &str = "SELECT CASE WHEN OBJECT_ID(@P1) = OBJECT_ID(@P2) THEN 1 ELSE 0 END";
 
 /// Returns the mode in which this session holds a resource.
 pub(crate) const MODE: &str = "SELECT APPLOCK_MODE('public', @P1, 'Session')";
@@ -119,8 +123,7 @@ pub(crate) const SEQUENCE: &str = "SELECT CAST(increment AS bigint), CAST(minimu
 pub(crate) const SETTINGS: &str = "SELECT CAST(HAS_PERMS_BY_NAME('sys.sp_getapplock', 'OBJECT', 'EXECUTE') AS int), \
      CAST(HAS_PERMS_BY_NAME('sys.sp_releaseapplock', 'OBJECT', 'EXECUTE') AS int), CAST(HAS_PERMS_BY_NAME(NULL, NULL, \
      'ALTER ANY CONNECTION') AS int), CAST(HAS_PERMS_BY_NAME(QUOTENAME(DB_NAME()), 'DATABASE', 'KILL DATABASE CONNECTION') AS int), \
-     CAST(SERVERPROPERTY('IsHadrEnabled') AS \
-     int), CAST(DATABASEPROPERTYEX(DB_NAME(), 'Updateability') AS nvarchar(30)), CAST(@@MAX_CONNECTIONS AS int), \
+     CAST(DATABASEPROPERTYEX(DB_NAME(), 'Updateability') AS nvarchar(30)), CAST(@@MAX_CONNECTIONS AS int), \
      SUSER_SNAME()";
 
 /// Returns whether the login may create a sequence in the schema `@P1` (its default schema if that is NULL),

@@ -6,6 +6,7 @@
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 
+use crate::defaults::Refusal;
 use crate::driver::Value;
 use crate::failure;
 use crate::session::MsSqlSession;
@@ -53,6 +54,9 @@ pub(crate) async fn next(session: &mut MsSqlSession) -> Result<u64> {
 /// Creates the sequence if it is missing, checks it, and sets the lowest token that the session accepts. Returns the
 /// increment.
 async fn check_sequence(session: &mut MsSqlSession, sequence: &str) -> Result<i64> {
+    if let Some(refusal) = session.sequence_refusal().await? {
+        return Err(refusal.into_error());
+    }
     // `TIME` returns milliseconds, and tokens count microseconds.
     let now = session.query_number(TIME, &[]).await?.saturating_mul(1000);
     let least = session.tokens().floor(0).least();
@@ -66,13 +70,28 @@ async fn check_sequence(session: &mut MsSqlSession, sequence: &str) -> Result<i6
         create(session, sequence, now.max(least)).await?;
         settings = self::settings(session, sequence).await?;
     }
-    let settings = settings.filter(Settings::is_increasing).ok_or_else(|| {
-        Error::misconfigured(format!("the sequence {sequence} can't be used for fencing tokens"))
-            .with_advice("use an ascending sequence with MINVALUE 1 and NO CYCLE, and grant UPDATE on it")
-            .no_effect(true)
-    })?;
-    session.min_token = Some(if settings.fits_clock { now } else { 0 });
+    let settings = settings.filter(Settings::is_increasing).ok_or_else(|| unusable(sequence).into_error())?;
+    if !settings.fits_clock {
+        return Err(too_small(sequence).into_error());
+    }
+    session.min_token = Some(now);
     Ok(settings.increment)
+}
+
+/// Returns the refusal of a sequence that is hidden, or whose numbers can fall.
+pub(crate) fn unusable(sequence: &str) -> Refusal {
+    Refusal {
+        harm: format!("the sequence {sequence} can't be used for fencing tokens"),
+        way_out: "use an ascending sequence with MINVALUE 1 and NO CYCLE, and grant UPDATE on it".into(),
+    }
+}
+
+/// Returns the refusal of a sequence that can't be advanced to the server's time.
+pub(crate) fn too_small(sequence: &str) -> Refusal {
+    Refusal {
+        harm: format!("the maximum of {sequence} is too low for the clock, so tokens could repeat after a restore"),
+        way_out: "drop it, or replace it with a bigint sequence without MAXVALUE".into(),
+    }
 }
 
 /// Advances the sequence so that its next number is at least `least`. Does nothing if the wait for [`RAISE_LOCK`] times

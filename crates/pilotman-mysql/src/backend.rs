@@ -162,8 +162,8 @@ impl Backend for MySqlBackend {
         capabilities.physical_names = true;
         capabilities.may_ignore_case = true;
         capabilities.unverified = Some(
-            "Group Replication, TiDB, Vitess, Aurora, ProxySQL and MaxScale are untested. Tested only with \
-             MariaDB 10.11, MySQL 5.7 and MySQL 9.",
+            "TiDB, Vitess, Aurora, ProxySQL and MaxScale are untested. Tested only with MariaDB 10.11, MySQL 5.7 and \
+             MySQL 9.",
         );
         capabilities
     }
@@ -195,7 +195,12 @@ impl Backend for MySqlBackend {
     delegate_to_sessions!(MySqlRequest);
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(self.sessions.visit(|session| Box::pin(async move { inspect::check(session).await })))
+        Box::pin(self.sessions.visit(|session| {
+            Box::pin(async move {
+                inspect::check(session).await?;
+                session.refuse_cluster().await
+            })
+        }))
     }
 
     fn records(&self) -> Option<&dyn RecordStore> {
@@ -224,10 +229,6 @@ impl Backend for MySqlBackend {
 
     fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(self.end_holders(target, Some(holders.to_vec())))
-    }
-
-    fn warnings(&self) -> Vec<Finding> {
-        self.connector.galera.warning().into_iter().collect()
     }
 
     fn stranded_locks_warning(&self) -> Option<Finding> {

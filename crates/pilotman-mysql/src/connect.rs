@@ -12,14 +12,16 @@ use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, Tokens};
 
+use crate::cluster;
 use crate::control::shared::{self, SharedControl};
 use crate::failure::{self, catch_panic};
-use crate::galera::{self, Galera};
 use crate::login::{Transport, log_out};
 use crate::options::MySql;
 use crate::session::rows_of_each;
 use crate::statements::{check_session, is_on, number, text};
 use crate::stranded::HoldCounts;
+use crate::tidb::TidbLimit;
+use crate::variables::{self, Variables};
 
 /// The `wait_timeout` of sessions, in seconds. About 24 days: the longest value that works on every platform.
 pub(crate) const IDLE_TIMEOUT_SECONDS: usize = 2_147_483;
@@ -47,7 +49,7 @@ pub(crate) struct Connector {
     /// Whether the latest login failed to read the password.
     pub(crate) is_password_unreadable: AtomicBool,
     pub(crate) hold_counts: HoldCounts,
-    pub(crate) galera: Galera,
+    pub(crate) tidb: TidbLimit,
     /// Whether a session has been opened, which shows that the URL doesn't name a replica.
     had_session: AtomicBool,
 }
@@ -103,6 +105,8 @@ pub(crate) struct Identity {
     pub(crate) is_mariadb: bool,
     /// Whether a proxy was found to give the session to other clients.
     pub(crate) is_shared: bool,
+    /// Whether the next attempt must first check that the server is in no cluster.
+    pub(crate) may_be_in_cluster: bool,
 }
 
 impl Connector {
@@ -116,7 +120,7 @@ impl Connector {
             fallbacks: Mutex::default(),
             is_password_unreadable: AtomicBool::new(false),
             hold_counts: HoldCounts::default(),
-            galera: Galera::default(),
+            tidb: TidbLimit::default(),
             had_session: AtomicBool::new(false),
         }
     }
@@ -143,7 +147,7 @@ impl Connector {
             // The check keeps the settings from the other clients of a proxy.
             sql.push(check_session(conn.id().into()));
             sql.extend(early_settings.clone());
-            sql.extend(self.galera.probe());
+            sql.push(variables::query());
         }
         let mut results = rows_of_each(&mut conn, &sql).await.into_iter();
         let row = next_row(&mut results).map_err(failed)?;
@@ -181,15 +185,18 @@ impl Connector {
         }
         if self.mysql.trusts_proxy {
             // Read the identity again: a proxy might not assign a session until the client changes a setting.
-            let sql = [vec![IDENTITY_QUERY.to_owned()], self.galera.probe()].concat();
+            let sql = [IDENTITY_QUERY.to_owned(), variables::query()];
             results = rows_of_each(&mut conn, &sql).await.into_iter();
             row = next_row(&mut results).map_err(failed)?.ok_or_else(not_mysql)?;
         }
-        self.galera.note_size(galera::cluster_size(results));
+        let variables = results.next().and_then(Variables::new);
+        self.tidb.note_login(&version, variables.as_ref());
+        let may_be_in_cluster = cluster::is_possible(variables.as_ref());
         let (id, began_seconds) = number(&row, 0).zip(number(&row, 5)).ok_or_else(not_mysql)?;
         let client = text(&row, 4).unwrap_or_default();
         let server_name = [text(&row, 6), text(&row, 7)];
-        let identity = Identity { id, client, began_seconds, server_name, is_mariadb, is_shared: false };
+        let identity =
+            Identity { id, client, began_seconds, server_name, is_mariadb, is_shared: false, may_be_in_cluster };
         self.had_session.store(true, Ordering::Relaxed);
         Ok((server, conn, identity))
     }

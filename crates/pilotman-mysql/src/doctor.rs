@@ -15,7 +15,7 @@ use crate::login::log_out;
 use crate::options::TlsMode;
 use crate::session::MySqlSession;
 use crate::statements::{is_on, number, text};
-use crate::{failure, galera, tokens};
+use crate::{failure, tokens};
 
 const SETTINGS_QUERY: &str = "SELECT @@global.max_connections, @@global.wait_timeout, @@session.wait_timeout, \
                               VERSION(), @@global.read_only, @@global.innodb_flush_log_at_trx_commit, \
@@ -33,13 +33,11 @@ pub(crate) async fn diagnose(session: &mut MySqlSession, max_sessions: usize) ->
     let number = |index: usize| number(row, index).unwrap_or(0);
     let version = text(row, 3).unwrap_or_default();
     findings.push(match session.rows(TEST_LOCK).await.map_err(failure::statement_error) {
-        // TiDB holds a lock in a transaction of its own: https://github.com/pingcap/tidb/issues/58625
-        Ok(_) if version.contains("-TiDB-") => Finding::warning(
-            "version",
-            format!("{version}: TiDB frees a lock after an hour, although its holder's session goes on"),
-        )
-        .advice("keep each hold shorter than the server's max-txn-ttl, or use another backend"),
-        Ok(_) => Finding::fine("version", format!("{version}: a session can hold several locks")),
+        Ok(_) => session
+            .connector
+            .tidb
+            .finding(&version)
+            .unwrap_or_else(|| Finding::fine("version", format!("{version}: a session can hold several locks"))),
         Err(error) if error.kind() == ErrorKind::Misconfigured => {
             Finding::problem("version", format!("{version}: {error}"))
         }
@@ -69,10 +67,8 @@ pub(crate) async fn diagnose(session: &mut MySqlSession, max_sessions: usize) ->
     findings.push(kill_rights_finding(session, &text(row, 7).unwrap_or_default(), &version).await);
     // MariaDB also flushes on commit with `innodb_flush_log_at_trx_commit=3`.
     findings.push(tokens_finding(session, matches!(number(5), 1 | 3) && (!is_on(row, 8) || number(9) == 1)).await);
-    let galera = galera::cluster_size(session.rows_of_each(&galera::PROBE.map(String::from)).await);
-    let group = session.rows("SHOW GLOBAL VARIABLES LIKE 'group_replication_single_primary_mode'").await;
-    let has_single_primary = group.ok().and_then(|rows| text(rows.first()?, 1)).is_none_or(|value| value != "OFF");
-    findings.push(failover_finding(galera.unwrap_or(0), has_single_primary));
+    let single_server = Finding::note("failover", "locks end with this server; a replacement doesn't know them");
+    findings.push(session.cluster_finding().await?.unwrap_or(single_server));
     if session.mysql().tls == TlsMode::Prefer && session.mysql().certificates.authorities.is_some() {
         findings.push(
             Finding::warning("tls", "ca-file has no effect, because ssl-mode=preferred checks no certificate")
@@ -297,18 +293,6 @@ async fn definition_finding(session: &mut MySqlSession, table: &str) -> Option<F
     }
 }
 
-/// Warns if other servers of a cluster have the same data, but separate locks.
-fn failover_finding(galera_size: u64, has_single_primary: bool) -> Finding {
-    if galera_size > 1 {
-        return galera::finding(galera_size);
-    }
-    if has_single_primary {
-        return Finding::note("failover", "locks end with this server; a replacement doesn't know them");
-    }
-    let text = "this is one server of a replication group with several primaries, and each server has its own locks";
-    Finding::warning("failover", text).advice("use the same server everywhere")
-}
-
 /// Runs a `SHOW` statement, and returns the value in its first row as a number.
 async fn show_number(session: &mut MySqlSession, sql: &str) -> Option<u64> {
     number(session.rows(sql).await.ok()?.first()?, 1)
@@ -319,15 +303,6 @@ mod tests {
     use pilotman_core::backend::Severity;
 
     use super::*;
-
-    #[test]
-    fn clusters_with_separate_locks_are_reported() {
-        for (galera_size, has_single_primary, severity) in
-            [(0, true, Severity::Note), (3, true, Severity::Warning), (0, false, Severity::Warning)]
-        {
-            assert_eq!(failover_finding(galera_size, has_single_primary).severity, severity);
-        }
-    }
 
     #[test]
     fn super_privilege_is_not_enough_on_mariadb_11() {

@@ -38,8 +38,8 @@
 //! before the holder knows. A failover does the same, because locks are not replicated. The module [`fence`] makes the
 //! database reject the writes of such a holder.
 //!
-//! Each writable server has its own `GET_LOCK` locks, even in Galera or Group Replication. Those locks and locks in the
-//! table don't exclude each other, so choose one way for each name.
+//! Each writable server has its own `GET_LOCK` locks, so they are refused on Galera, and in Group Replication with
+//! several primaries. Those locks and locks in the table don't exclude each other, so choose one way for each name.
 //!
 //! The [crate's README](https://crates.io/crates/pilotman-mysql) lists every such case, and has the permissions and
 //! the limits.
@@ -54,7 +54,9 @@
 // - `backend`: the backend's interface to the engine
 // - `request`: a request for one lock
 // - `connect`, `proxy`: opens sessions, and refuses unsafe ones
-// - `galera`: warns of a cluster whose members have separate locks
+// - `cluster`: refuses a cluster whose members have separate locks
+// - `tidb`: limits the holds on TiDB
+// - `variables`: the server variables that those two read
 // - `login`, `tls`, `tunnel`: the login and its encryption
 // - `control`: kills statements and sessions from a separate connection
 // - `stranded`: locks that the server may keep after the process has exited
@@ -70,12 +72,12 @@
 // - `fence`: fenced writes
 // - `inspect`, `doctor`: lock holders and configuration checks
 mod backend;
+mod cluster;
 mod connect;
 mod control;
 mod doctor;
 mod failure;
 pub mod fence;
-mod galera;
 mod inspect;
 mod list;
 mod locking;
@@ -89,11 +91,13 @@ mod session;
 mod statements;
 mod stranded;
 mod table;
+mod tidb;
 mod tls;
 mod tokens;
 #[cfg(unix)]
 mod tunnel;
 mod url;
+mod variables;
 
 use pilotman_session::names::mysql as names;
 

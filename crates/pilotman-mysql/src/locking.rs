@@ -15,7 +15,7 @@ use std::time::Duration;
 use mysql_async::prelude::Queryable;
 use pilotman_core::backend::{BoxFuture, within};
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
-use pilotman_session::{Attempted, Driver, Granted, Session, Stop};
+use pilotman_session::{Attempted, Driver, Granted, HoldLimit, Session, Stop};
 
 use crate::connect::{Connector, IDLE_TIMEOUT_SECONDS};
 use crate::control;
@@ -56,6 +56,10 @@ impl Driver for MySqlDriver {
         Box::pin(future::ready(password.map(String::into_bytes)))
     }
 
+    fn hold_limit(&self) -> Option<HoldLimit> {
+        self.0.tidb.hold_limit()
+    }
+
     fn close_other_connections(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.0.control.close())
     }
@@ -67,7 +71,6 @@ impl MySqlSession {
     /// Closes the session if the statement may have failed after the grant. The client can't release the lock
     /// afterwards: the session may have another hold whose name the server treats as equal to this one.
     fn read_attempt(&mut self, answer: mysql_async::Result<Option<String>>) -> Result<Attempted<()>> {
-        self.connector.galera.warn_once();
         // MySQL 5.7 looks for a deadlock even if the attempt won't wait. Finding one shows that the lock has a holder.
         if answer.as_ref().is_err_and(failure::is_deadlock) {
             return Ok(Attempted::Contended);
@@ -148,7 +151,7 @@ impl MySqlSession {
     }
 
     /// Marks the session as lost after a step of a wait has timed out, and returns the error to report.
-    fn give_up_after_timeout(&mut self) -> Error {
+    pub(crate) fn give_up_after_timeout(&mut self) -> Error {
         self.mark_lost();
         Error::unavailable("a waiting session doesn't respond").may_have_taken_effect()
     }
@@ -178,6 +181,7 @@ impl Session for MySqlSession {
     type Cookie = ();
 
     async fn try_lock(&mut self, request: &MySqlRequest, _: &[()]) -> Result<Attempted<()>> {
+        self.refuse_cluster().await?;
         let answer = self.run_lock_statement(LockStatement::Attempt, self.physical_name(request)).await;
         match self.read_attempt(answer)? {
             Attempted::Granted(_) => self.complete_grant(request).await.map(Attempted::Granted),
@@ -196,7 +200,7 @@ impl Session for MySqlSession {
     }
 
     async fn lock(&mut self, request: &MySqlRequest, mut stop: Stop) -> Result<Option<Granted<()>>> {
-        self.connector.galera.warn_once();
+        self.refuse_cluster().await?;
         // The session's task sets no time limit during a wait, so the steps before and after need their own limit.
         let clock = self.connector.environment.get()?.clock.clone();
         let limit = self.mysql().sessions.heartbeat;

@@ -222,14 +222,14 @@ impl MySqlSession {
     /// Waits for a lock. Returns whether it was granted. Unless the result is `Ok(true)`, the caller must call
     /// [`Self::release_if_held`].
     pub(crate) async fn wait(&mut self, name: &str, stop: &mut Stop) -> Result<bool> {
-        let sql = statements::wait(name);
+        let sql = statements::wait(name, self.connector.tidb.wait_seconds());
         loop {
             let Ended { answer, was_killed } = self.wait_unless_stopped(&sql, stop).await;
             match answer {
                 Ok(Some(answer)) if answer == "1" => return Ok(!self.is_lost),
                 Ok(Some(answer)) if answer == statements::ALREADY_HELD => return Err(self.mark_shared()),
                 Ok(Some(answer)) if answer == READ_ONLY => return Err(self.leave_old_primary()),
-                // The server-side timeout of one year has expired, so wait again.
+                // The server-side timeout has expired, so wait again.
                 Ok(Some(answer)) if answer == "0" && !was_killed => {}
                 Err(error) if !failure::is_interrupted(&error) => return Err(failure::statement_error(error)),
                 _ if was_killed => return Ok(false),

@@ -16,7 +16,7 @@ const MAX_MYSQL_CHARS: usize = 64;
 
 /// The `GET_LOCK` timeout: one year, the maximum that both MySQL and MariaDB accept. When the timeout expires, the
 /// wait restarts.
-const MAX_WAIT_SECONDS: u32 = 31_536_000;
+const MAX_WAIT_SECONDS: u64 = 31_536_000;
 
 /// The result of [`attempt`] and [`wait`] if the session already has the lock.
 pub(crate) const ALREADY_HELD: &str = "2";
@@ -48,16 +48,16 @@ pub(crate) fn attempt(name: &str) -> String {
     get_lock(name, 0)
 }
 
-fn get_lock(name: &str, seconds: u32) -> String {
+fn get_lock(name: &str, seconds: u64) -> String {
     format!(
         "SELECT CASE WHEN {IS_READ_ONLY} THEN {READ_ONLY} WHEN IS_USED_LOCK({name})=CONNECTION_ID() \
          THEN {ALREADY_HELD} ELSE GET_LOCK({name},{seconds}) END AS r"
     )
 }
 
-/// Returns the SQL that waits for a lock, in a session that holds nothing.
-pub(crate) fn wait(name: &str) -> String {
-    get_lock(&literal(name), MAX_WAIT_SECONDS)
+/// Returns the SQL that waits for a lock, in a session that holds nothing. `seconds` shortens the wait.
+pub(crate) fn wait(name: &str, seconds: Option<u64>) -> String {
+    get_lock(&literal(name), seconds.unwrap_or(MAX_WAIT_SECONDS))
 }
 
 /// Returns the SQL that asks whether the server is read-only. [`is_true`] reads the answer.

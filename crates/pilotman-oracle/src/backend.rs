@@ -199,7 +199,12 @@ impl Backend for OracleBackend {
     delegate_to_sessions!(OracleRequest);
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(self.sessions.visit(|session| Box::pin(async move { inspect::check(session).await })))
+        Box::pin(self.sessions.visit(|session| {
+            Box::pin(async move {
+                inspect::check(session).await?;
+                session.refuse_pooled_server()
+            })
+        }))
     }
 
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {

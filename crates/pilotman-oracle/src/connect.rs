@@ -2,6 +2,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use pilotman_core::backend::printable;
@@ -34,6 +35,8 @@ pub(crate) struct Connector {
     pub(crate) environment: EnvironmentCell,
     /// Detects when the token sequence goes backwards.
     pub(crate) tokens: Tokens,
+    /// Whether a login has looked for a pooled server and found none. Later ones save that round trip.
+    pub(crate) is_server_checked: AtomicBool,
     session_logins: Logins,
     control_logins: Logins,
 }
@@ -47,6 +50,7 @@ impl Connector {
             driver,
             environment: EnvironmentCell::default(),
             tokens: Tokens::default(),
+            is_server_checked: AtomicBool::new(false),
             session_logins,
             control_logins,
         }

@@ -3,6 +3,7 @@
 use pilotman_core::backend::Finding;
 use pilotman_core::{ErrorKind, Result};
 
+use crate::refusals::Refusal;
 use crate::session::OracleSession;
 use crate::statements::{self, number, text};
 use crate::{failure, inspect, tokens};
@@ -24,7 +25,7 @@ pub(crate) async fn diagnose(session: &mut OracleSession, max_sessions: usize) -
     let has_privilege = |privilege: &str| privileges.iter().any(|row| text(row, 0).as_deref() == Some(privilege));
     let can_create =
         has_privilege("CREATE ANY SEQUENCE") || has_privilege("CREATE SEQUENCE") && user_owns_sequence(session);
-    let sequence = check_sequence(session, can_create).await;
+    let sequence = check_sequence(session, can_create, has_privilege("ALTER ANY SEQUENCE")).await?;
     findings.push(session.tokens().finding(sequence));
     findings.push(check_rights(session, has_privilege("ALTER SYSTEM")).await);
     findings.push(Finding::note(
@@ -84,10 +85,7 @@ async fn check_server(session: &mut OracleSession) -> Vec<Finding> {
         .advice("use a service without it (srvctl modify service … -failovertype NONE)"),
     };
     let server = match text(&row, 2).as_deref().unwrap_or("DEDICATED") {
-        "POOLED" => {
-            Finding::problem("server", "the server is pooled: its sessions pass to other clients with their locks")
-                .advice("use a dedicated server (SERVER=DEDICATED)")
-        }
+        "POOLED" => Refusal::pooled_server().into_problem("server"),
         "SHARED" => Finding::warning(
             "server",
             "the servers are shared: each wait for a lock occupies one, so other queries may find none free",
@@ -172,35 +170,45 @@ fn user_owns_sequence(session: &OracleSession) -> bool {
     owner.is_none_or(|owner| owner == session.user() || owner.trim_matches('"') == session.user().to_uppercase())
 }
 
-async fn check_sequence(session: &mut OracleSession, can_create: bool) -> Finding {
+/// Returns whether the sequence belongs to another user, who has granted no `ALTER` on it.
+async fn lacks_alter_grant(session: &mut OracleSession) -> bool {
+    let sequence = session.oracle().token_sequence.replace('"', "");
+    // A login by the operating system has no user name to compare with the owner's.
+    let is_foreign = session.oracle().user.is_some() && !user_owns_sequence(session);
+    let Some((owner, name)) = sequence.split_once('.').filter(|_| is_foreign) else { return false };
+    session.query(statements::alter_grants(owner, name)).await.is_ok_and(|grants| grants.is_empty())
+}
+
+async fn check_sequence(session: &mut OracleSession, can_create: bool, can_alter_any: bool) -> Result<Finding> {
     let sequence = session.oracle().token_sequence.clone();
     let note = |what: &str| Finding::note("tokens", format!("the sequence {sequence} {what}"));
-    let warning = |what: &str, fix: &str| {
-        Finding::warning("tokens", format!("the sequence {sequence} {what}"))
-            .advice(format!("ALTER SEQUENCE {sequence} {fix}"))
-    };
     let can_detect_restore = matches!(tokens::open_time(session).await, Ok(Some(_)));
-    match tokens::settings(session).await {
-        Err(error) => note(&format!("can't be checked: {error}")),
-        Ok(None) if can_create => note("is created with the first fencing token"),
-        Ok(None) => note("is missing or not visible, so there are no tokens")
-            .advice("ask an administrator to create it and grant SELECT on it, or GRANT CREATE SEQUENCE"),
-        Ok(Some(settings)) if !settings.is_increasing => {
-            warning("descends or cycles, so it can't be used for fencing tokens", "INCREMENT BY 1 NOCYCLE")
+    let settings = match tokens::settings(session).await {
+        Ok(Some(settings)) => settings,
+        Err(error) => return Ok(note(&format!("can't be checked: {error}"))),
+        Ok(None) if can_create => return Ok(note("is created with the first fencing token")),
+        Ok(None) => {
+            return Ok(note("is missing or not visible, so there are no tokens")
+                .advice("ask an administrator to create it and grant SELECT on it, or GRANT CREATE SEQUENCE"));
         }
-        Ok(Some(settings)) if !settings.fits_clock => {
-            warning("has a maximum that is too low for clock-based tokens", "NOMAXVALUE")
-        }
-        Ok(Some(settings)) if settings.increment > MAX_INCREMENT => {
-            warning("has a large increment, so tokens can run ahead of the clock", "INCREMENT BY 1")
-        }
-        Ok(Some(settings)) if !settings.is_ordered => {
-            warning("is not ordered, which matters on a cluster (RAC) with several instances", "ORDER")
-        }
-        Ok(Some(_)) if !can_detect_restore => note("can repeat tokens after a restore, which this user can't detect")
-            .advice(format!("GRANT SELECT ON SYS.V_$CONTAINERS TO {} {}", session.user(), failure::RDS_GRANT)),
-        Ok(Some(_)) => Finding::fine("tokens", "the fencing token sequence is ascending and has ORDER"),
-    }
+    };
+    Ok(if let Some(refusal) = session.sequence_refusal(&settings).await? {
+        refusal.into_problem("tokens")
+    } else if can_detect_restore && !can_alter_any && lacks_alter_grant(session).await {
+        // The tokens stop when the database is next opened.
+        Refusal::unraisable(&sequence, session.user()).into_problem("tokens")
+    } else if settings.increment > MAX_INCREMENT {
+        let what = format!("the sequence {sequence} has a large increment, so tokens can run ahead of the clock");
+        Finding::warning("tokens", what).advice(format!("ALTER SEQUENCE {sequence} INCREMENT BY 1"))
+    } else if can_detect_restore {
+        Finding::fine("tokens", "the sequence gives the fencing tokens in order")
+    } else {
+        note("can repeat tokens after a restore, which this user can't detect").advice(format!(
+            "GRANT SELECT ON SYS.V_$CONTAINERS TO {} {}",
+            session.user(),
+            failure::RDS_GRANT
+        ))
+    })
 }
 
 async fn check_rights(session: &mut OracleSession, can_kill: bool) -> Finding {

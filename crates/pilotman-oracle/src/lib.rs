@@ -28,7 +28,7 @@
 //! - [`token_sequence`](Oracle::token_sequence) gives several users one sequence of fencing tokens. By default each
 //!   schema has its own, and their tokens can't be compared. The [table](Oracle::record_table) for elections and jobs
 //!   is in the same schema, so users who share a job must set this option.
-//! - [`wallet`](Oracle::wallet) supplies certificates, but doesn't turn TLS on. Add `tls=true` to the URL.
+//! - [`wallet`](Oracle::wallet) supplies certificates, and turns TLS on. Without one, add `tls=true` to the URL.
 //!
 //! # What can give two holders
 //!
@@ -60,6 +60,7 @@
 // - `session`: the state of one session, and its calls to the server
 // - `locking`: acquire, wait and release operations for the session pool
 // - `permits`: semaphores
+// - `refusals`: the servers and sequences that are refused
 // - `records`: the table for elections and jobs
 // - `control`: kills unreachable sessions from a separate connection
 // - `tokens`: fencing tokens
@@ -84,6 +85,7 @@ mod names;
 mod options;
 mod permits;
 mod records;
+mod refusals;
 mod request;
 mod session;
 mod statements;

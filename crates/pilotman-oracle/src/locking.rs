@@ -92,6 +92,7 @@ impl Session for OracleSession {
     type Cookie = Cookie;
 
     async fn try_lock(&mut self, request: &OracleRequest, _: &[Cookie]) -> Result<Attempted<Cookie>> {
+        self.refuse_pooled_server()?;
         self.check_if_due().await?;
         let acquired = match request.permits {
             Some(limit) => Permits::new(self, &request.name, limit).attempt().await?,
@@ -112,6 +113,7 @@ impl Session for OracleSession {
     /// own idle timeout, so the stopped process would keep the lock and block all others. A waiter therefore first
     /// waits for its turn without keeping the lock, and then claims the lock with another request.
     async fn lock(&mut self, request: &OracleRequest, stop: Stop) -> Result<Option<Granted<Cookie>>> {
+        self.refuse_pooled_server()?;
         if let Some(limit) = request.permits {
             let acquired = Permits::new(self, &request.name, limit).wait(stop).await?;
             return Ok(acquired.map(|(name, handle)| self.record_grant(name, handle)));

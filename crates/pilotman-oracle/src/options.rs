@@ -58,6 +58,12 @@ pub(crate) fn pooled_server_error() -> Error {
     )
 }
 
+/// Returns the error for a wallet on a connection that wouldn't use it.
+pub(crate) fn wallet_without_tls_error() -> Error {
+    Error::misconfigured("a wallet is set, but the connection would have no TLS")
+        .with_advice("remove the wallet, or use TLS: tls=true, tcps://, or PROTOCOL=TCPS in a descriptor")
+}
+
 impl Oracle {
     /// Uses the database of this connect string: `host:port/service` (Easy Connect, also `tcps://host:port/service`), a
     /// descriptor `(DESCRIPTION=…)`, or an alias from the `tnsnames.ora` in the `TNS_ADMIN` directory. It must contain
@@ -156,6 +162,8 @@ impl Oracle {
     /// Sets the directory of a wallet (`ewallet.pem`) for TLS. The wallet contains either additional certificate
     /// authorities, or a client certificate with its key. If it has a key, the driver trusts none of its certificates.
     /// Default: none. The public certificate authorities are always trusted.
+    ///
+    /// A wallet turns TLS on, and a connect string that asks for plain TCP is then an error.
     /// With Oracle's client library, this option is an error: set the wallet in that library's own configuration.
     pub fn wallet(mut self, directory: impl Into<String>) -> Self {
         self.wallet = Some(directory.into());

@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pilotman_core::clock::Time;
@@ -50,6 +51,8 @@ pub(crate) struct OracleSession {
     pub(crate) held: HashMap<LockName, Handle>,
     /// The lowest valid fencing token. `None` until this session has checked the database sequence that issues tokens.
     pub(crate) min_token: Option<u64>,
+    /// Whether the session is known to be on a pooled server, and so grants no lock.
+    pub(crate) is_pooled: bool,
     /// Whether the session is unusable because it is unknown which locks it holds.
     pub(crate) is_lost: bool,
 }
@@ -74,6 +77,7 @@ impl OracleSession {
             handles: HashMap::new(),
             held: HashMap::new(),
             min_token: None,
+            is_pooled: false,
             is_lost: false,
         };
         // Only Oracle's client library has transparent failover. The database service's settings or a `tnsnames.ora`
@@ -81,6 +85,10 @@ impl OracleSession {
         if session.driver_name() == "odpi" {
             let id = session.run(statements::audit_id()).await;
             session.audit_id = Some(id.map_err(|failure| failure::map_connect_error(&connector.oracle, failure))?);
+        }
+        if !connector.is_server_checked.load(Ordering::Relaxed) {
+            session.is_pooled = session.is_on_pooled_server().await.map_err(|error| error.no_effect(true))?;
+            connector.is_server_checked.store(!session.is_pooled, Ordering::Relaxed);
         }
         Ok(session)
     }

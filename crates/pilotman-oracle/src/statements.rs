@@ -269,16 +269,32 @@ pub(crate) fn failover() -> Call {
     Call::new("SELECT failover_type, failed_over, server FROM v$session WHERE sid = SYS_CONTEXT('USERENV', 'SID')")
 }
 
+/// Returns 1 if the database runs as a cluster (RAC). Everybody may use this package by default.
+pub(crate) fn is_cluster() -> Call {
+    Call::new("BEGIN :answer := CASE WHEN SYS.DBMS_UTILITY.IS_CLUSTER_DATABASE() = TRUE THEN 1 ELSE 0 END; END;")
+        .out_number("answer")
+}
+
+/// Returns a row if the user or one of its roles was granted `ALTER` on this sequence.
+pub(crate) fn alter_grants(owner: &str, name: &str) -> Call {
+    Call::new(
+        "SELECT privilege FROM all_tab_privs WHERE table_schema = :owner AND table_name = :name \
+         AND privilege = 'ALTER'",
+    )
+    .text("owner", owner)
+    .text("name", name)
+}
+
 /// Returns the character set of the database.
 pub(crate) fn character_set() -> Call {
     Call::new("SELECT value FROM nls_database_parameters WHERE parameter = 'NLS_CHARACTERSET'")
 }
 
-/// Returns the user's privileges to create sequences and end sessions.
+/// Returns the user's privileges to create and alter sequences, and to end sessions.
 pub(crate) fn privileges() -> Call {
     Call::new(
         "SELECT privilege FROM session_privs WHERE privilege IN ('CREATE SEQUENCE', 'CREATE ANY SEQUENCE', \
-         'ALTER SYSTEM')",
+         'ALTER ANY SEQUENCE', 'ALTER SYSTEM')",
     )
 }
 
@@ -389,6 +405,8 @@ mod tests {
             ("doctor: failover", failover()),
             ("doctor: character set", character_set()),
             ("doctor: privileges", privileges()),
+            ("doctor: grants on the sequence", alter_grants("APP", "TOKEN")),
+            ("cluster", is_cluster()),
             ("doctor: sequence", sequence(SEQUENCE)),
             ("doctor: sequence of another user", sequence("\"APP\".\"TOKEN\"")),
             ("wait for a turn", request_and_release(handle, Mode::Exclusive, 1)),

@@ -9,6 +9,7 @@ use pilotman_core::{Error, ErrorKind, Primitive, Result};
 
 use crate::failure::{self, Answer};
 use crate::names::LockName;
+use crate::refusals::Refusal;
 use crate::request::OracleRequest;
 use crate::session::{OracleSession, SLICE_SECONDS};
 use crate::statements::{self, ALREADY_EXISTS, text, unsigned};
@@ -54,15 +55,10 @@ fn parse_settings(text: &str) -> Option<Settings> {
     })
 }
 
-/// Fails if the sequence descends or cycles. Otherwise, returns whether it has room for clock-based tokens.
-async fn check_sequence(session: &mut OracleSession, sequence: &str) -> Result<bool> {
-    let settings = settings(session).await?;
-    if settings.as_ref().is_none_or(|settings| settings.is_increasing) {
-        Ok(settings.is_none_or(|settings| settings.fits_clock))
-    } else {
-        Err(Error::misconfigured(format!("the sequence {sequence} can't be used for fencing tokens"))
-            .with_advice(format!("ALTER SEQUENCE {sequence} INCREMENT BY 1 NOCYCLE")))
-    }
+/// Fails if the sequence's settings would let a token fall.
+async fn check_sequence(session: &mut OracleSession) -> Result<()> {
+    let Some(settings) = settings(session).await? else { return Ok(()) };
+    session.sequence_refusal(&settings).await?.map_or(Ok(()), |refusal| Err(refusal.into_error()))
 }
 
 /// Returns when the database was last opened, in microseconds since 1970, or `None` if the user can't see that.
@@ -77,12 +73,12 @@ pub(crate) async fn open_time(session: &mut OracleSession) -> Result<Option<u64>
 /// Returns the next token for a lock that this session holds.
 pub(crate) async fn next(session: &mut OracleSession) -> Result<u64> {
     if session.min_token.is_none() {
-        let sequence = session.oracle().token_sequence.clone();
+        check_sequence(session).await?;
         // A restore or failover reopens the database, and can set the sequence back to numbers that were already issued
         // as tokens. Those numbers are below the database's open time, so use that time as the minimum. The other SQL
         // backends use the session's start, but here every new session would then have to raise the sequence, which
         // takes DDL statements.
-        let opened = if check_sequence(session, &sequence).await? { open_time(session).await? } else { None };
+        let opened = open_time(session).await?;
         session.min_token = Some(opened.unwrap_or(0));
     }
     // `floor(0).least()` is this client's last token plus one. If that reaches the minimum, no raise is expected.
@@ -117,7 +113,8 @@ async fn next_with_repairs(session: &mut OracleSession) -> Result<u64> {
                 if let Some(token) = session.tokens().accept(number, floor) {
                     return Ok(token);
                 }
-                let now = if check_sequence(session, &sequence).await? { database_time(session).await? } else { 0 };
+                check_sequence(session).await?;
+                let now = database_time(session).await?;
                 let step = now.max(floor.least()).saturating_sub(number).max(1);
                 let Err(failure) = session.run(statements::raise(&sequence, step)).await else { continue };
                 // A "missing" error counts as a refusal too: `NEXTVAL` has just found the sequence, so it is either
@@ -126,21 +123,7 @@ async fn next_with_repairs(session: &mut OracleSession) -> Result<u64> {
                     let error = session.error(failure);
                     return Err(reset_increment(session, &sequence, error).await);
                 }
-                if number < last_token_plus_one {
-                    return Err(session.error(failure).with_advice(format!(
-                        "the sequence {sequence} is behind the last token issued: grant ALTER on it, or ask its owner \
-                         to raise it above {}",
-                        floor.least()
-                    )));
-                }
-                // After an ordinary restart, tokens must keep working for users without ALTER.
-                logs::warn!(
-                    lock.backend = "oracle",
-                    sequence,
-                    error = %failure,
-                    "can't raise the fencing token sequence, so a restore can repeat tokens; grant ALTER on it"
-                );
-                session.min_token = Some(0);
+                return Err(Refusal::unraisable(&sequence, session.user()).into_error().with_source(failure));
             }
             Err(failure) if failure::is_missing(&failure) && is_name_taken => {
                 return Err(Error::misconfigured(format!(

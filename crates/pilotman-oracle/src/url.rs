@@ -9,6 +9,7 @@ use pilotman_core::backend::Identity;
 use pilotman_core::{Error, Result};
 use pilotman_session::{SESSION_OPTIONS, take_sessions};
 
+use crate::options::wallet_without_tls_error;
 use crate::{Oracle, OracleBackend};
 
 /// The forms and options of `oracle://` URLs.
@@ -29,7 +30,7 @@ pilotman_core::url_options! {
     /// A percent-encoded descriptor or an alias from `tnsnames.ora`, instead of hosts, service and `tls`.
     CONNECT_STRING = "connect-string";
     /// Connects with `tcps://`.
-    TLS = "tls", default "`false`";
+    TLS = "tls", default "`true` with a `wallet`, else `false`";
     /// The directory of `ewallet.pem`, which has either certificate authorities or a client certificate with its key.
     WALLET = "wallet";
     /// The wallet's password, or the variable or file that contains it. A file is read for each session.
@@ -74,7 +75,8 @@ fn read(address: &mut Address) -> Result<Oracle> {
     query.refuse(&["ca-file", "cert-file", "key-file"], "Oracle's drivers read certificates from a wallet", advice)?;
     let advice = "connect by the name that is in the certificate";
     query.refuse(&["server-name"], "Oracle's drivers check the certificate against the host name", advice)?;
-    let mut oracle = Oracle::new(connect_string(hosts, &path, query)?)?;
+    let tls = query.take_bool(TLS)?;
+    let mut oracle = Oracle::new(connect_string(hosts, &path, tls, query)?)?;
     if let Some(user) = secret::take_username(query, user)? {
         oracle = oracle.user(user);
     }
@@ -82,6 +84,9 @@ fn read(address: &mut Address) -> Result<Oracle> {
         oracle.password = Some(source(password)?);
     }
     if let Some(directory) = query.take(WALLET) {
+        if tls == Some(false) {
+            return Err(wallet_without_tls_error());
+        }
         oracle = oracle.wallet(directory);
     }
     if let Some(password) = secret::find(query, WALLET_PASSWORD, None)? {
@@ -131,9 +136,8 @@ fn source(secret: Secret) -> Result<Source<String>> {
 }
 
 /// Returns the option `connect-string`, or an Easy Connect string for the hosts and the service.
-fn connect_string(hosts: Vec<String>, path: &[String], query: &mut Query) -> Result<String> {
+fn connect_string(hosts: Vec<String>, path: &[String], tls: Option<bool>, query: &mut Query) -> Result<String> {
     let explicit = query.take(CONNECT_STRING);
-    let tls = query.take_bool(TLS)?;
     let has_no_host = hosts.iter().all(String::is_empty);
     match (explicit, path) {
         (Some(explicit), []) if has_no_host && tls.is_none() => Ok(explicit),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::BoxFuture;
-use pilotman_core::{Error, Result};
+use pilotman_core::{Error, LossReason, Result};
 
 use crate::stop::Stop;
 
@@ -14,6 +14,15 @@ use crate::stop::Stop;
 /// of the pool gets answers.
 #[doc(hidden)]
 pub type QueueTimer = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
+
+/// How long a hold may last, although its session goes on.
+#[derive(Debug, Clone)]
+pub struct HoldLimit {
+    /// The time from the grant to the loss.
+    pub duration: Duration,
+    /// What the holder is told.
+    pub reason: LossReason,
+}
 
 /// Opens database sessions.
 pub trait Driver: fmt::Debug + Send + Sync + 'static {
@@ -46,6 +55,12 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
     #[doc(hidden)]
     fn can_mint_several(&self) -> bool {
         false
+    }
+
+    /// Returns the limit for a new hold, if the server frees old locks.
+    #[doc(hidden)]
+    fn hold_limit(&self) -> Option<HoldLimit> {
+        None
     }
 
     /// Closes the connections that the driver keeps besides its sessions. The pool calls it after ending those.

@@ -59,6 +59,7 @@
 // Each module imports only those listed after it:
 // - `sql`: the table, advisory locks and fences through the user's own client
 // - `table`: leases in a table, which need no session
+// - `cluster`: the MySQL clusters whose members don't share session locks
 // - `client`: the traits of such a client, its requests and its errors
 // - `backend`, `setters`, `url`: the methods, option setters and URL options that all database backends share
 // - `record_table`: reads, writes, lists and prunes the records of elections and jobs
@@ -78,6 +79,9 @@ mod backend;
 mod callers;
 #[cfg(feature = "table")]
 mod client;
+#[cfg(feature = "table")]
+#[doc(hidden)]
+pub mod cluster;
 mod connection_limit;
 mod driver;
 mod environment;
@@ -109,6 +113,8 @@ mod tokens;
 mod url;
 
 pub use connection_limit::ConnectionLimit;
+#[doc(hidden)]
+pub use driver::HoldLimit;
 pub use driver::{Attempted, Driver, Granted, QueueTimer, Request, Session};
 pub use environment::EnvironmentCell;
 pub use object_name::ObjectNames;

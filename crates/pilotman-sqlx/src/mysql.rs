@@ -24,8 +24,8 @@ pub type AdvisoryGuard = sql::AdvisoryGuard<Pooled<MySql>>;
 /// Call it on the pool's runtime, where its statements then run. A hold occupies no connection. A small pool of
 /// their own keeps the locks from waiting behind the program's queries.
 ///
-/// The table is in each connection's current database. If the program sends `USE`, call [`table_backend_named`] with
-/// `database.pilotman_lock`.
+/// The table is in the pool's database, and a request fails on a connection that has left it. If the program sends
+/// `USE`, call [`table_backend_named`] with `database.pilotman_lock`.
 pub fn table_backend(pool: MySqlPool) -> impl Backend {
     sql::table_backend(UserPool(pool))
 }

@@ -37,6 +37,7 @@ impl Default for Builder {
                 route: None,
                 deadlock_interval: Duration::from_millis(500),
                 always_on: false,
+                default_schema: "dbo",
                 engine_edition: 3,
                 idle_limit: None,
             },
@@ -86,6 +87,12 @@ impl Builder {
     /// Sets whether the server claims to be in an availability group. Default: `false`.
     pub fn always_on(mut self, on: bool) -> Self {
         self.settings.always_on = on;
+        self
+    }
+
+    /// Sets the result of `SCHEMA_NAME()`. A name without a schema still means an object in `dbo`. Default: `dbo`.
+    pub fn default_schema(mut self, schema: &'static str) -> Self {
+        self.settings.default_schema = schema;
         self
     }
 

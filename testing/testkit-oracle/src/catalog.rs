@@ -52,6 +52,8 @@ pub struct Catalog {
     pub failover_type: &'static str,
     /// The `SERVER` of all sessions. Default: `DEDICATED`.
     pub server: &'static str,
+    /// The result of `DBMS_UTILITY.IS_CLUSTER_DATABASE`. There is still only one instance. Default: `false`.
+    pub is_cluster: bool,
     /// The `NLS_CHARACTERSET`. With `US7ASCII`, other characters in binds become `?`. Default: `AL32UTF8`.
     pub character_set: &'static str,
     /// Whether sessions start with parallel DML, as on some services of Autonomous Database. A block then can't change
@@ -76,6 +78,7 @@ impl Default for Catalog {
             role: "PRIMARY",
             failover_type: "NONE",
             server: "DEDICATED",
+            is_cluster: false,
             character_set: "AL32UTF8",
             has_parallel_dml: false,
             limits: BTreeMap::new(),

@@ -189,43 +189,27 @@ fn exit_names_no_remedy_if_no_lock_can_stay() {
 
 #[test]
 #[ignore = "long: starts a Galera cluster"]
-fn galera_gets_one_warning_on_sessions_and_none_on_leases() {
+fn galera_refuses_session_locks_and_shares_leases() {
     harness::skip_if_missing(|| {
-        let mut members = MySql::start_galera(3).unwrap();
-        let urls: Vec<_> = members.iter().map(MySql::url).collect();
+        let members = MySql::start_galera(2).unwrap();
         let call =
-            |member: usize, options: &str, arguments: &str| Call::start(&(urls[member].clone() + options), arguments);
-        let assert_one_warning = |log: String| {
-            let log = log.split_whitespace().collect::<Vec<_>>().join(" ");
-            for text in ["Galera cluster of 3", "scope=lease", "all machines must change together"] {
-                assert_eq!(log.matches(text).count(), 1, "{log}");
-            }
-        };
+            |member: usize, options: &str, arguments: &str| Call::start(&(members[member].url() + options), arguments);
 
-        let mut holder = call(0, "", "run -v --tick 1 x -- cat").after("acquired");
-        assert_one_warning(call(0, "", "run -n x -- true").exits_with(75));
-        for options in ["", "?proxy=session"] {
-            assert_one_warning(call(1, options, "run -n x -- true").exits_with(0));
+        let mut holder = call(0, "?allow=cluster", "run -v --tick 1 x -- cat").after("acquired");
+        for member in [0, 1] {
+            let log = call(member, "", "run -q x -- true").exits_with(78);
+            assert!(log.contains("Galera") && log.contains("scope=lease"), "{log}");
         }
+        call(0, "?proxy=session", "run -n x -- true").exits_with(75);
         holder.end_job();
-        assert_one_warning(holder.exits_with(0));
-        assert_eq!(call(0, "", "run -q x -- true").exits_with(0), "");
+        assert!(!holder.exits_with(0).contains("warning"));
         assert_eq!(call(0, "", "jobs -q --max-age 1h").exits_with(0), "");
-        assert_one_warning(out(&pilotman_command(&["doctor", "--backend", &urls[0]]).output().unwrap()));
 
         let mut holder = call(0, "?scope=lease", "run -v x -- cat").after("acquired");
-        for member in [1, 2] {
-            assert!(!call(member, "?scope=lease", "run -n x -- true").exits_with(75).contains("warning"));
-        }
+        assert!(!call(1, "?scope=lease", "run -n x -- true").exits_with(75).contains("warning"));
         holder.end_job();
         assert!(!holder.exits_with(0).contains("warning"));
         assert_eq!(call(1, "?scope=lease", "run x -- true").exits_with(0), "");
-
-        for member in &mut members[1..] {
-            member.terminate().unwrap();
-        }
-        until("one member", || members[0].sql("SHOW STATUS LIKE 'wsrep_cluster_size'").unwrap().contains("\t1"));
-        assert_eq!(call(0, "", "run x -- true").exits_with(0), "");
     });
 }
 

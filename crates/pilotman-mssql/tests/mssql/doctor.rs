@@ -182,15 +182,17 @@ async fn doctor_warns_that_a_system_database_does_not_fail_over() {
 }
 
 #[tokio::test]
-async fn small_sequence_causes_a_warning_and_works_up_to_its_maximum() {
+async fn small_sequence_gives_no_tokens_until_it_is_dropped() {
     let server = server();
     let locks = locks(&server);
     execute(&server, "CREATE SEQUENCE pilotman_fencing_token MINVALUE 1 MAXVALUE 2").await;
+    let error = token(&locks).await.unwrap_err();
+    assert_error(&error, pilotman_core::ErrorKind::Misconfigured, &["maximum", "drop it"]);
     let findings = locks.diagnose().await.unwrap();
     let finding = finding_about(&findings, "tokens");
-    assert!(finding.severity == Severity::Warning && finding.what.contains("maximum"), "{finding:?}");
-    assert_eq!((token(&locks).await.unwrap(), token(&locks).await.unwrap()), (1, 2));
-    assert_error(&token(&locks).await.unwrap_err(), pilotman_core::ErrorKind::Misconfigured, &["exhausted"]);
+    assert_eq!((finding.severity, finding.advice.as_deref()), (Severity::Problem, error.advice()));
+    locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
+
     execute(&server, "DROP SEQUENCE pilotman_fencing_token").await;
     assert!(token(&locks).await.unwrap() > 2);
     assert_no_locks(&server).await;

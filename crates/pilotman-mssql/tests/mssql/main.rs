@@ -3,6 +3,7 @@
 mod bad_input;
 mod cancel;
 mod common;
+mod defaults;
 mod doctor;
 mod fence;
 mod logs;

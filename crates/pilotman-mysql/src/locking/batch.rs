@@ -13,6 +13,9 @@ use crate::tokens;
 impl MySqlSession {
     /// Returns the result of each attempt.
     pub(super) async fn try_batch(&mut self, requests: &[(MySqlRequest, Vec<()>)]) -> Vec<Result<Attempted<()>>> {
+        if let Err(refusal) = self.refuse_cluster().await {
+            return requests.iter().map(|_| Err(refusal.clone())).collect();
+        }
         let requests: Vec<_> = requests.iter().map(|(request, _)| request).collect();
         let mut answers = Vec::with_capacity(requests.len());
         while answers.len() < requests.len() && self.is_usable() {

@@ -4,6 +4,7 @@
 
 mod bad_input;
 mod batches;
+mod cluster;
 mod common;
 mod doctor;
 mod faults;
@@ -25,6 +26,8 @@ mod settings;
 mod stopped;
 mod suite;
 mod switchover;
+mod table;
+mod tidb;
 mod tls;
 mod tokens;
 mod turns;

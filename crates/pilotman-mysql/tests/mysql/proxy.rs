@@ -13,9 +13,7 @@ use tokio::net::{TcpListener, UnixStream};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::common::{
-    SqlSession, assert_error, locks_with, mariadb, mysql, options, server_ports, unique, until, with_timeout,
-};
+use crate::common::{SqlSession, assert_error, locks_with, mariadb, mysql, options, unique, until, with_timeout};
 use crate::doctor::finding;
 
 /// Starts a proxy that passes each statement through `rewrite`, and returns options that connect to it.
@@ -65,6 +63,17 @@ where
         std::future::pending::<()>().await;
     });
     port
+}
+
+/// Returns options for a proxy that runs `replacement` instead of each query for the server's kind of cluster.
+pub(crate) async fn with_server_variables(server_port: u16, replacement: &'static str) -> MySql {
+    let rewrite = move |sql: String| {
+        // The first byte of a request is its command.
+        let (command, statements) = sql.split_at(1);
+        let statements = statements.split(';').map(|one| if one.contains("wsrep_on") { replacement } else { one });
+        std::future::ready(command.to_owned() + &Vec::from_iter(statements).join(";"))
+    };
+    start_rewriting_proxy(server_port, rewrite).await
 }
 
 /// A packet starts with three bytes for the length of its payload, and a sequence number.
@@ -159,28 +168,6 @@ async fn failed_attempt_does_not_release_a_hold_unnoticed() {
     should_fail.store(true, Ordering::SeqCst);
     drop(locks.mutex(name.to_uppercase()).try_acquire().await);
     with_timeout("the loss is reported", guard.lost()).await;
-}
-
-#[tokio::test]
-async fn only_a_successful_probe_with_several_members_warns_of_galera() {
-    const ON: &str = "SELECT 'wsrep_on', 'ON'";
-    const THREE: &str = "SELECT 'wsrep_cluster_size', 3";
-    const FAILURE: &str = "SELECT @@unknown";
-    const REAL: &str = "SHOW VARIABLES LIKE 'wsrep_on'";
-    for port in server_ports() {
-        for (switch, size, warnings) in [(ON, THREE, 1), (REAL, THREE, 0), (FAILURE, THREE, 0), (ON, FAILURE, 0)] {
-            let rewrite = move |sql: String| {
-                let sql = sql.replace(REAL, switch).replace("SHOW GLOBAL STATUS LIKE 'wsrep_cluster_size'", size);
-                std::future::ready(sql)
-            };
-            let options = start_rewriting_proxy(port, rewrite).await;
-            for trusts_proxy in [false, true] {
-                let locks = locks_with(options.clone().trust_proxy(trusts_proxy));
-                locks.mutex(unique("galera")).acquire().await.unwrap().finish().await.unwrap();
-                assert_eq!(locks.warnings().len(), warnings, "{switch}; {size}; {trusts_proxy}");
-            }
-        }
-    }
 }
 
 /// Forwards each connection to the Unix socket that `target` names at that time. Returns the proxy's port.

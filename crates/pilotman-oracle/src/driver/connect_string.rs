@@ -9,19 +9,32 @@ use oracledb::{Config, ErrorKind};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 
-use crate::options::CONNECT_STRING_ADVICE;
+use crate::options::{CONNECT_STRING_ADVICE, wallet_without_tls_error};
 
-/// Returns `config` with this connect string.
+/// How the driver describes an address that it encrypts.
+const TLS: &str = "(PROTOCOL=tcps)";
+
+/// Returns `config` with this connect string. A wallet turns TLS on, unless the connect string asks for plain TCP,
+/// which is an error.
 ///
 /// The driver's Easy Connect parser silently drops everything from the first character that it doesn't know, so
 /// `shop-test` would name the service `shop`. It also uses plain TCP for any protocol but `tcps` in lower case. So this
 /// function lets the driver parse only the protocol and the hosts, and then passes it a full connect descriptor.
-pub(super) fn apply(config: &Config, connect_string: &str) -> Result<Config> {
+pub(super) fn apply(config: &Config, connect_string: &str, has_wallet: bool) -> Result<Config> {
+    let config = parse_in_full(config, connect_string, if has_wallet { "tcps" } else { "tcp" })?;
+    if has_wallet && !descriptor(&config).contains(TLS) {
+        return Err(wallet_without_tls_error());
+    }
+    Ok(config)
+}
+
+/// `default_protocol` applies to an Easy Connect string that names none.
+fn parse_in_full(config: &Config, connect_string: &str, default_protocol: &str) -> Result<Config> {
     // Drop the `?key=value` parameters, which the driver ignores.
     let address = connect_string.split('?').next().unwrap_or_default();
-    let (protocol, rest) = address.split_once("://").unwrap_or(("tcp", address.trim_start_matches("//")));
+    let (protocol, rest) = address.split_once("://").unwrap_or((default_protocol, address.trim_start_matches("//")));
     let Some((hosts, path)) = rest.split_once('/').filter(|_| !connect_string.starts_with('(')) else {
-        return parse(config, connect_string);
+        return with_lower_case_protocol(parse(config, connect_string)?);
     };
     let protocol = protocol.to_ascii_lowercase();
     if !matches!(protocol.as_str(), "tcp" | "tcps") {
@@ -37,6 +50,13 @@ pub(super) fn apply(config: &Config, connect_string: &str) -> Result<Config> {
     let names = format!("(SERVICE_NAME={service})(SERVER={server})(INSTANCE_NAME={instance})");
     let template = parse(config, &format!("{protocol}://{hosts}/S"))?;
     parse(config, &descriptor(&template).replace("(SERVICE_NAME=S)", &names))
+}
+
+/// An alias can stand for an Easy Connect string with `TCPS://`. Only in a descriptor does the driver ignore the case.
+fn with_lower_case_protocol(config: Config) -> Result<Config> {
+    let descriptor = descriptor(&config);
+    let is_misread = descriptor.to_uppercase().contains(&TLS.to_uppercase()) && !descriptor.contains(TLS);
+    if is_misread { parse(&config, &descriptor) } else { Ok(config) }
 }
 
 /// Returns `config` without the addresses whose host names don't resolve. The driver resolves all names first, and

@@ -52,7 +52,7 @@ impl Thin {
         let config = config.set_program(oracle.program()).map_err(|_| {
             Error::misconfigured("the application name has characters that Oracle's network names don't support")
         })?;
-        let mut config = connect_string::apply(&config, &oracle.connect_string)?
+        let mut config = connect_string::apply(&config, &oracle.connect_string, oracle.wallet.is_some())?
             .set_driver_name("pilotman : thin")
             .set_stmtcachesize(STATEMENT_CACHE_SIZE);
         if let Some(user) = &oracle.user {

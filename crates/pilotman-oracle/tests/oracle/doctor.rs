@@ -160,12 +160,12 @@ async fn sequence_settings_are_checked_by_doctor_and_when_creating_a_token() {
     const LARGE: i128 = 9_999_999_999_999_999_999;
     // The settings are the increment, the maximum, CYCLE and ORDER.
     for (settings, severity, expected_text, is_usable) in [
-        ((1, LARGE, true, true), Severity::Warning, "can't be used", false),
-        ((-1, LARGE, false, true), Severity::Warning, "can't be used", false),
-        ((1, 9999, false, true), Severity::Warning, "maximum", true),
+        ((1, LARGE, true, true), Severity::Problem, "can't be used", false),
+        ((-1, LARGE, false, true), Severity::Problem, "can't be used", false),
+        ((1, 9999, false, true), Severity::Problem, "maximum", false),
         ((1_700_000_000_000_000, LARGE, false, true), Severity::Warning, "increment", true),
-        ((1, LARGE, false, false), Severity::Warning, "RAC", true),
-        ((1, LARGE, false, true), Severity::Fine, "ORDER", true),
+        ((1, LARGE, false, false), Severity::Fine, "in order", true),
+        ((1, LARGE, false, true), Severity::Fine, "in order", true),
     ] {
         database.change_sequences(|sequence| {
             (sequence.increment, sequence.maximum, sequence.cycles, sequence.is_ordered) = settings;

@@ -15,6 +15,7 @@ mod physical;
 mod races;
 mod real_server;
 mod records;
+mod refusals;
 mod rw;
 mod suite;
 mod tokens;

@@ -2,12 +2,12 @@
 //!
 //! A *raise* advances a sequence that is too low, as after a restore. It briefly sets a large increment.
 
-use std::cmp::Ordering;
 use std::fmt::Debug;
 use std::sync::Mutex;
 use std::time::SystemTime;
 
-use pilotman_core::{ErrorKind, FenceGate};
+use pilotman_core::backend::Severity;
+use pilotman_core::{Error, ErrorKind, FenceGate};
 use pilotman_testkit_oracle::database::OraError;
 use pilotman_testkit_oracle::{Moment, Privilege};
 use tracing::{Event, Level, Metadata, Subscriber, field, span};
@@ -102,18 +102,6 @@ async fn write_by_holder_whose_session_ended_is_refused() {
 }
 
 #[tokio::test]
-async fn small_sequence_is_not_raised_beyond_its_maximum() {
-    let database = Database::start();
-    token(&locks(&database)).await.unwrap();
-    database.change_sequences(|sequence| sequence.maximum = 9999);
-    let locks = locks(&database);
-    rewind(&database, 50);
-    assert_eq!(token(&locks).await.unwrap(), 51);
-    rewind(&database, 5);
-    assert!((52..=9999).contains(&token(&locks).await.unwrap()));
-}
-
-#[tokio::test]
 async fn sequence_name_taken_by_another_object_is_a_misconfiguration() {
     let database = Database::start();
     database.configure(|catalog| catalog.other_objects.insert("APP.PILOTMAN_FENCING_TOKEN".into()));
@@ -143,22 +131,44 @@ async fn tokens_of_new_clients_increase_after_a_restore() {
 }
 
 #[tokio::test]
-async fn tokens_continue_after_a_restart_without_the_optional_permissions() {
-    for denied in [Privilege::Views, Privilege::AlterSequence] {
-        let database = Database::start();
-        let last = token(&locks(&database)).await.unwrap();
-        reopen(&database);
-        database.deny(denied);
-        let locks = locks(&database);
-        assert!(token(&locks).await.unwrap() > last);
-        assert_eq!(
-            format!("{:?}", locks.diagnose().await.unwrap()).contains("V_$CONTAINERS"),
-            denied == Privilege::Views
-        );
-        // A token that is known to be too low is never issued.
-        rewind(&database, 5);
-        assert_eq!(token(&locks).await.is_ok(), denied != Privilege::AlterSequence);
-    }
+async fn tokens_continue_after_a_restart_that_the_user_cannot_see() {
+    let database = Database::start();
+    let last = token(&locks(&database)).await.unwrap();
+    reopen(&database);
+    database.deny(Privilege::Views);
+    let locks = locks(&database);
+    let next = token(&locks).await.unwrap();
+    assert!(next > last);
+    assert!(format!("{:?}", locks.diagnose().await.unwrap()).contains("V_$CONTAINERS"));
+    // A token that is known to be too low is never issued.
+    rewind(&database, 5);
+    assert!(token(&locks).await.unwrap() > next);
+}
+
+#[tokio::test]
+async fn user_without_alter_gets_no_token_from_a_sequence_that_may_have_been_restored() {
+    let database = Database::start();
+    let client = || locks_with(database.options().token_sequence("OTHER.T").unwrap());
+    let advice_of_problems = async || {
+        let findings = client().diagnose().await.unwrap().into_iter();
+        Vec::from_iter(findings.filter(|found| found.severity == Severity::Problem).filter_map(|found| found.advice))
+    };
+    let last = token(&client()).await.unwrap();
+    assert_eq!(advice_of_problems().await, [""; 0]);
+    database.deny(Privilege::AlterSequence);
+    let foreseen = advice_of_problems().await;
+    assert!(token(&client()).await.unwrap() > last, "the sequence needs no raise yet");
+
+    rewind(&database, 5);
+    reopen(&database);
+    let locks = client();
+    let error = token(&locks).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Misconfigured, "{error}");
+    assert_eq!(foreseen, [error.advice().unwrap()]);
+    locks.mutex("m").acquire().await.unwrap().release().await.unwrap();
+
+    database.configure(|catalog| catalog.denied.clear());
+    assert!(token(&locks).await.unwrap() > last);
 }
 
 #[tokio::test]
@@ -186,15 +196,20 @@ async fn increment_is_reset_after_a_raise_fails_halfway() {
     assert_eq!(token(&locks).await.unwrap() + 1, token(&locks).await.unwrap());
 }
 
+/// Returns the error of one attempt with a token. A wait would repeat it, and an injected error comes only once.
+async fn error_of_one_attempt(database: &Database) -> Error {
+    locks(database).mutex("m").fenced().unwrap().try_acquire().await.unwrap_err()
+}
+
 #[tokio::test]
-async fn tokens_continue_after_a_restart_if_the_raise_is_refused() {
+async fn refused_raise_is_a_misconfiguration() {
     for code in [1031, 41_900, 2289, 4088, 20_001, 47_401] {
         let database = Database::start();
-        let last = token(&locks(&database)).await.unwrap();
+        token(&locks(&database)).await.unwrap();
         reopen(&database);
         database.fail_at("ALTER SEQUENCE", code);
-        // `last + 1` was used up before the raise.
-        assert_eq!(token(&locks(&database)).await.unwrap(), last + 2);
+        let error = error_of_one_attempt(&database).await;
+        assert!(error.kind() == ErrorKind::Misconfigured && error.to_string().contains("GRANT ALTER"), "{error}");
     }
 }
 
@@ -202,14 +217,12 @@ async fn tokens_continue_after_a_restart_if_the_raise_is_refused() {
 async fn ora_00604_is_a_refusal_only_if_it_wraps_the_error_of_a_trigger() {
     for (cause, is_refusal) in [("ORA-20001: no DDL here", true), ("ORA-04031: out of shared memory", false)] {
         let database = Database::start();
-        let last = token(&locks(&database)).await.unwrap();
+        token(&locks(&database)).await.unwrap();
         reopen(&database);
         let message = format!("error occurred at recursive SQL level 1\n{cause}");
         database.fail(Moment::Before, "ALTER SEQUENCE", OraError::new(604, message));
-        // After a refusal, the sequence continues where it was (`last + 1` was used up before the raise). Otherwise the
-        // repeated attempt raises the sequence.
-        let next = token(&locks(&database)).await.unwrap();
-        assert_eq!(next.cmp(&(last + 2)), if is_refusal { Ordering::Equal } else { Ordering::Greater }, "{cause}");
+        let error = error_of_one_attempt(&database).await;
+        assert_eq!(error.kind() == ErrorKind::Misconfigured, is_refusal, "{cause}: {error}");
     }
 }
 

@@ -82,7 +82,7 @@ pub trait Pool: Send + Sync + 'static {
     /// Returns how many connections the pool opens at most.
     fn max_size(&self) -> usize;
 
-    /// Returns the database in the pool's options, for the warning about a connection that has left it.
+    /// Returns the database in the pool's options, which its connections must not leave.
     #[doc(hidden)]
     fn configured_database(&self) -> Option<String> {
         None

@@ -17,10 +17,12 @@
 // - `shortage`: remembers that the server is full
 // - `session_handle`: the shared state of one session
 // - `choice`: decides which session serves a request
+// - `hold_limit`: reports a hold as lost before the server frees it for its age
 // - `limits`: the limits, with their reasons
 mod choice;
 mod connect_gate;
 mod force_release;
+mod hold_limit;
 mod limits;
 mod logins;
 mod places;

@@ -20,6 +20,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 use crate::SessionOptions;
 use crate::driver::{Attempted, Driver, Granted, Request, Session};
 use crate::pool::choice::Need;
+use crate::pool::hold_limit::HoldDeadline;
 use crate::pool::limits::{MAX_SILENT_SESSIONS, MAX_USELESS_LOGINS};
 use crate::pool::registry::{AttemptDropGuard, SentAttempt};
 use crate::pool::selection::Offer;
@@ -42,6 +43,7 @@ impl<D: Driver> Drop for PoolDropGuard<D> {
 /// The session that owns a hold. Stored in [`Holding::state`].
 pub struct SessionHold<S: Session> {
     handle: Arc<SessionHandle<S>>,
+    deadline: Option<Box<HoldDeadline>>,
     /// Identifies the hold for the driver.
     pub cookie: S::Cookie,
 }
@@ -249,7 +251,9 @@ impl<D: Driver> Sessions<D> {
 
     pub(crate) fn grant(&self, handle: &HandleOf<D>, granted: Granted<CookieOf<D>>) -> Grant {
         self.0.last_grant.store(self.0.environment.now().as_nanos(), Ordering::Relaxed);
-        let hold = SessionHold { handle: handle.clone(), cookie: granted.cookie };
+        let limit = self.0.driver.hold_limit().zip(self.0.environment.get().ok());
+        let deadline = limit.map(|(limit, environment)| Box::new(HoldDeadline::new(limit, environment)));
+        let hold = SessionHold { handle: handle.clone(), deadline, cookie: granted.cookie };
         Grant { token: granted.token, state: Some(Box::new(hold)), ..Grant::default() }
     }
 
@@ -426,7 +430,8 @@ impl<D: Driver> Sessions<D> {
                 Err(TryRecvError::Empty) => positions.iter().filter_map(|_| timeout.clone().map(Err)).collect(),
             };
             for (position, released) in positions.into_iter().zip(answers) {
-                results[position] = released;
+                let loss = Self::deadline(&holds[position]).and_then(HoldDeadline::loss);
+                results[position] = released.map(|released| loss.map_or(released, Released::Gone));
             }
         }
 
@@ -506,17 +511,24 @@ impl<D: Driver> Sessions<D> {
     }
 
     /// Implements [`Backend::verify`](pilotman_core::backend::Backend::verify): returns a reason if the session has
-    /// ended.
+    /// ended, or the hold is too old for the server.
     pub fn verify(&self, hold: &Holding) -> Option<LossReason> {
         let is_over = hold.state::<SessionHold<D::Session>>().is_none_or(|hold| hold.handle.is_over());
-        is_over.then_some(LossReason::SessionEnded)
+        if is_over { Some(LossReason::SessionEnded) } else { Self::deadline(hold)?.loss() }
+    }
+
+    fn deadline(hold: &Holding) -> Option<&HoldDeadline> {
+        hold.state::<SessionHold<D::Session>>()?.deadline.as_deref()
     }
 
     /// Implements [`Backend::observe`](pilotman_core::backend::Backend::observe). It reports a loss if the session
     /// ended before the engine knew of the hold.
     pub fn observe(&self, hold: &Holding) {
-        if let (Some(reason), Ok(environment)) = (self.verify(hold), self.0.environment.get()) {
+        let Ok(environment) = self.0.environment.get() else { return };
+        if let Some(reason) = self.verify(hold) {
             environment.events.lost(hold.attempt.id, reason);
+        } else if let Some(deadline) = Self::deadline(hold) {
+            deadline.watch(hold.attempt.id, &environment.events);
         }
     }
 

@@ -96,7 +96,7 @@ pub const MYSQL: Dialect = Dialect {
     },
     default_table: "pilotman_lock",
     create_table: "CREATE TABLE IF NOT EXISTS pilotman_lock (id VARBINARY(255) PRIMARY KEY, \
-                   version VARBINARY(32) NOT NULL, written BIGINT NOT NULL, body MEDIUMBLOB NOT NULL) ENGINE=InnoDB",
+                   version VARBINARY(32) NOT NULL, written BIGINT NOT NULL, `body` MEDIUMBLOB NOT NULL) ENGINE=InnoDB",
     is_postgres: false,
     // The server must report a locked table before the caller gives up. Its `init_connect` may have begun a
     // transaction, which turning `autocommit` off and on again ends.

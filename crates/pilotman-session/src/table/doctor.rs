@@ -54,7 +54,7 @@ impl<C: Connections> Table<C> {
     pub(super) fn noticed(&self) -> Vec<Finding> {
         let is_locked = self.is_locked.load(std::sync::atomic::Ordering::Relaxed);
         let locked = is_locked.then(|| Finding::problem("locked", LOCKED).advice(LOCKED_ADVICE));
-        self.connections.problem().into_iter().chain(self.current_database.warning()).chain(locked).collect()
+        self.connections.problem().into_iter().chain(locked).collect()
     }
 
     /// Returns whether the first write will create the table. Fails if the user may neither read nor create it.
@@ -117,6 +117,7 @@ impl<C: Connections> Table<C> {
         };
         let scope = format!("locks are rows of {table}; they don't exclude session locks of the same name");
         let mut findings = vec![durability, Finding::note("scope", scope)];
+        findings.extend(self.find_missing_key().await?);
         findings.extend(self.find_missing_standby().await?);
         findings.extend(self.find_many_rows().await?);
         if self.follows_search_path() {

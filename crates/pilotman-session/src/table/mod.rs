@@ -24,6 +24,7 @@ mod hosts;
 mod key;
 mod listing;
 mod own_pool;
+mod primary_key;
 mod reply;
 mod requests;
 mod statements;

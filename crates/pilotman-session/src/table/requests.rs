@@ -13,7 +13,7 @@ use pilotman_store::RowWait;
 use tokio::runtime::Handle;
 use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 
-use super::current_database::CurrentDatabase;
+use super::current_database::{CurrentDatabase, is_guard_failure};
 use super::dialect::{Dialect, Refusal, refusal_error};
 use super::reply::Reply;
 use super::statements::Statements;
@@ -109,7 +109,10 @@ pub(super) struct Table<C> {
     pub(super) is_locked: Arc<AtomicBool>,
     /// The problem of a name without a schema, once the catalog has been read.
     pub(super) schema_problem: OnceCell<Option<Finding>>,
-    pub(super) current_database: CurrentDatabase,
+    /// Only the program's connections to MySQL can change their database.
+    current_database: Option<CurrentDatabase>,
+    /// Whether an insert has passed the check of the primary key, and got an answer.
+    pub(super) has_inserted: AtomicBool,
 }
 
 /// Why a request has failed.
@@ -144,9 +147,11 @@ pub(super) fn runtime_ended() -> Error {
 impl<C: Connections> Table<C> {
     pub(super) fn new(connections: C, table: &str) -> Self {
         let dialect = C::DIALECT;
+        let may_change_database = C::IS_USERS_POOL && !dialect.is_postgres;
         Self {
             statements: Statements { dialect, table: dialect.names.quote(table) },
-            current_database: CurrentDatabase::new(table, connections.database()),
+            current_database: CurrentDatabase::new(table, connections.database()).filter(|_| may_change_database),
+            has_inserted: AtomicBool::new(false),
             permits: Arc::new(Semaphore::new(connections.limit())),
             connections: Arc::new(connections),
             environment: EnvironmentCell::default(),
@@ -200,6 +205,7 @@ impl<C: Connections> Table<C> {
     fn leaves_connection_usable(answer: &Result<Reply, Failure>) -> bool {
         match answer {
             Ok(reply) => reply.check().is_ok(),
+            Err(failure) if is_guard_failure(failure) => true,
             Err(failure @ Failure::Refused { .. }) => !matches!(
                 C::DIALECT.classify(&failure.code()),
                 Refusal::InTransaction | Refusal::ReadOnly | Refusal::Transient
@@ -215,6 +221,10 @@ impl<C: Connections> Table<C> {
 
     /// Like [`Self::run`], and keeps `row_wait` for as long as the statement occupies its connection.
     pub(super) async fn run_keeping(&self, sql: Request, row_wait: Option<RowWait>) -> Result<Reply, RequestError> {
+        let sql = match &self.current_database {
+            Some(database) => database.guard(sql),
+            None => sql,
+        };
         let request = self.statements.dialect.request(sql, C::IS_USERS_POOL);
         for _ in 0..self.connections.max_in_transaction() {
             match self.run_once(request.clone(), row_wait.clone()).await {
@@ -232,11 +242,16 @@ impl<C: Connections> Table<C> {
         let reply = answer.map_err(|failure| self.classify(failure))?;
         // The state follows the write, which an administrator can make even on a read-only server.
         reply.check().map_err(|error| RequestError::Refused(Refusal::ReadOnly, error.may_have_taken_effect()))?;
-        self.current_database.check(&reply);
+        if let Some(database) = &self.current_database {
+            database.check(&reply).map_err(|error| RequestError::Refused(Refusal::Permanent, error))?;
+        }
         Ok(reply)
     }
 
     fn classify(&self, failure: Failure) -> RequestError {
+        if let Some(error) = self.current_database.as_ref().and_then(|database| database.explain(&failure)) {
+            return RequestError::Refused(Refusal::Permanent, error);
+        }
         let code = failure.code();
         match failure {
             Failure::Refused { message, .. } => {

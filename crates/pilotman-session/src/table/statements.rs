@@ -44,8 +44,19 @@ impl Statements {
         self.dialect.create_table.replacen(self.dialect.default_table, &self.table, 1)
     }
 
+    /// Returns the name of the column `body`, which is a keyword in MariaDB's `ORACLE` mode.
+    fn body_column(&self) -> &'static str {
+        if self.dialect.is_postgres { "body" } else { "`body`" }
+    }
+
+    /// Returns the literal for the id after which a listing goes on. MariaDB's `EMPTY_STRING_IS_NULL` would make `''`
+    /// null.
+    fn cursor(&self, id: &str) -> String {
+        if id.is_empty() && !self.dialect.is_postgres { self.bytes(id) } else { format!("'{id}'") }
+    }
+
     fn select_columns(&self) -> String {
-        let body = if self.dialect.is_postgres { "pg_catalog.encode(body,'hex')" } else { "HEX(body)" };
+        let body = if self.dialect.is_postgres { "pg_catalog.encode(body,'hex')" } else { "HEX(`body`)" };
         let columns = ["id", "version", "written"].map(|column| self.dialect.text(column)).join(",");
         format!("{},{columns},{body}", self.dialect.status())
     }
@@ -62,13 +73,14 @@ impl Statements {
 
     /// Reads the page of rows that follow `id`.
     pub(super) fn select_after(&self, id: &str) -> Request {
-        self.select_page(&format!("t.id>'{id}'"))
+        self.select_page(&format!("t.id>{}", self.cursor(id)))
     }
 
     /// Reads the id at which a scan ends that starts after `id`. Returns no row if the table ends first.
     pub(super) fn select_end_of_scan(&self, id: &str) -> Request {
         let Self { dialect, table } = self;
-        let end = format!("SELECT id FROM {table} WHERE id>'{id}' ORDER BY id LIMIT 1 OFFSET {}", SCAN_SIZE - 1);
+        let id = self.cursor(id);
+        let end = format!("SELECT id FROM {table} WHERE id>{id} ORDER BY id LIMIT 1 OFFSET {}", SCAN_SIZE - 1);
         self.by_index(Request::query(format!("{},{} FROM ({end}) t LIMIT 1", dialect.status(), dialect.text("id"))))
     }
 
@@ -79,7 +91,8 @@ impl Statements {
             TextFilter::Contains(part) => (self.bytes(part), ">"),
             TextFilter::Lacks(part) => (self.bytes(part), "="),
         };
-        self.by_index(self.select_page(&format!("t.id>'{id}'{end} AND POSITION({part} IN t.body){comparison}0")))
+        let id = self.cursor(id);
+        self.by_index(self.select_page(&format!("t.id>{id}{end} AND POSITION({part} IN t.body){comparison}0")))
     }
 
     fn by_index(&self, query: Request) -> Request {
@@ -100,14 +113,14 @@ impl Statements {
     pub(super) fn put(&self, row: &NewRow<'_>) -> Request {
         let NewRow { id, expected, version, body } = row;
         let Self { dialect: Dialect { is_postgres, now, .. }, table } = self;
-        let body = self.bytes(body);
+        let (column, body) = (self.body_column(), self.bytes(body));
         self.write(&match expected {
             Some(expected) => format!(
-                "UPDATE {table} SET version='{version:032x}',written={now},body={body} \
+                "UPDATE {table} SET version='{version:032x}',written={now},{column}={body} \
                  WHERE id='{id}' AND version='{expected:032x}'"
             ),
             None => format!(
-                "INSERT INTO {table} (id,version,written,body) VALUES ('{id}','{version:032x}',{now},{body}){}",
+                "INSERT INTO {table} (id,version,written,{column}) VALUES ('{id}','{version:032x}',{now},{body}){}",
                 if *is_postgres { " ON CONFLICT (id) DO NOTHING" } else { "" }
             ),
         })
@@ -207,13 +220,17 @@ impl Statements {
                 "SELECT reltuples::int8 FROM pg_catalog.pg_class WHERE oid=pg_catalog.to_regclass('{table}')"
             );
         }
+        // MySQL answers for `information_schema.tables` from a cache that lasts a day.
+        format!("(SELECT SUM(table_rows) FROM information_schema.partitions WHERE {})", self.in_mysql_catalog())
+    }
+
+    /// Returns the condition for this table's rows in MySQL's `information_schema`.
+    pub(super) fn in_mysql_catalog(&self) -> String {
         // These names have no quotes and backslashes.
         let mut parts = self.table.rsplit('.').map(|part| format!("'{}'", part.trim_matches('`')));
         let name = parts.next().unwrap_or_default();
         let database = parts.next().unwrap_or_else(|| "DATABASE()".to_owned());
-        format!(
-            "(SELECT MAX(table_rows) FROM information_schema.tables WHERE table_schema={database} AND table_name={name})"
-        )
+        format!("table_schema={database} AND table_name={name}")
     }
 
     /// Returns PostgreSQL's expression for whether the user may create the table.

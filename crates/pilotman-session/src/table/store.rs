@@ -80,7 +80,13 @@ impl<C: Connections> Table<C> {
     ) -> Result<PutOutcome<u128>> {
         let version = self.new_version()?;
         let row = NewRow { id: key::check(id)?, expected: put.expected.copied(), version, body: put.body };
-        Ok(match self.write(self.statements.put(&row), row.expected.is_none(), row_wait).await? {
+        let is_insert = row.expected.is_none();
+        if is_insert {
+            self.check_key().await?;
+        }
+        let written = self.write(self.statements.put(&row), is_insert, row_wait).await?;
+        self.has_inserted.fetch_or(is_insert, Ordering::Relaxed);
+        Ok(match written {
             Some(status) => PutOutcome::Written { version, time: status.now },
             None => PutOutcome::Conflict,
         })

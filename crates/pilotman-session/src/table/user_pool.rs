@@ -35,8 +35,9 @@ const HANDOVER_DIVISOR: u32 = 16;
 const LONGEST_HANDOVER: Duration = Duration::from_millis(250);
 
 /// Returns a backend that keeps leases in the table `pilotman_lock`, as `scope=lease` does. **These locks don't exclude
-/// advisory locks of the same name.** On PostgreSQL, the table is in the schema `public`. On MySQL, it is in each
-/// connection's current database, so name the database with [`table_backend_named`] if the program sends `USE`.
+/// advisory locks of the same name.** On PostgreSQL, the table is in the schema `public`. On MySQL, it is in the
+/// pool's database, and a request fails with `Misconfigured` on a connection that has left it. So if the program sends
+/// `USE`, name the database with [`table_backend_named`].
 ///
 /// Unless the pool blocks, call this on its runtime, where the statements then run. They use up to half of the pool's
 /// connections, at most four. A hold occupies none. On a busy pool, the statements wait their turn: until the caller's

@@ -1,6 +1,6 @@
 //! Tests the lock table on a MySQL pool whose connections change their database.
 
-use pilotman::Locks;
+use pilotman::{ErrorKind, Locks, Primitive};
 use pilotman_sqlx::mysql::{table_backend, table_backend_named};
 use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD, DATABASE};
 use pilotman_testkit::servers::shared;
@@ -8,7 +8,7 @@ use sqlx::mysql::MySqlPoolOptions;
 use sqlx::{AssertSqlSafe, Executor, MySqlPool};
 
 use crate::table::{take, with_backend};
-use crate::unique;
+use crate::{assert_error, unique};
 
 /// Returns a pool of one connection. `database` may be empty.
 fn pool(database: &str) -> MySqlPool {
@@ -23,34 +23,51 @@ async fn use_new_database(pool: &MySqlPool) -> String {
     name
 }
 
-async fn warnings_after_a_hold(locks: &Locks) -> Vec<String> {
+async fn assert_granted(locks: &Locks) {
     take(locks, &unique("tenant")).await.finish().await.unwrap();
-    locks.warnings().into_iter().map(|warning| warning.what).collect()
 }
 
-#[track_caller]
-fn assert_names_both(warnings: &[String], databases: [&str; 2]) {
-    assert!(warnings.len() == 1 && databases.iter().all(|name| warnings[0].contains(name)), "{warnings:?}");
+/// Checks that requests fail, name the `expected` database, and leave the pool's connection as it was.
+async fn assert_refused(locks: &Locks, pool: &MySqlPool, expected: &str, tenant: &str) {
+    for error in [
+        locks.mutex("m").try_acquire().await.unwrap_err(),
+        locks.inspect("m", Primitive::Mutex).await.unwrap_err(),
+        locks.diagnose().await.unwrap_err(),
+    ] {
+        assert_error(&error, ErrorKind::Misconfigured, &format!("has left the database {expected}"));
+        assert_error(&error, ErrorKind::Misconfigured, "table_backend_named");
+    }
+    let current: String = sqlx::query_scalar("SELECT DATABASE()").fetch_one(pool).await.unwrap();
+    assert_eq!(current, tenant);
+    assert!(pool.fetch_all("SHOW TABLES").await.unwrap().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn database_that_is_not_the_pools_is_reported() {
+async fn connection_outside_the_pools_database_fails_the_request() {
     let pool = pool(DATABASE);
     let tenant = use_new_database(&pool).await;
     let locks = with_backend(table_backend(pool.clone()));
-    assert_names_both(&warnings_after_a_hold(&locks).await, [&format!("{DATABASE}.pilotman_lock"), &tenant]);
-    // The locks stay where earlier releases keep them.
-    pool.execute(AssertSqlSafe(format!("SELECT id FROM {tenant}.pilotman_lock"))).await.unwrap();
+    assert_refused(&locks, &pool, DATABASE, &tenant).await;
 
-    let named = with_backend(table_backend_named(pool, &format!("{DATABASE}.pilotman_lock")).unwrap());
-    assert_eq!(warnings_after_a_hold(&named).await, [""; 0]);
+    pool.execute(AssertSqlSafe(format!("USE {DATABASE}"))).await.unwrap();
+    assert_granted(&locks).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn change_of_the_database_is_reported() {
+async fn pool_without_a_database_must_stay_in_its_first_one() {
     let pool = pool("");
     let (first, locks) = (use_new_database(&pool).await, with_backend(table_backend(pool.clone())));
-    assert_eq!(warnings_after_a_hold(&locks).await, [""; 0]);
+    assert_granted(&locks).await;
     let second = use_new_database(&pool).await;
-    assert_names_both(&warnings_after_a_hold(&locks).await, [&first, &second]);
+    assert_refused(&locks, &pool, &first, &second).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn table_with_its_database_in_the_name_works_after_any_change() {
+    let pool = pool(DATABASE);
+    let locks = with_backend(table_backend_named(pool.clone(), &format!("{DATABASE}.pilotman_lock")).unwrap());
+    for _ in 0..2 {
+        use_new_database(&pool).await;
+        assert_granted(&locks).await;
+    }
 }

@@ -3,6 +3,7 @@
 mod advisory;
 mod batches;
 mod busy_pool;
+mod cluster;
 mod current_database;
 mod fence;
 mod guard;

@@ -287,6 +287,16 @@ async fn row_of_something_else_is_left_alone() {
     assert_eq!(server.sql("select version from pilotman_lock").unwrap().trim(), "1'");
 }
 
+/// The insert's `ON CONFLICT` needs the key, so PostgreSQL has no check of its own.
+#[tokio::test(flavor = "multi_thread")]
+async fn postgres_table_without_its_key_grants_nothing() {
+    let (pool, table): (PgPool, _) = (pool_of_two(&url_of("postgres")), format!("public.{}", unique("keyless")));
+    let create = postgres::CREATE_LOCK_TABLE.replace("public.pilotman_lock", &table).replace(" PRIMARY KEY", "");
+    pool.execute(sqlx::AssertSqlSafe(create)).await.unwrap();
+    let locks = with_backend(postgres::table_backend_named(pool, &table).unwrap());
+    assert_error(&locks.mutex("m").try_acquire().await.unwrap_err(), ErrorKind::Misconfigured, "PRIMARY KEY");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connections_are_replaced() {
     for server in ["postgres", "mariadb"] {

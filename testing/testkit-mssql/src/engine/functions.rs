@@ -129,7 +129,7 @@ impl Run<'_> {
         match (name, values) {
             ("XACT_STATE", []) => Some(Value::Int((self.state.transactions > 0).into())),
             ("SUSER_SNAME", []) => text(&self.session.login),
-            ("SCHEMA_NAME", []) => text("dbo"),
+            ("SCHEMA_NAME", []) => text(self.server.settings().default_schema),
             _ => None,
         }
     }

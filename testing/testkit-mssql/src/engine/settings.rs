@@ -66,6 +66,7 @@ pub(crate) struct Settings {
     pub(crate) deadlock_interval: Duration,
     /// Whether the server claims to be in an Always On availability group.
     pub(crate) always_on: bool,
+    pub(crate) default_schema: &'static str,
     /// The value of `SERVERPROPERTY('EngineEdition')`: 3 for Enterprise, 5 for Azure SQL Database.
     pub(crate) engine_edition: i64,
     /// How long a session can be idle before the server closes it.

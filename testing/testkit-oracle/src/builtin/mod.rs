@@ -337,6 +337,7 @@ impl Execution<'_> {
                 let arguments = self.arguments(call, &["LOCKHANDLE"])?;
                 locks.release(sid, arguments.lock()?)?
             }
+            "DBMS_UTILITY.IS_CLUSTER_DATABASE" => self.database.state().catalog.is_cluster.into(),
             "SYS_CONTEXT" => {
                 let arguments = self.arguments(call, &["NAMESPACE", "PARAMETER"])?;
                 return self.sys_context(arguments.text("PARAMETER")?).map(Value::Text);

@@ -44,6 +44,10 @@ pub(super) fn rows(database: &Builtin, view: &str) -> Result<Vec<Row>, OraError>
             vec![vec![("CON_ID", number(CONTAINER)), ("OPEN_TIME", timestamp(catalog.open_time))]]
         }
         "ALL_SEQUENCES" => catalog.sequences.iter().map(sequence).collect(),
+        "ALL_TAB_PRIVS" => {
+            let alterable = catalog.sequences.keys().filter(|_| catalog.allows(Privilege::AlterSequence));
+            alterable.map(|name| alter_grant(name)).collect()
+        }
         "SESSION_PRIVS" => {
             let granted = SYSTEM_PRIVILEGES.iter().filter(|(privilege, _)| catalog.allows(*privilege));
             granted.map(|(_, name)| vec![("PRIVILEGE", text(name))]).collect()
@@ -104,6 +108,11 @@ fn sequence((name, sequence): (&String, &Sequence)) -> Row {
         ("CYCLE_FLAG", flag(sequence.cycles)),
         ("ORDER_FLAG", flag(sequence.is_ordered)),
     ]
+}
+
+fn alter_grant(sequence: &str) -> Row {
+    let (owner, name) = sequence.split_once('.').unwrap_or_default();
+    vec![("TABLE_SCHEMA", text(owner)), ("TABLE_NAME", text(name)), ("PRIVILEGE", text("ALTER"))]
 }
 
 /// Represents a timestamp as the number of microseconds since 1970, in UTC.

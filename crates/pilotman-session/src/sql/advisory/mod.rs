@@ -1,5 +1,6 @@
 //! The locks of `postgres://` and `mysql://`, on the user's transaction or connection.
 
+mod membership;
 mod mysql;
 mod postgres;
 
@@ -7,7 +8,7 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
-use pilotman_core::{Error, ErrorKind, LossReason, Name, NameRule, Primitive, Result};
+use pilotman_core::{Error, ErrorKind, LossReason, Name, NameRule, Primitive, Result, Waiver};
 
 use crate::client::failure::unexpected_reply;
 use crate::client::{Client, Connection, Database, Failure, Loan, Request};
@@ -46,12 +47,13 @@ pub struct AdvisoryLock<'a> {
     rule: NameRule,
     primitive: Primitive,
     dotnet_rw: bool,
+    allows_cluster: bool,
 }
 
 impl<'a> AdvisoryLock<'a> {
     /// Names the lock of `locks.mutex(name)`.
     pub const fn mutex(name: &'a str, rule: NameRule) -> Self {
-        Self { name, rule, primitive: Primitive::Mutex, dotnet_rw: false }
+        Self { name, rule, primitive: Primitive::Mutex, dotnet_rw: false, allows_cluster: false }
     }
 
     /// Names the read lock of `locks.rw_lock(name)`. Only PostgreSQL has it.
@@ -70,6 +72,13 @@ impl<'a> AdvisoryLock<'a> {
         Self { dotnet_rw, ..self }
     }
 
+    /// Accepts a setup that is otherwise refused. Only [`Waiver::Cluster`] applies: without it, the lock is
+    /// `Misconfigured` on Galera, and in a MySQL replication group with several primaries.
+    #[must_use]
+    pub const fn allow(self, waiver: Waiver) -> Self {
+        Self { allows_cluster: self.allows_cluster || matches!(waiver, Waiver::Cluster), ..self }
+    }
+
     fn on_postgres(self) -> Result<postgres::Lock> {
         let key = names::postgres::for_lock(&Name::new(self.name)?, self.primitive, self.rule, self.dotnet_rw)?;
         Ok(postgres::Lock { key: key.decimal(), is_shared: self.primitive == Primitive::Read })
@@ -80,7 +89,8 @@ impl<'a> AdvisoryLock<'a> {
             return Err(Error::unsupported("MySQL has no advisory read or write locks")
                 .with_advice("use a mutex, or a reader-writer lock of table_backend"));
         }
-        Ok(mysql::Lock::new(&names::mysql::LockName::new(Name::new(self.name)?.as_str(), self.rule)?))
+        let name = names::mysql::LockName::new(Name::new(self.name)?.as_str(), self.rule)?;
+        Ok(mysql::Lock::new(&name, self.allows_cluster))
     }
 }
 

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::Result;
 
+use super::membership::{UNLESS_MEMBER, attempt_unless_member};
 use super::{last_row, read_attempt};
 use crate::client::{Client, Failure, Request};
 use crate::hex;
@@ -22,21 +23,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 pub(super) struct Lock {
     /// An expression for the name.
     name: String,
+    allows_cluster: bool,
 }
 
 impl Lock {
-    pub(super) fn new(name: &LockName) -> Self {
+    pub(super) fn new(name: &LockName, allows_cluster: bool) -> Self {
         let [mariadb, mysql] = [true, false].map(|is_mariadb| hex(name.on_server(is_mariadb).as_bytes()));
-        Self { name: format!("IF({IS_MARIADB},_utf8mb4 0x{mariadb},_utf8mb4 0x{mysql})") }
+        Self { name: format!("IF({IS_MARIADB},_utf8mb4 0x{mariadb},_utf8mb4 0x{mysql})"), allows_cluster }
     }
 
     /// After an error, the session may have the lock.
     pub(super) async fn acquire_on(&self, client: &mut impl Client, limit: Duration) -> Result<bool> {
         let start = Instant::now();
-        // A stray transaction's snapshot would miss the previous holder's writes.
-        let mut request = MYSQL.request(self.attempt(limit), true);
+        let mut outcome = self.first_attempt(client, limit).await?;
         loop {
-            let [outcome] = last_row(client, request).await.map_err(Failure::into_error)?;
             if let Some(locked) = read_attempt(&outcome) {
                 return locked;
             }
@@ -45,17 +45,31 @@ impl Lock {
                 return Ok(false);
             }
             let pause = remaining.min(POLL_INTERVAL);
-            request = self.attempt(remaining - pause).after(&format!("DO SLEEP({:.3})", pause.as_secs_f64()));
+            let request = self.attempt("", remaining - pause).after(&format!("DO SLEEP({:.3})", pause.as_secs_f64()));
+            [outcome] = last_row(client, request).await.map_err(Failure::into_error)?;
         }
     }
 
-    fn attempt(&self, wait: Duration) -> Request {
+    /// Fails inside a transaction, whose snapshot would miss the previous holder's writes.
+    async fn first_attempt(&self, client: &mut impl Client, wait: Duration) -> Result<String> {
+        if !self.allows_cluster
+            && let Some(outcome) = attempt_unless_member(client, self.attempt(UNLESS_MEMBER, wait)).await?
+        {
+            return Ok(outcome);
+        }
+        let request = MYSQL.request(self.attempt("", wait), true);
+        let [outcome] = last_row(client, request).await.map_err(Failure::into_error)?;
+        Ok(outcome)
+    }
+
+    /// `first_case` is empty, or a `WHEN` that prevents the attempt.
+    fn attempt(&self, first_case: &str, wait: Duration) -> Request {
         let name = &self.name;
         let wait = wait.min(MAX_WAIT);
         let seconds = wait.as_secs();
         let millis = wait.subsec_millis();
         Request::query(format!(
-            "{UNLIMITED_SELECT} CASE WHEN ({})='on' THEN 'standby' \
+            "{UNLIMITED_SELECT} CASE {first_case} WHEN ({})='on' THEN 'standby' \
              WHEN IS_USED_LOCK({name})=CONNECTION_ID() THEN 'own' \
              ELSE IFNULL(CAST(GET_LOCK({name},IF({IS_MARIADB},{seconds}.{millis:03},{seconds})) AS CHAR),\
              'interrupted') END",

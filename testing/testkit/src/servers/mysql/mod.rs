@@ -4,6 +4,7 @@
 
 mod flavour;
 mod galera;
+mod group;
 mod server;
 
 use std::io;
