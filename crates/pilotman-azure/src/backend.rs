@@ -103,6 +103,7 @@ impl Backend for AzureBackend {
         fn close() -> BoxFuture<'_, ()>;
         fn check() -> Reply<'_, ()>;
         fn inspect<'a>(target: &'a Target) -> Reply<'a, Inspection>;
+        fn may_be_held<'a>(target: &'a Target) -> Reply<'a, bool>;
         fn list() -> Reply<'_, Vec<Inspection>>;
         fn list_page(cursor: Option<String>) -> Reply<'_, Page<Inspection>>;
         fn list_page_in_use(cursor: Option<String>) -> Reply<'_, Page<Inspection>>;

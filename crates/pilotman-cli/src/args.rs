@@ -21,6 +21,7 @@ mod lease;
 pub(crate) mod on_lost;
 mod pair;
 pub(crate) mod period;
+pub(crate) mod slips;
 pub(crate) mod zone;
 
 pub(crate) use cron::Cron;
@@ -49,8 +50,10 @@ impl Cli {
         let line: Vec<OsString> = line.into_iter().map(Into::into).collect();
         let mut cli = Self::parse_words(line.clone())?;
         let (name, found) = match &mut cli.command {
-            Command::Run(run) => ("run", run.find_command(&line)),
-            Command::Elect(elect) => ("elect", elect.find_command(&line)),
+            Command::Run(run) => ("run", run.complete(&line)),
+            Command::Elect(elect) if !elect.observe => ("elect", check_job(&elect.name, &elect.command, &line)),
+            Command::Wait(wait) => ("wait", slips::check_name(&wait.name)),
+            Command::Acquire(acquire) if acquire.lease_id.is_none() => ("acquire", slips::check_name(&acquire.name)),
             _ => return Ok(cli),
         };
         found.map(|()| cli).map_err(|message| {
@@ -140,7 +143,8 @@ pub(crate) enum Command {
 pub(crate) struct Kind {
     /// Use a read lock, which can be shared with other readers but not with a writer (-x)
     ///
-    /// A mutex (neither -s nor -x) with the same name is a separate lock.
+    /// A mutex (neither -s nor -x) with the same name is a separate lock. While one of the two is held, `run` refuses
+    /// the other.
     #[arg(short, long, conflicts_with_all = ["exclusive", "permits"])]
     pub(crate) shared: bool,
 
@@ -316,27 +320,29 @@ pub(crate) struct Run {
     /// The variables that a crontab sets for COMMAND.
     #[arg(skip)]
     pub(crate) variables: Vec<(String, String)>,
-
-    /// Whether NAME came after `--`. That is valid, but the user has probably left the name out.
-    #[arg(skip)]
-    pub(crate) has_name_after_dashes: bool,
 }
 
 fn words_after_dashes(line: &[OsString]) -> Option<&[OsString]> {
     line.iter().position(|word| word == "--").map(|dashes| &line[dashes + 1..])
 }
 
-/// Fails if there is no command. Otherwise returns whether NAME came after `--`.
-fn check_command(command: &[OsString], line: &[OsString]) -> Result<bool, &'static str> {
-    match (command, words_after_dashes(line).is_some_and(|words| words.len() > command.len())) {
-        ([], true) => Err("the name is missing; put one before --, as in `nightly -- ./backup.sh`"),
-        ([], false) => Err("give both a name and a command, as in `nightly -- ./backup.sh`"),
-        (_, has_name_after_dashes) => Ok(has_name_after_dashes),
+/// Fails if the name or the command is missing, or if the name has a slip.
+fn check_job(name: &str, command: &[OsString], line: &[OsString]) -> Result<(), String> {
+    let has_name_after_dashes = words_after_dashes(line).is_some_and(|words| words.len() > command.len());
+    // With an empty variable, `run $NAME -- nice ./job` would take the lock `nice`. Only `-name` needs that place.
+    if has_name_after_dashes && (command.is_empty() || !name.starts_with('-')) {
+        return Err("the name is missing; put one before --, as in `nightly -- ./backup.sh`".into());
     }
+    if command.is_empty() {
+        return Err("give both a name and a command, as in `nightly -- ./backup.sh`".into());
+    }
+    slips::check_name(name)
 }
 
-fn parse_tick(tick: &str) -> pilotman::Result<String> {
-    pilotman::Job::check_tick(tick).map(|()| tick.to_owned())
+fn parse_tick(tick: &str) -> Result<String, String> {
+    pilotman::Job::check_tick(tick).map_err(|error| error.to_string())?;
+    slips::check_tick(tick)?;
+    Ok(tick.to_owned())
 }
 
 impl Run {
@@ -351,21 +357,20 @@ impl Run {
 
     /// With `--all` there is no NAME, so clap has stored the command's first word in `name`. This moves that word to
     /// `command`. With `--all`, the command must also follow `--`, or clap would mistake its options for pilotman's.
-    /// Fails if that `--` is missing, or if there is no command.
-    fn find_command(&mut self, line: &[OsString]) -> Result<(), &'static str> {
+    /// Fails if that `--` is missing, or as [`check_job`] does.
+    fn complete(&mut self, line: &[OsString]) -> Result<(), String> {
         if self.all.is_some()
             && let Some(program) = self.name.take()
         {
             self.command.insert(0, program);
             if words_after_dashes(line) != Some(&self.command[..]) {
-                return Err("--all replaces NAME; put -- before the command");
+                return Err("--all replaces NAME; put -- before the command".into());
             }
         }
         if self.all.is_some() && self.command.is_empty() {
-            return Err("no command was given");
+            return Err("no command was given".into());
         }
-        self.has_name_after_dashes = check_command(&self.command, line)?;
-        Ok(())
+        check_job(&self.name.as_deref().unwrap_or_default().to_string_lossy(), &self.command, line)
     }
 }
 
@@ -412,17 +417,9 @@ pub(crate) struct Elect {
     /// The program and its arguments. They are passed unchanged, without a shell
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     pub(crate) command: Vec<OsString>,
-
-    #[arg(skip)]
-    has_name_after_dashes: bool,
 }
 
 impl Elect {
-    fn find_command(&mut self, line: &[OsString]) -> Result<(), &'static str> {
-        self.has_name_after_dashes = !self.observe && check_command(&self.command, line)?;
-        Ok(())
-    }
-
     /// Returns the equivalent `run` options. Background processes that outlive the command don't inherit the lock.
     pub(crate) fn as_run(&self) -> Run {
         Run {
@@ -438,7 +435,6 @@ impl Elect {
             label_options: self.label_options.clone(),
             verbosity: self.verbosity,
             command: self.command.clone(),
-            has_name_after_dashes: self.has_name_after_dashes,
             ..Run::default()
         }
     }

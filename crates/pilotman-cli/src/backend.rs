@@ -2,6 +2,7 @@
 
 use std::env;
 use std::ffi::{OsStr, OsString};
+use std::path::PathBuf;
 
 use pilotman::backend::{Finding, Identity};
 use pilotman::{Error, Labels, Locks, plain_url};
@@ -15,19 +16,22 @@ pub(crate) mod connection;
 #[cfg(unix)]
 pub(crate) mod credentials;
 mod default;
+mod isolation;
 pub(crate) mod queries;
 mod reach;
 mod secret;
-mod slips;
 
 pub(crate) use default::KIND as DEFAULT_KIND;
 pub(crate) use pilotman::BACKEND_VARIABLE as VARIABLE;
-pub(crate) use slips::tick_warning;
+pub(crate) use reach::Purpose;
+#[cfg(unix)]
+pub(crate) use secret::mask_arguments;
 
 /// Set in the job's environment when [`VARIABLE`] is withheld because it contains a secret.
 pub(crate) const WITHHELD_VARIABLE: &str = "PILOTMAN_BACKEND_WITHHELD";
 
-/// Set in the job's environment unless its backend is the default one.
+/// Set in the job's environment if its backend comes from `--backend`. That URL is never passed on: it may contain a
+/// secret, and would move the locks of nested calls that rely on their own backend.
 pub(crate) const CHOSEN_VARIABLE: &str = "PILOTMAN_BACKEND_CHOSEN";
 
 /// Whether a job inherits [`VARIABLE`].
@@ -56,15 +60,18 @@ pub(crate) struct Backend {
     /// The program to record as the holder.
     holder: Option<OsString>,
     pub(crate) origin: Origin,
+    /// The directories in which the default backend locks. Empty for any other backend.
+    default_directories: Vec<PathBuf>,
     /// The labels that are displayed when this process holds a lock.
     labels: Labels,
 }
 
 impl Backend {
-    /// Chooses the backend, and prints its warning if it has one.
+    /// Chooses the backend for a subcommand that takes no lock, and prints its warnings. Such a subcommand also works
+    /// on a default backend that others refuse, so that an operator can reach the locks there.
     pub(crate) fn choose_and_warn(argument: Option<String>) -> Result<Self, Failure> {
         let backend = Self::choose(argument)?;
-        if let Some(warning) = backend.warning() {
+        for warning in backend.warning().into_iter().chain(backend.unintended_default().as_ref().map(describe)) {
             say(&format!("warning: {warning}"));
         }
         Ok(backend)
@@ -72,12 +79,11 @@ impl Backend {
 
     /// Chooses `argument`, else the environment variable, else this user's lock directory.
     pub(crate) fn choose(argument: Option<String>) -> Result<Self, Failure> {
-        let new_backend = |url, origin| Self { url, holder: None, origin, labels: Labels::new() };
         if let Some(url) = argument {
-            return Ok(new_backend(plain_url(&url), Origin::Argument));
+            return Ok(Self::new(plain_url(&url), Origin::Argument));
         }
         match env::var(VARIABLE).map(|value| plain_url(&value)) {
-            Ok(url) if !url.is_empty() => Ok(new_backend(url, Origin::Environment)),
+            Ok(url) if !url.is_empty() => Ok(Self::new(url, Origin::Environment)),
             Err(env::VarError::NotUnicode(_)) => {
                 Err(Failure::new(Code::Misconfigured, format!("{VARIABLE} is not valid UTF-8; percent-encode the URL")))
             }
@@ -88,13 +94,39 @@ impl Backend {
                      URL, or replace the password with password-file=PATH"
                 ),
             )),
-            _ => default::url().map(|url| new_backend(url, Origin::Default)),
+            _ => {
+                let location = default::Location::find()?;
+                #[cfg(unix)]
+                location.prepare();
+                Ok(Self::at(location))
+            }
         }
     }
 
-    /// Chooses the backend for a job. A backend that can record `program` as the holder does so.
-    pub(crate) fn choose_for_job(argument: Option<String>, program: &OsStr, labels: Labels) -> Result<Self, Failure> {
+    /// Returns the default backend, without creating a directory.
+    #[cfg(unix)]
+    pub(crate) fn find_default() -> Result<Self, Failure> {
+        default::Location::find().map(Self::at)
+    }
+
+    fn new(url: String, origin: Origin) -> Self {
+        Self { url, holder: None, origin, default_directories: Vec::new(), labels: Labels::new() }
+    }
+
+    fn at(location: default::Location) -> Self {
+        Self { default_directories: location.directories_in_use(), ..Self::new(location.url, Origin::Default) }
+    }
+
+    /// Chooses the backend for a job, and fails if it can't serve `purpose`. A backend that can record `program` as the
+    /// holder does so.
+    pub(crate) fn choose_for_job(
+        argument: Option<String>,
+        purpose: Purpose,
+        program: &OsStr,
+        labels: Labels,
+    ) -> Result<Self, Failure> {
         let mut backend = Self::choose(argument)?;
+        backend.check_reach(purpose)?;
         backend.holder = Some(program.to_owned());
         backend.labels = labels;
         Ok(backend)
@@ -141,41 +173,11 @@ impl Backend {
         })
     }
 
-    /// Returns a warning for each slip in the URL, and for the first few in the lock names.
-    pub(crate) fn slips<'a>(&self, names: impl IntoIterator<Item = &'a str>) -> Vec<String> {
-        const MAX_NAMES: usize = 3;
-        let in_names = names.into_iter().filter_map(slips::in_name).take(MAX_NAMES);
-        let all = slips::in_url(&self.url).into_iter().chain(in_names);
-        let in_host_list = pilotman::unstable::hosts_in_path(&self.url).map(|warning| describe(&warning));
-        all.map(|slip| format!("{}; {}", slip.what, slip.advice)).chain(in_host_list).collect()
-    }
-
-    /// Returns what `doctor` should say about the choice of this backend.
-    pub(crate) fn findings(&self) -> Vec<Finding> {
-        slips::in_url(&self.url)
-            .into_iter()
-            .map(|slip| Finding::warning("url", slip.what).advice(slip.advice))
-            .chain(pilotman::unstable::hosts_in_path(&self.url))
-            .chain(self.container_note())
-            .collect()
-    }
-
-    /// Returns a warning if other users can read a secret, or if the default backend is probably not the intended one.
+    /// Returns a warning if other users can read a secret, or if Windows redirects the default directory.
     pub(crate) fn warning(&self) -> Option<String> {
         match self.origin {
             Origin::Argument if secret::contains_secret(&self.url) => Some(format!(
                 "the URL contains a password, and other users can read command lines; set {VARIABLE} instead"
-            )),
-            // An empty variable asks for the default.
-            Origin::Default if env::var_os(CHOSEN_VARIABLE).is_some() && env::var_os(VARIABLE).is_none() => {
-                Some(format!(
-                    "the outer job uses another backend, but this call falls back to the default one on this machine; \
-                 pass --backend here too, or give the outer call its URL in {VARIABLE}"
-                ))
-            }
-            Origin::Default if default::is_isolated(&self.url) => Some(format!(
-                "this service can't see its user's home or the shared /var/tmp (ProtectHome=, PrivateTmp=), so its locks \
-                 don't exclude other jobs; set {VARIABLE}"
             )),
             Origin::Default if cfg!(windows) && default::is_redirected(&self.url) => Some(format!(
                 "this call runs in a Store application with a private AppData, so its locks don't exclude other jobs; \

@@ -50,6 +50,8 @@ fn execute(line: Vec<OsString>) -> Ending {
     {
         return platform::relay::run().unwrap_or_else(report);
     }
+    #[cfg(unix)]
+    platform::overwrite_arguments(&line, &backend::mask_arguments(&line));
     match Cli::read(line) {
         Ok(cli) => commands::dispatch(cli),
         Err(error) => {

@@ -6,7 +6,7 @@
 //! | phase | work | deadline | a signal |
 //! |---|---|---|---|
 //! | [`acquire`] | waits for the lock | `-w` | ends the wait |
-//! | start | awaits a full lease, writes the [`record`], starts the job | `-w`, and the hold limit | ends the wait |
+//! | start | checks the [`other_kind`], writes the [`record`], starts the job | `-w`, the hold limit | ends the wait |
 //! | [`supervise`] | watches the job and the [`hold`] | the end of the hold, minus the grace period | goes to the job |
 //! | stop | signals and then kills the job's processes, as [`loss`] decides | the end of the hold | goes to the job |
 //! | [`release`] | releases the lock, disconnects | 375 ms, or longer for a job with a record | ends the extra time |
@@ -48,6 +48,7 @@ pub(crate) mod loss;
 mod machine;
 pub(crate) mod main_loop;
 pub(crate) mod nested;
+pub(crate) mod other_kind;
 pub(crate) mod plan;
 pub(crate) mod program;
 pub(crate) mod record;

@@ -360,6 +360,14 @@ impl Locks {
         Ok(inspection)
     }
 
+    /// Returns [`Backend::may_be_held`], for the `pilotman` command.
+    #[doc(hidden)]
+    pub async fn may_be_held(&self, name: &str, primitive: Primitive) -> Result<bool> {
+        let target = self.target(name, primitive)?;
+        let backend = self.engine.backend.clone();
+        self.engine.call_backend(async move { backend.may_be_held(&target).await }).await
+    }
+
     /// Lists the locks that the backend knows, held or not.
     ///
     /// # Errors

@@ -19,6 +19,14 @@ async fn entries(cluster: &Cluster, target: &Target) -> Result<Vec<QueueKey>> {
     Ok(queues.into_iter().flatten().collect())
 }
 
+/// Returns whether a lock has any holder or waiter, with one request.
+pub(crate) async fn has_entries(cluster: &Cluster, target: &Target) -> Result<bool> {
+    let kind = Kind::of(target.primitive);
+    // A writer's queue has the readers too.
+    let lock = Lock::new(&cluster.options.prefix, &target.name, if kind == Kind::Read { Kind::Write } else { kind });
+    Ok(!cluster.client().range(Range::without_values(lock.rivals())).await?.keys.is_empty())
+}
+
 /// Returns a lock's entries, oldest first. The waiters of a mutex lack their values.
 async fn queue(cluster: &Cluster, lock: &Lock) -> Result<Vec<QueueKey>> {
     let found = cluster.client().range(lock.read_rivals()).await?;

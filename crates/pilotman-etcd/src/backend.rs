@@ -101,10 +101,6 @@ impl Backend for EtcdBackend {
         }
     }
 
-    fn warnings(&self) -> Vec<Finding> {
-        doctor::members_in_prefix(&self.cluster.options).into_iter().collect()
-    }
-
     fn prepare(&self, target: &Target, _: &LockOptions) -> Result<backend::Prepared> {
         Ok(Arc::new(Prepared { lock: self.lock(target), leases: Mutex::default() }))
     }
@@ -164,6 +160,10 @@ impl Backend for EtcdBackend {
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         let key = Keys::one(self.cluster.options.probe_key());
         self.connected(async { self.cluster.client().read(key).await.map(drop) })
+    }
+
+    fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
+        self.connected(admin::has_entries(&self.cluster, target))
     }
 
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {

@@ -9,7 +9,6 @@ use pilotman_core::backend::Finding;
 use pilotman_core::{Error, ErrorKind, Result};
 use tonic::Code;
 
-use crate::Etcd;
 use crate::client::Cluster;
 use crate::failure::FULL_ADVICE;
 use crate::messages::{
@@ -49,24 +48,9 @@ pub(crate) async fn diagnose(cluster: &Cluster) -> Result<Vec<Finding>> {
         findings
             .push(Finding::problem("alarm", "the database is full, so no lock can be acquired").advice(FULL_ADVICE));
     }
-    findings.extend(members_in_prefix(&cluster.options));
     findings.push(rights(cluster).await);
     findings.extend(compaction(cluster).await?);
     Ok(findings)
-}
-
-/// Such a URL keeps its prefix, because clients that disagree on that don't exclude each other.
-pub(crate) fn members_in_prefix(options: &Etcd) -> Option<Finding> {
-    let meant = options.meant_url.as_ref()?;
-    let what = format!(
-        "the URL's whole path {} is the prefix of the keys, so members in it are not used, and another order of them \
-         means other locks",
-        options.prefix
-    );
-    Some(Finding::warning("prefix", what).advice(format!(
-        "write {meant}, and change all machines together, because that changes the keys; to keep the prefix, write \
-         each comma in it as %2C"
-    )))
 }
 
 fn with_reason(new: fn(&'static str, String) -> Finding, about: &'static str, error: &Error) -> Finding {

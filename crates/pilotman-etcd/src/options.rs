@@ -22,8 +22,6 @@ const DEFAULT_PORT: u16 = 2379;
 pub struct Etcd {
     pub(crate) hosts: Vec<Host>,
     pub(crate) prefix: String,
-    /// The right spelling of a URL that seems to have members in its prefix, without its login and options.
-    pub(crate) meant_url: Option<String>,
     pub(crate) login: Option<(String, Source<String>)>,
     pub(crate) tls: Option<Certificates>,
     pub(crate) server_name: Option<String>,
@@ -49,7 +47,6 @@ impl Etcd {
         Ok(Self {
             hosts,
             prefix: String::new(),
-            meant_url: None,
             login: None,
             tls: None,
             server_name: None,
@@ -61,7 +58,6 @@ impl Etcd {
     /// none.
     pub fn prefix(mut self, prefix: impl Into<String>) -> Self {
         self.prefix = prefix.into();
-        self.meant_url = None;
         self
     }
 

@@ -64,7 +64,6 @@ fn read(address: &mut Address) -> Result<Etcd> {
     if !segments.is_empty() {
         etcd = etcd.prefix(format!("/{}/", segments.join("/")));
     }
-    etcd.meant_url = meant_url(address, &hosts);
     if address.url.scheme() == "etcds" {
         etcd = etcd.tls();
     }
@@ -106,15 +105,6 @@ fn read(address: &mut Address) -> Result<Etcd> {
             .with_advice("write etcds:// instead of etcd://"));
     }
     Ok(etcd)
-}
-
-/// Returns `etcd://a,b/app` for `etcd://a/app,b/app`, or `None` if the path has no comma.
-fn meant_url(address: &Address, hosts: &[String]) -> Option<String> {
-    let (prefix, others) = address.url.path().split_once(',')?;
-    let others = others.split(',').filter_map(|other| other.split('/').next()?.rsplit('@').next());
-    let others = others.map(|host| host.trim_start_matches("%20")).filter(|host| !host.is_empty());
-    let hosts: Vec<_> = hosts.iter().map(String::as_str).chain(others).collect();
-    Some(format!("{}://{}{prefix}", address.url.scheme(), hosts.join(",")))
 }
 
 #[cfg(test)]

@@ -231,6 +231,10 @@ impl Backend for FileBackend {
         slot_of(hold).descriptor(hold)
     }
 
+    fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move { inspect::has_lock_file(&self.shared, target) })
+    }
+
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move { inspect::inspect(&self.shared, target) })
     }

@@ -189,6 +189,10 @@ impl Backend for FallbackBackend {
         self.main.descriptor(&holds.main)
     }
 
+    fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move { Ok(self.main.may_be_held(target).await? || self.fallback.may_be_held(target).await?) })
+    }
+
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move {
             let (target, is_in_both) = self.target_in_both(target);

@@ -17,21 +17,9 @@ const ACTIONS: [(&str, Severity, &str); 4] = [
     ("remove", Severity::Note, "prune fails"),
 ];
 
-/// Returns what is suspicious in the URL.
-pub(crate) fn warnings(options: &MongoDb) -> Vec<Finding> {
-    if options.has_client_of_program() || !options.database.contains(',') {
-        return Vec::new();
-    }
-    let what = format!("the locks are in the database '{}': what follows its comma is not a host", options.database);
-    vec![Finding::warning("url", what).advice(
-        "list all hosts before the database, as in mongodb://db1,db2/shop; that leads to other locks, so change all \
-         machines together",
-    )]
-}
-
 pub(crate) async fn diagnose(connection: &Connection, deployment: &Deployment) -> Result<Vec<Finding>> {
     let hello = connection.hello().await?;
-    let mut findings = warnings(&connection.options);
+    let mut findings = Vec::new();
     match Budget::current().request(deployment.accept(connection, &hello)).await? {
         Kind::Standalone => findings.push(standalone()),
         Kind::Replicated => {

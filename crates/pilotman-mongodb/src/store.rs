@@ -26,7 +26,6 @@ use mongodb::bson::oid::ObjectId;
 use mongodb::bson::{Bson, Document, doc};
 use mongodb::error::Result as Reply;
 use pilotman_core::backend::{Environment, Finding, Page, printable};
-use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Name, Result};
 use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store};
 
@@ -180,9 +179,6 @@ impl Store for Documents {
 
     fn start(&self, environment: &Environment) {
         self.connection.start(environment);
-        for warning in self.warnings() {
-            logs::warn!(lock.backend = Self::KIND, "{warning}");
-        }
     }
 
     async fn ready(&self) -> Result<()> {
@@ -259,10 +255,6 @@ impl Store for Documents {
             next = Some(key);
         }
         Ok(Page::new(items, next))
-    }
-
-    fn warnings(&self) -> Vec<Finding> {
-        doctor::warnings(&self.connection.options)
     }
 
     async fn diagnose(&self) -> Result<Vec<Finding>> {

@@ -110,6 +110,7 @@ fn respell_options(url: &str) -> String {
 fn read(address: &mut Address) -> Result<MongoDb> {
     let given_hosts = address.hosts()?;
     let database = database(address)?;
+    address.check_path_after_hosts()?;
     let mut hosts = given_hosts.iter().map(|host| normalize_host(host)).collect::<Result<Vec<_>>>()?;
     hosts.sort();
     let login = login(address)?;

@@ -150,6 +150,18 @@ impl Backend for MsSqlBackend {
         Some(self)
     }
 
+    fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let resource = Arc::new(self.connector.mssql.naming.resource(target)?);
+            let query = self.sessions.may_be_held(
+                target,
+                |held| self.lock_key(held),
+                move |session, _| Box::pin(async move { inspect::may_be_held(session, &resource).await }),
+            );
+            query.await
+        })
+    }
+
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(self.find_holders(target, VisitKind::Lookup))
     }

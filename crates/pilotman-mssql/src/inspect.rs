@@ -262,6 +262,12 @@ pub(crate) async fn inspect(session: &mut MsSqlSession, target: &Target, resourc
     Ok(inspection)
 }
 
+/// Returns `false` if a mutex or a reader-writer lock is free, with one request.
+pub(crate) async fn may_be_held(session: &mut MsSqlSession, resource: &Resource) -> Result<bool> {
+    let is_semaphore = resource.gate.is_some();
+    Ok(is_semaphore || !is_grantable(session, &resource.name, "Exclusive").await?)
+}
+
 /// Returns all application locks of the database, with the visible part of their resources.
 pub(crate) async fn list(session: &mut MsSqlSession) -> Result<Vec<Inspection>> {
     let all = lock_rows(session).await.map_err(|failure| {

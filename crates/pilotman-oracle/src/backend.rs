@@ -207,6 +207,18 @@ impl Backend for OracleBackend {
         }))
     }
 
+    fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let lock = self.request(target, false)?;
+            let query = self.sessions.may_be_held(
+                target,
+                |held| self.lock_key(held),
+                move |session, _| Box::pin(async move { inspect::is_in_use(session, &lock).await }),
+            );
+            query.await
+        })
+    }
+
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(self.find_holders(target, VisitKind::Lookup))
     }

@@ -133,6 +133,11 @@ pub(crate) async fn inspect(session: &mut OracleSession, lock: &OracleRequest, t
     Ok(inspection)
 }
 
+/// Returns whether a lock has any holder or waiter.
+pub(crate) async fn is_in_use(session: &mut OracleSession, lock: &OracleRequest) -> Result<bool> {
+    Ok(!rows_of(session, lock).await?.is_empty())
+}
+
 fn inspection_from_rows<'a>(physical: &str, rows: impl IntoIterator<Item = &'a Row> + Clone) -> Inspection {
     let mut inspection = Inspection::default();
     inspection.physical = physical.to_owned();

@@ -186,6 +186,22 @@ impl Backend for PostgresBackend {
         Some(self)
     }
 
+    fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            // A query that fails would abort the transaction, and with it the hold.
+            if self.connector.postgres.scope != Scope::Session {
+                return Ok(false);
+            }
+            let key = self.key(target)?;
+            let query = self.sessions.may_be_held(
+                target,
+                |held| self.lock_key(held),
+                move |session, _| Box::pin(inspect::is_granted(session, key)),
+            );
+            query.await
+        })
+    }
+
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(self.find_holders(target, VisitKind::Lookup))
     }

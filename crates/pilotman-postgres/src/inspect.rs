@@ -233,6 +233,14 @@ pub(crate) fn key_at(row: &SimpleQueryRow, index: usize) -> PostgresKey {
     }
 }
 
+/// Returns whether any session holds this key.
+pub(crate) async fn is_granted(session: &mut PostgresSession, key: PostgresKey) -> Result<bool> {
+    let condition = key.pg_locks_condition(1);
+    let sql = format!("select 1 from pg_catalog.pg_locks where {condition} and granted limit 1");
+    let messages = session.query(&sql).await.map_err(failure::statement_error)?;
+    Ok(messages.iter().any(|message| matches!(message, SimpleQueryMessage::Row(_))))
+}
+
 /// Returns all advisory locks of the database.
 pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection>> {
     let sql = format!(

@@ -225,6 +225,14 @@ impl Backend for ZooKeeperBackend {
         Some(self)
     }
 
+    fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let lock = self.lock(target)?;
+            let session = self.sessions.session().await?;
+            inspect::has_nodes(&session, &lock).await
+        })
+    }
+
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move {
             let lock = self.lock(target)?;

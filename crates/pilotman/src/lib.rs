@@ -200,7 +200,7 @@ pub mod unstable {
     pub use pilotman_core::unstable::*;
 
     pub use crate::builder::waivers_from_env;
-    pub use crate::registry::{find as url_format, hosts_in_path, is_local_url, missing_feature};
+    pub use crate::registry::{find as url_format, is_local_url, missing_feature};
 }
 
 #[cfg(doctest)]

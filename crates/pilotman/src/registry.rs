@@ -1,7 +1,6 @@
 //! Maps URL schemes to backends.
 
 use pilotman_core::address::{EndpointList, UrlFormat, split_scheme, unquote};
-use pilotman_core::backend::Finding;
 use pilotman_core::{Capabilities, Error, Result};
 
 /// Describes one backend.
@@ -150,15 +149,6 @@ pub fn plain_url(text: &str) -> String {
         Some((scheme, rest)) if by_scheme(scheme).is_some() => format!("{}://{rest}", scheme.to_ascii_lowercase()),
         _ => unquote(text).to_owned(),
     }
-}
-
-/// Returns a warning if a list of hosts goes on inside the name of a database or a service.
-pub fn hosts_in_path(url: &str) -> Option<Finding> {
-    let address = find(url).ok()?.address(url).ok()?;
-    // The other backends take no list, refuse such a path, or have a warning of their own.
-    let schemes = ["mariadb", "mysql", "oracle", "postgres", "redis-sentinel", "rediss-sentinel"];
-    let has_name_after_hosts = schemes.iter().any(|start| address.url.scheme().starts_with(start));
-    address.hosts_in_path().filter(|_| has_name_after_hosts)
 }
 
 /// Returns whether an address is known to have the [`local`](Capabilities::local) capability, without opening it.

@@ -9,9 +9,13 @@ pub(crate) struct Cron {
     /// The crontab. A comment such as `# pilotman: backup --at-most 2h` names the job below it
     pub(crate) file: PathBuf,
 
-    /// Only check the file and the backend's URL, without a server, and print each job's next three due times
+    /// Only check the file, the backend's URL and, if it answers, the server. Print each job's next three due times
     #[arg(long, conflicts_with_all = ["now", "json"])]
     pub(crate) check: bool,
+
+    /// With --check, don't contact the server
+    #[arg(long, requires = "check")]
+    pub(crate) offline: bool,
 
     /// Run the latest due time of this job at once, even if it has run, and exit with its status
     #[arg(long, value_name = "NAME")]

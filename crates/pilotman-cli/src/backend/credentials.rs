@@ -4,13 +4,16 @@ use super::Backend;
 use crate::exit::Failure;
 
 /// The library has one kind of error for every wrong configuration, so only its words show that something is absent.
-const SIGNS_OF_ABSENCE: [&str; 6] = [
+const SIGNS_OF_ABSENCE: [&str; 9] = [
     "names a file that can't be read",
     "names an environment variable that is not set",
     "no usable certificate authority is known",
     "no storage account is configured",
     "AZURE_CLIENT_SECRET is set, but",
     "variables contain no valid credential",
+    "can't get an Entra ID token",
+    "there are no AWS credentials",
+    "can't get the credentials",
 ];
 
 /// Each of these options is refused without the other.

@@ -5,9 +5,7 @@
 //! account of the process.
 
 use std::ffi::OsStr;
-use std::path::Path;
-#[cfg(unix)]
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 
@@ -20,45 +18,67 @@ pub(crate) const KIND: &str = "file";
 #[cfg(unix)]
 const DIRECTORY_IN_HOME: &str = ".local/state/pilotman/locks";
 
-/// Returns the URL of the default backend.
-#[cfg(unix)]
-pub(crate) fn url() -> Result<String, Failure> {
-    use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-
-    use nix::unistd::{Uid, User};
-    use pilotman::backend::parent_namespace_uid;
-
-    let uid = Uid::effective();
-    let user = match User::from_uid(uid) {
-        // A minimal container has no user database. Any other failure might hide a home that other jobs use.
-        Err(nix::errno::Errno::ENOENT) if !Path::new("/etc/passwd").exists() => None,
-        user => user.map_err(|error| Failure::system("can't look up the user", error))?,
-    };
-    let home = user.map(|user| user.dir);
-    let (directory, fallback_directory) =
-        directories(home.as_deref(), uid.as_raw(), parent_namespace_uid(uid.as_raw()));
-    if let Some(fallback_directory) = fallback_directory.as_deref().filter(|_| home.as_deref().is_some_and(is_tmpfs)) {
-        // A home on tmpfs may be a private mount that other jobs can't see. Create the fallback directory in
-        // `/var/tmp`, so that all jobs take their locks there too. Ignore a failure: the other jobs couldn't use the
-        // fallback either.
-        if std::fs::DirBuilder::new().mode(0o700).create(fallback_directory).is_ok() {
-            // The umask may have removed bits from the mode.
-            let _ = std::fs::set_permissions(fallback_directory, std::fs::Permissions::from_mode(0o700));
-        }
-    }
-    let fallback = fallback_directory.map(|path| format!("?fallback={}", encode(&path))).unwrap_or_default();
-    Ok(format!("file://{}{fallback}", encode(&directory)))
+/// Where the default backend keeps its files.
+pub(super) struct Location {
+    pub(super) url: String,
+    /// `None` on Windows.
+    directory: Option<PathBuf>,
+    fallback: Option<PathBuf>,
+    /// A home on tmpfs may be a private mount that other jobs can't see.
+    #[cfg(unix)]
+    is_home_on_tmpfs: bool,
 }
 
-/// Returns the URL of the default backend.
+impl Location {
+    /// Returns the directories in which a lock is taken. The fallback counts once it exists.
+    pub(super) fn directories_in_use(&self) -> Vec<PathBuf> {
+        self.directory.iter().chain(self.fallback.iter().filter(|fallback| fallback.is_dir())).cloned().collect()
+    }
+}
+
+#[cfg(unix)]
+impl Location {
+    pub(super) fn find() -> Result<Self, Failure> {
+        use nix::unistd::{Uid, User};
+        use pilotman::backend::parent_namespace_uid;
+
+        let uid = Uid::effective();
+        let user = match User::from_uid(uid) {
+            // A minimal container has no user database. Any other failure might hide a home that other jobs use.
+            Err(nix::errno::Errno::ENOENT) if !Path::new("/etc/passwd").exists() => None,
+            user => user.map_err(|error| Failure::system("can't look up the user", error))?,
+        };
+        let home = user.map(|user| user.dir);
+        let (directory, fallback) = directories(home.as_deref(), uid.as_raw(), parent_namespace_uid(uid.as_raw()));
+        let option = fallback.as_deref().map(|path| format!("?fallback={}", encode(path))).unwrap_or_default();
+        let url = format!("file://{}{option}", encode(&directory));
+        Ok(Self { url, directory: Some(directory), fallback, is_home_on_tmpfs: home.as_deref().is_some_and(is_tmpfs) })
+    }
+
+    /// Creates the fallback directory if other jobs may not see this home, so that all take their locks there too.
+    pub(super) fn prepare(&self) {
+        use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+
+        let Some(fallback) = self.fallback.as_deref().filter(|_| self.is_home_on_tmpfs) else { return };
+        // Ignore a failure: the other jobs couldn't use the fallback either.
+        if std::fs::DirBuilder::new().mode(0o700).create(fallback).is_ok() {
+            // The umask may have removed bits from the mode.
+            let _ = std::fs::set_permissions(fallback, std::fs::Permissions::from_mode(0o700));
+        }
+    }
+}
+
 #[cfg(windows)]
-pub(crate) fn url() -> Result<String, Failure> {
-    let profile = crate::platform::profile_directory().map_err(|error| {
-        let message = format!("can't find the user's profile: {error}; pass --backend URL or set {}", super::VARIABLE);
-        Failure::new(crate::exit::Code::Misconfigured, message)
-    })?;
-    let profile = encode_bytes(profile.replace('\\', "/").as_bytes()).replacen("%3A", ":", 1);
-    Ok(format!("file:///{profile}/AppData/Local/pilotman/locks"))
+impl Location {
+    pub(super) fn find() -> Result<Self, Failure> {
+        let profile = crate::platform::profile_directory().map_err(|error| {
+            let variable = super::VARIABLE;
+            let message = format!("can't find the user's profile: {error}; pass --backend URL or set {variable}");
+            Failure::new(crate::exit::Code::Misconfigured, message)
+        })?;
+        let profile = encode_bytes(profile.replace('\\', "/").as_bytes()).replacen("%3A", ":", 1);
+        Ok(Self { url: format!("file:///{profile}/AppData/Local/pilotman/locks"), directory: None, fallback: None })
+    }
 }
 
 /// Returns the lock directory and its fallback.
@@ -94,33 +114,6 @@ fn is_hidden(home: &Path) -> bool {
 
     statfs(home).is_ok_and(|system| system.flags().contains(FsFlags::ST_RDONLY))
         && !home.join(DIRECTORY_IN_HOME).exists()
-}
-
-/// Returns whether the default directory is in a service's private `/var/tmp`.
-#[cfg(all(target_os = "linux", not(pilotman_portable)))]
-pub(crate) fn is_isolated(url: &str) -> bool {
-    url.starts_with("file:///var/tmp/")
-        && std::fs::read_to_string("/proc/self/mountinfo").is_ok_and(|mounts| is_private_tmp(&mounts))
-}
-
-/// Returns whether `mountinfo` shows a systemd-private `/var/tmp`. The fourth field is the root of a mount, and the
-/// fifth is its mount point.
-#[cfg(all(target_os = "linux", not(pilotman_portable)))]
-fn is_private_tmp(mounts: &str) -> bool {
-    let is_mounted_at_var_tmp = |line: &&str| line.split(' ').nth(4) == Some("/var/tmp");
-    let last = mounts.lines().rfind(is_mounted_at_var_tmp);
-    last.and_then(|line| line.split(' ').nth(3)).is_some_and(|root| root.contains("/systemd-private-"))
-}
-
-#[cfg(any(not(target_os = "linux"), pilotman_portable))]
-pub(crate) fn is_isolated(_: &str) -> bool {
-    false
-}
-
-/// Looks for the marks of Docker, Podman, Kubernetes and systemd's container interface.
-pub(crate) fn is_in_container() -> bool {
-    ["/.dockerenv", "/run/.containerenv"].iter().any(|file| Path::new(file).exists())
-        || ["KUBERNETES_SERVICE_HOST", "container"].iter().any(|name| std::env::var_os(name).is_some())
 }
 
 /// Returns whether the default directory leads into the private `AppData` that Windows gives a Store application and
@@ -202,17 +195,6 @@ mod tests {
             assert_eq!(directories(Some(Path::new(home)), 4242, 4242), (in_tmp(4242), None), "{home}");
         }
         assert_eq!(directories(None, 0, 4242), (in_tmp(4242), Some(in_tmp(0))), "root in a user namespace");
-    }
-
-    #[cfg(all(target_os = "linux", not(pilotman_portable)))]
-    #[test]
-    fn private_tmp_is_detected() {
-        let root = "29 1 8:1 / / rw,relatime shared:1 - ext4 /dev/sda1 rw\n";
-        let private =
-            "602 29 8:1 /var/tmp/systemd-private-4b0-nightly.service-Xq3/tmp /var/tmp rw - ext4 /dev/sda1 rw\n";
-        assert!(is_private_tmp(&[root, private].concat()));
-        assert!(!is_private_tmp(root));
-        assert!(!is_private_tmp("602 29 8:2 / /var/tmp rw,relatime - ext4 /dev/sda2 rw\n"), "a separate disk");
     }
 
     #[test]

@@ -1,5 +1,8 @@
 //! Finds and redacts secrets in URLs. Invalid URLs are handled too, because error messages quote them.
 
+#[cfg(unix)]
+use std::ffi::OsString;
+
 /// A query parameter is secret if its name contains one of these words.
 const SECRET_WORDS: [&str; 8] =
     ["password", "passwd", "pwd", "secret", "signature", "accountkey", "sharedkey", "connectionstring"];
@@ -41,8 +44,27 @@ fn scrub(url: &str, text: &str) -> String {
 
 /// Masks the secrets in a valid URL. A scheme, user or host that happens to equal the password stays visible.
 pub(crate) fn redact(url: &str) -> String {
-    let has_secret = contains_secret(url) || secret_options(url).next().is_some();
-    if has_secret { mask(url, url, |_| false) } else { url.to_owned() }
+    if needs_redaction(url) { mask(url, url, |_| false) } else { url.to_owned() }
+}
+
+fn needs_redaction(url: &str) -> bool {
+    contains_secret(url) || secret_options(url).next().is_some()
+}
+
+/// Returns a command line with a `*` for each byte of the secrets after any `--backend`, also that of a nested call.
+#[cfg(unix)]
+pub(crate) fn mask_arguments(line: &[OsString]) -> Vec<OsString> {
+    let mask_word = |index: usize| {
+        let word = line[index].to_str()?;
+        let is_value = index > 0 && line[index - 1] == "--backend";
+        let url = if is_value { word } else { word.strip_prefix("--backend=")? };
+        let mut masked = word.to_owned();
+        for (start, end) in secret_ranges(pilotman::address::unquote(url), word, |_| false) {
+            masked.replace_range(start..end, &"*".repeat(end - start));
+        }
+        needs_redaction(url).then(|| masked.into())
+    };
+    line.iter().enumerate().map(|(index, word)| mask_word(index).unwrap_or_else(|| word.clone())).collect()
 }
 
 /// Returns the value of each secret option, whatever separator precedes it, as in `host/shop&password=…`.
@@ -50,8 +72,10 @@ pub(crate) fn redact(url: &str) -> String {
 /// [`contains_secret`] doesn't count a misplaced option. Such a URL may work, and nested calls must still inherit it.
 fn secret_options(url: &str) -> impl Iterator<Item = &str> {
     let is_connection_string = pilotman::address::split_scheme(url).is_none();
-    url.match_indices(['?', '&', ';', ',', ' ']).filter_map(move |(at, _)| {
-        let (before, rest) = url.split_at(at + 1);
+    // The parser accepts a misplaced option once its separator is percent-encoded.
+    let separators = ["?", "&", ";", ",", " ", "%3F", "%26", "%3B", "%2C", "%20"];
+    separators.into_iter().flat_map(|separator| url.match_indices(separator)).filter_map(move |(at, separator)| {
+        let (before, rest) = url.split_at(at + separator.len());
         let (name, _) = rest.split_once('=')?;
         // This is a host or a path, and the `=` belongs to a later option.
         if name.contains(['/', ':', '?', '&', ';', ',']) {
@@ -78,19 +102,10 @@ fn is_value(before: &str, after: &str) -> bool {
 /// Masks the secrets of `url` in `text`. Masks a secret only where it is a whole value (see [`is_value`]), unless
 /// `masks_everywhere` returns `true` for that secret.
 fn mask(url: &str, text: &str, masks_everywhere: impl Fn(&str) -> bool) -> String {
-    let mut secret_ranges = Vec::new();
-    let all_secrets = secrets(url).into_iter().chain(secret_options(url).map(str::to_owned));
-    for secret in all_secrets.flat_map(|secret| [decoded(&secret), secret]) {
-        secret_ranges.extend(text.char_indices().filter_map(|(at, _)| {
-            let after = text[at..].strip_prefix(secret.as_str())?;
-            (masks_everywhere(&secret) || is_value(&text[..at], after)).then_some((at, at + secret.len()))
-        }));
-    }
-    secret_ranges.sort_unstable();
     // Overlapping matches share one `***`.
     let mut shown = String::new();
     let mut done_up_to = 0;
-    for (start, end) in secret_ranges {
+    for (start, end) in secret_ranges(url, text, masks_everywhere) {
         if start >= done_up_to {
             shown.push_str(&text[done_up_to..start]);
             shown.push_str("***");
@@ -98,6 +113,20 @@ fn mask(url: &str, text: &str, masks_everywhere: impl Fn(&str) -> bool) -> Strin
         done_up_to = done_up_to.max(end);
     }
     shown + &text[done_up_to..]
+}
+
+/// Returns the start and end of each part of `text` that [`mask`] hides, in order. They may overlap.
+fn secret_ranges(url: &str, text: &str, masks_everywhere: impl Fn(&str) -> bool) -> Vec<(usize, usize)> {
+    let mut ranges = Vec::new();
+    let all_secrets = secrets(url).into_iter().chain(secret_options(url).map(str::to_owned));
+    for secret in all_secrets.flat_map(|secret| [decoded(&secret), secret]) {
+        ranges.extend(text.char_indices().filter_map(|(at, _)| {
+            let after = text[at..].strip_prefix(secret.as_str())?;
+            (masks_everywhere(&secret) || is_value(&text[..at], after)).then_some((at, at + secret.len()))
+        }));
+    }
+    ranges.sort_unstable();
+    ranges
 }
 
 fn secrets(url: &str) -> Vec<String> {

@@ -6,8 +6,9 @@ use std::ffi::OsStr;
 use pilotman::{ErrorKind, Guard, Labels, LeaseId, Mutex, Primitive};
 
 use super::release::lease_has_ended;
+use crate::args::slips::name_warnings;
 use crate::args::{Acquire, Kind};
-use crate::backend::Backend;
+use crate::backend::{Backend, Purpose};
 use crate::exit::{Code, Ending, Failure};
 use crate::output::events::{Event, Reporter};
 use crate::output::{print, try_print};
@@ -16,6 +17,7 @@ use crate::supervision::client::{Client, Stop, interruptible};
 use crate::supervision::hold::Hold;
 use crate::supervision::lock_request::LockRequest;
 use crate::supervision::main_loop::MainLoop;
+use crate::supervision::other_kind;
 use crate::supervision::plan::WaitPlan;
 use crate::supervision::release::Cleanup;
 use crate::text::printable;
@@ -37,8 +39,8 @@ async fn lock(
     reporter: &Reporter,
 ) -> Result<Ending, Stop> {
     let labels = Labels::of(args.labels.iter().cloned()).map_err(|error| Failure::usage(error.to_string()))?;
-    let backend = Backend::choose_for_job(backend, OsStr::new("pilotman"), labels)?;
-    for warning in backend.warning().iter().chain(&backend.slips([args.name.as_str()])) {
+    let backend = Backend::choose_for_job(backend, Purpose::Lock, OsStr::new("pilotman"), labels)?;
+    for warning in backend.warning().iter().chain(&name_warnings([args.name.as_str()])) {
         reporter.warn(warning);
     }
     if let Some(warning) = &args.time.warning {
@@ -60,8 +62,13 @@ async fn lock(
     let mut cleanup = Cleanup::new(&client, &request, Some(wait));
     let result = match crate::supervision::acquire::acquire(&client, &request, wait, None).await {
         Ok(Hold::One(guard)) => {
+            let checked = other_kind::check(&client, &request, wait).await;
             cleanup.restart();
-            detach(args, &client, &mutex, guard, wait).await
+            match checked {
+                Ok(()) => detach(args, &client, &mutex, guard, wait).await,
+                // Dropping the guard releases the lock.
+                Err(stop) => Err(stop),
+            }
         }
         Ok(_) => Err(Failure::new(Code::Internal, "the wait for a mutex ended without its guard").into()),
         Err(stop) => Err(stop),

@@ -27,6 +27,7 @@ mod file;
 mod job_loop;
 mod link;
 mod prepare;
+mod probe;
 pub(crate) mod runner;
 mod slots;
 
@@ -49,7 +50,7 @@ pub(crate) fn cron(args: &Cron, backend: Option<String>) -> Result<Ending, Failu
     }
 
     if args.check {
-        return check::check(crontab, backend);
+        return check::check(crontab, backend, args.offline);
     }
     if let Some(name) = &args.now {
         return run_now(&crontab, name, verbosity, backend);

@@ -4,26 +4,22 @@ use pilotman::backend::{Finding, Severity};
 use serde_json::{Value, json};
 
 use crate::args::Doctor;
-use crate::backend::Backend;
 use crate::backend::connection::Connection;
+use crate::backend::{Backend, Purpose};
 use crate::exit::{Code, Ending, Failure};
 use crate::output::layout::{self, wrap};
 use crate::output::{print, print_json, say};
 use crate::text::escape;
 
 pub(crate) fn doctor(args: &Doctor, backend: Option<String>) -> Result<Ending, Failure> {
-    let backend = Backend::choose_and_warn(backend)?;
+    let backend = Backend::choose(backend)?;
+    if let Some(warning) = backend.warning() {
+        say(&format!("warning: {warning}"));
+    }
     // `connect` would print warnings that are among the findings.
     let locks = Connection::from(pilotman::blocking::Locks::from(backend.open()?));
-    let diagnosis = locks.diagnose();
-    if diagnosis.is_err() {
-        // A slip in the URL may be the cause.
-        for slip in backend.slips([]) {
-            say(&format!("warning: {slip}"));
-        }
-    }
-    let mut findings = diagnosis?;
-    findings.extend(backend.findings());
+    let mut findings = locks.diagnose()?;
+    findings.extend(backend.refusal(Purpose::Replicas));
     findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     let worst = findings.iter().map(|finding| finding.severity).max().unwrap_or(Severity::Fine);
     findings.retain(|finding| !args.quiet || finding.severity > Severity::Fine);

@@ -1,7 +1,8 @@
 //! `pilotman wait`: waits until a lock is free.
 
 use crate::args::Wait;
-use crate::backend::Backend;
+use crate::args::slips::name_warnings;
+use crate::backend::{Backend, Purpose};
 use crate::exit::{Ending, Failure};
 use crate::output::events::{Event, Reporter};
 use crate::platform::{Host, now};
@@ -29,7 +30,8 @@ async fn until_free(
     reporter: &Reporter,
 ) -> Result<Ending, Failure> {
     let backend = Backend::choose(backend)?;
-    for warning in backend.warning().iter().chain(&backend.slips([args.name.as_str()])) {
+    backend.check_reach(Purpose::Lock)?;
+    for warning in backend.warning().iter().chain(&name_warnings([args.name.as_str()])) {
         reporter.warn(warning);
     }
     let wait = WaitPlan::new(args.wait_options, false, now());

@@ -24,9 +24,10 @@ use super::release::Cleanup;
 use super::supervise::{Outcome, Rules, Supervisor};
 use super::tick::Tick;
 use super::watch::OwnHold;
-use super::{program, variables};
+use super::{other_kind, program, variables};
 use crate::args::on_lost::OnLost;
-use crate::backend::Backend;
+use crate::args::slips::{name_warnings, tick_warning};
+use crate::backend::{Backend, Purpose};
 use crate::exit::{Code, Ending, Failure};
 use crate::output::events::{Event, Reporter};
 use crate::output::holder::holders_of_lock;
@@ -122,23 +123,19 @@ impl<'a> Setup<'a> {
 
         let name = args.command.first().map(|program| program.as_os_str()).unwrap_or_default();
         let labels = args.label_options.labels(&args.command).map_err(|error| Failure::usage(error.to_string()))?;
-        let backend = Backend::choose_for_job(backend, name, labels)?;
+        let needs_records = plan.leader_value.is_some() || args.has_record();
+        let purpose = if needs_records { Purpose::Replicas } else { Purpose::Lock };
+        let backend = Backend::choose_for_job(backend, purpose, name, labels)?;
 
-        let mut slips = backend.slips(plan.request.names.iter().map(String::as_str));
-        slips.extend(crate::backend::tick_warning(args.tick.as_deref(), args.once_per));
+        let mut slips = name_warnings(plan.request.names.iter().map(String::as_str));
+        slips.extend(tick_warning(args.tick.as_deref(), args.once_per));
         slips.extend(args.schedule.as_ref().and_then(Schedule::warning));
-        if args.schedule.is_some() || args.once_per.is_some() {
-            slips.extend(backend.container_warning());
-        }
-        if plan.leader_value.is_some() {
-            slips.extend(backend.election_warning());
-        }
         for warning in backend.warning().iter().chain(&slips) {
             reporter.warn(warning);
         }
 
         nested::check_size(&plan.request)?;
-        let file = program::resolve(name).map_err(|failure| plan.explain_missing_program(failure))?;
+        let file = program::resolve(name)?;
         main_loop.host.track_descendants(|warning| reporter.warn(warning));
         if let Some(warning) = args.on_lost.warning() {
             reporter.warn(warning);
@@ -146,7 +143,7 @@ impl<'a> Setup<'a> {
 
         let wait = plan.wait(now(), tick.as_ref());
         let client = Client::open(main_loop, reporter, backend, args.kind, wait).await?;
-        if plan.leader_value.is_some() || args.has_record() {
+        if needs_records {
             client.check_records()?;
         }
 
@@ -298,6 +295,10 @@ impl<'a> Round<'a> {
             .at_most
             .map(|most| if is_polled { most } else { self.hold.remaining().fold(most, Ord::min) });
         let limit_end = self.acquired.after(at_most.unwrap_or(Duration::MAX));
+        // A physical name means exactly one file or key, and nobody takes an election for a reader-writer lock.
+        if !plan.args.kind.physical && plan.leader_value.is_none() {
+            other_kind::check(client, &plan.request, self.wait).await?;
+        }
         interruptible(client.main_loop, self.await_full_lease()).await??;
         self.record_start(limit_end).await?;
         let waited = now().since(self.wait.start);

@@ -83,17 +83,24 @@ impl OuterHolds {
 
     /// Returns whether this process is a part of the job `name` on this backend.
     pub(crate) fn has_job(&self, name: &str, locks: &Locks, backend: &Backend) -> Result<bool> {
+        self.has_lock(name, Primitive::Mutex, locks, backend)
+    }
+
+    /// Returns whether a running outer job holds this lock. A read and a write are holds of the same lock.
+    pub(crate) fn has_lock(&self, name: &str, primitive: Primitive, locks: &Locks, backend: &Backend) -> Result<bool> {
         if self.0.is_empty() {
             return Ok(false);
         }
         let hashes = Hashes::new(locks, backend)?;
-        let spellings = match hashes.of_lock(name, Primitive::Mutex) {
+        let spellings = match hashes.of_lock(name, primitive) {
             // Another client may have recorded a name that this one can't lock.
             Err(error) if error.kind() == ErrorKind::InvalidName => return Ok(false),
             spellings => spellings?,
         };
-        let mut mutexes = self.0.iter().filter(|held| held.kind == letter(Primitive::Mutex) && !held.has_ended);
-        Ok(mutexes.any(|held| spellings.iter().any(|lock| held.is_of(*lock, hashes.namespace()))))
+        let lock_kind = |letter: char| if letter == 'r' { 'w' } else { letter };
+        let is_same_kind = |held: &&OuterHold| lock_kind(held.kind) == lock_kind(letter(primitive));
+        let mut holds = self.0.iter().filter(is_same_kind).filter(|held| !held.has_ended);
+        Ok(holds.any(|held| spellings.iter().any(|lock| held.is_of(*lock, hashes.namespace()))))
     }
 
     /// Returns a cap on the wait if an outer job could block the request.

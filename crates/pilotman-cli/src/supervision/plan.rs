@@ -128,15 +128,6 @@ impl Plan {
         Ok(value.map_err(|error| error.with_advice("give --value a text such as the leader's address"))?)
     }
 
-    /// In `run -- ./backup.sh --full`, the program becomes the name, and its argument the program.
-    pub(super) fn explain_missing_program(&self, mut failure: Failure) -> Failure {
-        if self.args.has_name_after_dashes {
-            let name = crate::text::printable(&self.request.shown());
-            failure.message += &format!("; if '{name}' is the command, the name is missing: put one before --");
-        }
-        failure
-    }
-
     /// Checks that the other options fit within the hold limit. `source` names the option that sets it.
     pub(super) fn check_hold_limit(&self, limit: Option<Duration>, source: &str) -> Result<(), String> {
         let Some(limit) = limit else { return Ok(()) };

@@ -23,7 +23,7 @@ pub(crate) fn for_job(
         ("PILOTMAN_OWNER", Some(hold.list(Guard::owner_id))),
         ("PILOTMAN_BACKEND_KIND", Some(client.locks.backend_kind().into())),
         (nested::VARIABLE, Some(held)),
-        (CHOSEN_VARIABLE, (client.backend.origin != Origin::Default).then(|| "1".into())),
+        (CHOSEN_VARIABLE, (client.backend.origin == Origin::Argument).then(|| "1".into())),
         (WITHHELD_VARIABLE, (inheritance == Inheritance::Withheld).then(|| "1".into())),
     ];
     if inheritance != Inheritance::Kept {

@@ -21,6 +21,8 @@ mod options;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod outages;
 mod own_check;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
+mod probe;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "mysql"))]
 mod read_only;
 mod reloads;

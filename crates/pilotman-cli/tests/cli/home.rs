@@ -15,9 +15,7 @@ pub(crate) fn run_in_namespace(script: &str) -> Option<String> {
     let unshare = |script: &str| {
         let mut command = Command::new("unshare");
         command.args(["--user", "--map-root-user", "--mount", "sh", "-euc", script]).current_dir(scratch.path("."));
-        for name in ["PILOTMAN_BACKEND", "PILOTMAN_HELD"] {
-            command.env_remove(name);
-        }
+        remove_surroundings(&mut command);
         command.env("PILOTMAN", &binary).output()
     };
     let set_up = "mount -t tmpfs home /root; mount -t tmpfs tmp /var/tmp";

@@ -88,6 +88,8 @@ mod redis;
 mod redis_faults;
 #[cfg(all(unix, feature = "redis"))]
 mod redlock;
+#[cfg(unix)]
+mod refusals;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "azure", feature = "zookeeper"))]
 mod rollback;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
@@ -130,8 +132,6 @@ mod tls;
     feature = "redis"
 ))]
 mod top;
-#[cfg(all(target_os = "linux", not(pilotman_portable)))]
-mod unsafe_mounts;
 
 // With this `#[test]`, plain `cargo test` skips the tests whose servers are not installed.
 #[cfg(unix)]

@@ -10,34 +10,15 @@ fn run_on(url: &str, arguments: &[&str]) -> (i32, String) {
 }
 
 #[test]
-fn slip_gets_a_warning_and_selects_the_same_lock() {
+fn suspicious_name_gets_a_warning() {
     let scratch = Scratch::new();
-    let url = scratch.url() + "&shared=true";
-    let (status, message) = run_on(&url, &["x"]);
-    assert!(status == 0 && message.contains("warning") && message.contains("locks&shared=true'"), "{message}");
-    assert!(scratch.path("locks&shared=true").is_dir());
-    let doctor = scratch.run(&["--backend", &url, "doctor", "--json"]);
-    assert!(out(&doctor).contains("looks like another option"), "{doctor:?}");
-
-    let _holder = scratch.hold("nightly", &[]);
     for (arguments, shown) in
-        [(&["nightly\r"][..], r"'nightly\r'"), (&["job-$HOST"], "'job-$HOST'"), (&["--all", "a,${B}"], "'${B}'")]
+        [(&["nightly "][..], "'nightly '"), (&["job-$HOST"], "'job-$HOST'"), (&["--all", "a,${B}"], "'${B}'")]
     {
         let (status, message) = run_on(&scratch.url(), &[&["-n"], arguments].concat());
         assert!(status == 0 && message.contains("warning") && message.contains(shown), "{message}");
     }
     assert_eq!(run_on(&scratch.url(), &["nightly backup"]), (0, String::new()));
-}
-
-#[test]
-fn unexpanded_tick_gets_a_warning_also_when_it_is_skipped() {
-    let scratch = Scratch::new();
-    for (tick, printed) in [("$GIT_SHA", "ran\n"), ("$GIT_SHA", ""), ("v1-${SHA}", "ran\n"), ("%GIT_SHA%", "ran\n")] {
-        let output = scratch.run(&["run", "--tick", tick, "x", "echo", "ran"]);
-        assert_eq!((code(&output), out(&output).as_str()), (0, printed), "{output:?}");
-        assert!(err(&output).contains(&format!("'{tick}' contains what looks like an unexpanded")), "{output:?}");
-    }
-    assert_eq!(run_on(&scratch.url(), &["--tick", "3e254158", "x"]), (0, String::new()));
 }
 
 #[test]
@@ -69,7 +50,7 @@ fn everyday_mistakes_are_explained_in_the_terms_of_the_command() {
     for (line, status, expected) in [
         (&["run", "--", "./backup.sh"][..], 64, "the name is missing"),
         (&["elect", "--", "./backup.sh"], 64, "the name is missing"),
-        (&["run", "--", "./backup.sh", "--full"], 127, "if './backup.sh' is the command, the name is missing"),
+        (&["run", "--", "./backup.sh", "--full"], 64, "the name is missing"),
         (&["run", "x", "--", "--full"], 127, "was not found\n"),
         (&["run", "./backup.sh"], 64, "give both a name and a command"),
         (&["elect", "x", "--"], 64, "give both a name and a command"),
@@ -245,19 +226,11 @@ fn refused_password_with_a_slip_says_so() {
 
 #[cfg(all(target_os = "linux", feature = "postgres"))]
 #[test]
-fn host_after_the_database_gets_a_warning_and_stays_in_its_name() {
+fn host_after_the_database_is_refused_and_an_escaped_comma_keeps_its_name() {
     let server = pilotman_testkit::servers::postgres::Postgres::start(&[]).unwrap();
-    let url = |rest: &str| format!("{}{rest}?operation-timeout=30s", server.url());
-    let doctor = || pilotman_command(&["doctor", "--json"]).env("PILOTMAN_BACKEND", url(",b:5432")).output().unwrap();
-    let spelling = format!("127.0.0.1:{},b:5432/postgres", server.port());
-    let has_advice = |text: &str| text.contains(&spelling) && text.contains("change all machines together");
-    let without_database = doctor();
-    assert!(code(&without_database) == 78 && has_advice(&err(&without_database)), "{without_database:?}");
-
     server.sql(r#"CREATE DATABASE "postgres,b:5432""#).unwrap();
-    let with_database = doctor();
-    assert!(has_advice(&out(&with_database)), "{with_database:?}");
+    let url = |rest: &str| format!("{}{rest}?operation-timeout=30s", server.url());
     let (status, message) = run_on(&url(",b:5432"), &["x"]);
-    assert!(status == 0 && has_advice(&message), "{message}");
+    assert!(status == 78 && message.contains("change all machines together"), "{message}");
     assert_eq!(run_on(&url("%2Cb:5432"), &["x"]), (0, String::new()));
 }

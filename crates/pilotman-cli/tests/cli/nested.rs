@@ -143,9 +143,6 @@ fn withheld_backend_is_not_replaced_by_local_files() {
     let explicit = inner(&format!("--backend {} run x env", scratch.url()));
     assert_eq!(code(&explicit), 0, "{explicit:?}");
     assert!(!out(&explicit).contains("WITHHELD") && !out(&explicit).contains("hunter2"), "{explicit:?}");
-    let script = format!("PILOTMAN_BACKEND= {ME} name x");
-    let mut job = scratch.pilotman(&["run", "outer", "sh", "-c", &script]);
-    assert_eq!(code(&job.env("PILOTMAN_BACKEND", &url).output().unwrap()), 0, "an empty variable selects the default");
 }
 
 #[test]
@@ -347,18 +344,4 @@ fn outer_lock_and_its_wrapper_are_recognized_on_stores() {
         let status = scratch.run(&["--backend", server.url(), "status", "--json", &name]);
         assert!(out(&status).contains(&format!("pid {} ", holder.wrapper_pid())), "{status:?}");
     }
-}
-
-#[test]
-#[cfg(all(target_os = "linux", not(pilotman_portable)))]
-fn nested_call_warns_if_it_falls_back_to_the_default_backend() {
-    let script = r#"other="file://$PWD/locks"
-        warnings() { "$@" $PILOTMAN run inner true 2>&1 | grep -c 'falls back to the default' || true; }
-        warnings $PILOTMAN run outer
-        export PILOTMAN_BACKEND="$other"
-        warnings $PILOTMAN run outer
-        warnings $PILOTMAN --backend "$other" run outer
-        warnings $PILOTMAN --backend "$other" run outer env PILOTMAN_BACKEND="#;
-    let Some(text) = crate::home::run_in_namespace(script) else { return };
-    assert_eq!(text, "0\n0\n1\n0\n");
 }

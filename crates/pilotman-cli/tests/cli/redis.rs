@@ -248,7 +248,7 @@ fn all_primitives_work() {
     assert_eq!(code(&redis.run(&["run", "-s", "-n", "x", "--", "true"])), 0);
     assert_eq!(code(&redis.run(&["run", "-x", "-n", "x", "--", "true"])), 75);
     assert_eq!(code(&redis.run(&["run", "--permits", "2", "-n", "x", "--", "true"])), 0);
-    assert_eq!(code(&redis.run(&["run", "-n", "--all", "x,y", "--", "true"])), 0, "the mutex x is a separate lock");
+    assert_eq!(code(&redis.run(&["run", "-n", "--all", "x,y", "--", "true"])), 78, "the mutex x is a separate lock");
     drop(holder);
 }
 

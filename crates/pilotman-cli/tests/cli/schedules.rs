@@ -160,18 +160,6 @@ fn step_beyond_the_hour_gets_a_warning() {
     assert!(code(&output) == 0 && err(&output).contains("once in each hour"), "{output:?}");
 }
 
-#[cfg(all(target_os = "linux", not(pilotman_portable)))]
-#[test]
-fn only_a_scheduled_job_warns_of_default_files_in_a_container() {
-    let script = r"export container=test
-        $PILOTMAN run x true 2>&1
-        $PILOTMAN run --backend file:///var/tmp/shared --schedule '@daily UTC' x true 2>&1
-        echo scheduled
-        $PILOTMAN run --schedule '@daily UTC' x true 2>&1";
-    let Some(text) = crate::home::run_in_namespace(script) else { return };
-    assert!(text.starts_with("scheduled\n") && text.contains("inside this container"), "{text}");
-}
-
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
 #[test]
 fn skip_long_after_the_run_is_printed_despite_quiet_on_redis() {

@@ -46,7 +46,7 @@ proptest! {
 fn error_that_quotes_a_path_hides_its_password() {
     let scratch = Scratch::new();
     let not_a_directory = scratch.write("plain", "");
-    let printed = outputs(&scratch, &format!("file://{}/locks&password=hunter2", not_a_directory.display()));
+    let printed = outputs(&scratch, &format!("file://{}/locks%26password=hunter2", not_a_directory.display()));
     assert!(printed.contains("locks&password=***") && !printed.contains("hunter2"), "{printed}");
 }
 
@@ -56,7 +56,36 @@ fn refusal_of_a_database_hides_the_password_in_its_name() {
     for kind in ["postgres", "mariadb"] {
         let server = pilotman_testkit::servers::shared(kind).unwrap();
         let address = server.url().split('?').next().unwrap();
-        let printed = outputs(&Scratch::new(), &format!("{address}&password=hunter2"));
+        let printed = outputs(&Scratch::new(), &format!("{address}%26password=hunter2"));
         assert!(printed.contains("database") && !printed.contains("hunter2"), "{printed}");
     }
+}
+
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
+#[test]
+fn process_list_has_no_password_of_the_backend_option() {
+    let node = pilotman_testkit::servers::redis::Node::start(&[]).unwrap();
+    node.cli(&["CONFIG", "SET", "requirepass", "hunter2"]).unwrap();
+    let scratch = Scratch::new();
+    // The job prints the command lines of the guardian and the wrapper.
+    let job = r#"for pid in $PPID $(cut -d' ' -f4 /proc/$PPID/stat); do tr '\0' ' ' </proc/$pid/cmdline; echo; done"#;
+    let host = format!("127.0.0.1:{}", node.port());
+    for option in [
+        format!("--backend redis://:hunter2@{host}"),
+        format!("--backend=redis://:hunter2@{host}/0"),
+        format!("--backend=redis://{host}?password=hunter2&prefix=a"),
+        format!("--backend {host},password=hunter2"),
+    ] {
+        let output = scratch.pilotman(&["run"]).args(option.split(' ')).args(["x", "sh", "-c", job]).output().unwrap();
+        let masked = format!(" run {} x sh -c ", option.replace("hunter2", "*******"));
+        assert_eq!(out(&output).lines().filter(|line| line.contains(&masked)).count(), 2, "{output:?}");
+        assert!(code(&output) == 0 && err(&output).contains("the URL contains a password"), "{output:?}");
+    }
+
+    scratch.write("crontab", "");
+    let command = scratch.pilotman(&["cron", "--json", "--backend", &format!("redis://:hunter2@{host}"), "crontab"]);
+    let cron = Process::spawn("pilotman", command, &scratch.path("log")).unwrap();
+    until("the start", || scratch.read("log").contains("scheduling"));
+    let shown = std::fs::read_to_string(format!("/proc/{}/cmdline", cron.id())).unwrap();
+    assert!(shown.contains("redis://:*******@"), "{shown}");
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{Address, split_scheme};
+use super::{Address, slips, split_scheme};
 use crate::backend::Backend;
 use crate::{Error, LockOptions, Result};
 
@@ -97,14 +97,16 @@ impl UrlFormat {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` for an invalid URL or another backend's scheme.
+    /// `Misconfigured` for an invalid URL, another backend's scheme, or a slip such as a second `?`.
     pub fn address(&self, url: &str) -> Result<Address> {
-        if let Some((scheme, _)) = split_scheme(url)
-            && !self.schemes.iter().any(|known| known.eq_ignore_ascii_case(scheme))
-        {
+        // A connection string has no scheme, and other rules.
+        let Some((scheme, rest)) = split_scheme(url) else { return (self.parse)(url) };
+        if !self.schemes.iter().any(|known| known.eq_ignore_ascii_case(scheme)) {
             return Err(Error::misconfigured(format!("this URL is not for the {} backend", self.kind))
                 .with_advice(format!("start it with {}://", self.schemes.join(":// or "))));
         }
-        (self.parse)(url)
+        let address = (self.parse)(url)?;
+        slips::check(rest, self.options).map_err(|error| error.with_backend(self.kind))?;
+        Ok(address)
     }
 }

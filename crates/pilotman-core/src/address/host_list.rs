@@ -1,21 +1,21 @@
-//! Notices a list of hosts that goes on after the path has begun, as in `a/app,b`.
+//! Refuses a list of hosts that goes on after the path has begun, as in `a/app,b`.
 //!
 //! The checks read the path as it is written, so percent-encoding says that an unusual name is meant.
 
 use super::Address;
-use crate::backend::Finding;
-use crate::{Error, Result, logs};
+use crate::{Error, Result};
 
 impl Address {
-    /// Checks the path of a URL that can list several hosts, and logs [`Self::hosts_in_path`].
+    /// Checks the path of a URL that can list several hosts.
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if the path contains another URL or a password, which the server would store or quote.
+    /// `Misconfigured` if the path contains further hosts, another URL or a password.
     #[doc(hidden)]
     pub fn check_path_after_hosts(&self) -> Result<()> {
         let scheme = self.url.scheme();
         let path = self.url.path();
+        // The server would store or quote it.
         let has_password = path.split_once(':').is_some_and(|(_, rest)| rest.contains('@'));
         if has_password || path.contains("://") {
             let what = format!("the path of this {scheme}:// URL contains another URL or a password");
@@ -25,39 +25,26 @@ impl Address {
             );
             return Err(Error::misconfigured(what).with_advice(advice));
         }
-        if let Some(warning) = self.hosts_in_path() {
-            logs::warn!("{}; {}", warning.what, warning.advice.unwrap_or_default());
+        if path.split_once(',').is_some_and(|(_, rest)| rest.split(',').all(is_server)) {
+            let what = format!(
+                "the path of this {scheme}:// URL contains hosts, which would not be used, and another order of them \
+                 would select other locks"
+            );
+            let advice = format!(
+                "list all hosts before the path, as in {scheme}://host1,host2/path, and change all machines together, \
+                 because that changes the locks; to keep the path, write each comma in it as %2C"
+            );
+            return Err(Error::misconfigured(what).with_advice(advice).no_effect(true));
         }
         Ok(())
     }
-
-    /// Returns a warning if the path seems to name further hosts. That is no error, because such a URL may be in use,
-    /// and must keep selecting the same locks.
-    #[doc(hidden)]
-    pub fn hosts_in_path(&self) -> Option<Finding> {
-        let (path, rest) = self.url.path().split_once(',')?;
-        let hidden: Vec<_> = rest.split(',').map(|part| part.split_once('/').map_or(part, |(host, _)| host)).collect();
-        // The warning quotes these parts, so none may be a misplaced secret.
-        if path.contains([':', '=', '@']) || !hidden.iter().copied().all(is_host) {
-            return None;
-        }
-        let hidden = hidden.join(",");
-        let hosts = Vec::from_iter(self.encoded_hosts()).join(",");
-        let scheme = self.url.scheme();
-        let what = format!(
-            "the URL's path includes ',{hidden}', so hosts in it are not used, and another order of them means other \
-             locks"
-        );
-        let advice = format!(
-            "write {scheme}://{hosts},{hidden}{path}, and change all machines together, because that changes the \
-             locks; to keep the path, write each comma in it as %2C"
-        );
-        Some(Finding::warning("url", what).advice(advice))
-    }
 }
 
-/// Returns whether `text` has the form `HOST[:PORT]`.
-fn is_host(text: &str) -> bool {
+/// Returns whether `text` has the form `[USER@]HOST[:PORT][/PATH]`, perhaps after a space.
+fn is_server(text: &str) -> bool {
+    let text = text.trim_start_matches("%20");
+    let text = text.split_once('/').map_or(text, |(server, _)| server);
+    let text = text.rsplit_once('@').map_or(text, |(_, server)| server);
     let host = text.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map_or(text, |(host, _)| host);
     let is_name = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c));
     is_name || matches!(url::Host::parse(host), Ok(url::Host::Ipv6(_)))

@@ -12,6 +12,7 @@ mod pem;
 mod query;
 mod reload;
 pub mod secret;
+mod slips;
 mod text;
 pub mod tls;
 
@@ -27,6 +28,8 @@ pub use self::location::Location;
 pub use self::pem::normalize_pem;
 pub use self::query::{LOCK_OPTIONS, Query};
 pub use self::reload::Reloadable;
+#[doc(hidden)]
+pub use self::slips::{has_variable, stray_character};
 pub use self::text::unquote;
 use crate::{Error, Result};
 

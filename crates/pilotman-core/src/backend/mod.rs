@@ -34,6 +34,7 @@ use crate::random::Random;
 use crate::{Capabilities, Error, LockOptions, LossReason, Primitive, Result, Target, Votes, Waiver};
 
 mod diagnosis;
+mod direct;
 mod events;
 mod free_turns;
 mod holder;
@@ -49,6 +50,7 @@ pub use crate::attempt_id::AttemptId;
 pub use crate::calls::budget::Budget;
 pub use crate::select::within;
 pub use diagnosis::{Finding, Severity};
+pub use direct::DirectBackend;
 pub use events::Events;
 pub(crate) use events::{Report, Sink};
 pub use free_turns::FreeTurns;
@@ -340,6 +342,15 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         Box::pin(async { Err(Error::unsupported("this backend can't tell who holds a lock")) })
     }
 
+    /// Returns `false` if the lock is free, or if one round trip can't tell. The command asks this before it inspects a
+    /// mutex or a reader-writer lock, while it holds the other of the two. Override it if [`Self::inspect`] then costs
+    /// more than one round trip.
+    #[doc(hidden)]
+    fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
+        let _ = target;
+        Box::pin(async { Ok(true) })
+    }
+
     /// Lists the locks that the backend knows, held or not.
     fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
         Box::pin(async { Err(Error::unsupported("this backend can't list its locks")) })
@@ -576,21 +587,4 @@ pub trait LocalBackend {
     ///
     /// If the token could not be created.
     fn mint(&self, hold: &Holding) -> Result<u64>;
-}
-
-/// Requests that can run in the caller's own task. The futures may be polled on any thread, with or without a runtime,
-/// or left unpolled. They must not depend on a particular runtime, and a release must never overtake the acquire that
-/// it undoes.
-pub trait DirectBackend: Sync {
-    /// Tries once to acquire the lock. `None` means that nothing was granted and the attempt needs the I/O thread.
-    fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Option<Outcome>>>;
-
-    /// Makes the first attempt for a caller that is willing to wait. Must not grant the lock during a [free
-    /// turn](FreeTurns).
-    fn begin_wait<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Option<Outcome>>> {
-        self.try_acquire(attempt)
-    }
-
-    /// Releases one hold.
-    fn release<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>>;
 }

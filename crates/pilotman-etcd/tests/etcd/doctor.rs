@@ -145,19 +145,15 @@ async fn long_history_is_a_warning_until_it_is_compacted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn member_after_the_prefix_is_a_warning_and_keeps_its_keys() {
+async fn member_after_the_prefix_is_refused_and_an_escaped_comma_keeps_the_keys() {
     let Some(cluster) = start(1, &[]) else { return };
     let url = cluster.url();
-    let locks = open_url(&format!("{url}/app,b:2379/app"));
-    assert_eq!(concerns(&locks).await, ["warning prefix", "note members"]);
-    let warning = locks.warnings()[0].to_string();
-    assert!(warning.contains(&format!("write {url},b:2379/app, and change all machines together")), "{warning}");
-    let _guard = take(&locks.mutex("a")).await;
-    assert_eq!(keys(&cluster, "/app,b:2379/app/a/").len(), 1);
+    let error = Etcd::from_url(&format!("{url}/app,b:2379/app")).unwrap_err();
+    assert_advises(&error, ErrorKind::Misconfigured, "write each comma in it as %2C");
 
     let escaped = open_url(&format!("{url}/app%2Cb:2379/app"));
-    assert_eq!(concerns(&escaped).await, ["note members"]);
-    assert!(is_taken(&escaped.mutex("a")).await);
+    let _guard = take(&escaped.mutex("a")).await;
+    assert_eq!(keys(&cluster, "/app,b:2379/app/a/").len(), 1);
 }
 
 #[test]
@@ -173,12 +169,11 @@ fn url_or_password_in_the_prefix_is_refused() {
 }
 
 /// Each finding, the setup that triggers it, and the setup that clears it.
-const TESTED_FINDINGS: [(&str, &str, &str); 8] = [
+const TESTED_FINDINGS: [(&str, &str, &str); 7] = [
     ("alarm", "a full quota", "a compaction, a defragmentation and `alarm disarm`"),
     ("cluster", "members of two clusters", "members of one"),
     ("compaction", "100 000 revisions", "a compaction"),
     ("members", "one member; a URL with one of three", "a URL with all three"),
-    ("prefix", "a member after the prefix", "a comma that is written as %2C"),
     ("quota", "only in a unit test, because etcd 3.4 doesn't tell its quota", "a small database"),
     ("rights", "a role that can't read, or can't write", "a role that can do both"),
     ("version", "three members of 3.4.23", "one member"),

@@ -41,6 +41,13 @@ pub(crate) fn inspect(shared: &Shared, target: &Target) -> Result<Inspection> {
     Ok(inspection)
 }
 
+/// Returns whether the lock's file exists. That is far cheaper than reading the kernel's list of locks.
+pub(crate) fn has_lock_file(shared: &Shared, target: &Target) -> Result<bool> {
+    let base = names::for_target(&shared.options.directory, shared.options.names, target)?;
+    let lock_path = slot::lock_path(&base, target.primitive)?;
+    Ok(sys::id_at(&lock_path.raw).map_err(|errno| failed("can't check", &lock_path.path, errno))?.is_some())
+}
+
 /// Returns the holders of all primitives whose file names are derived from `base`. With exact names, unrelated files
 /// and directories may have those names. `asked` is the path of the primitive that the caller asked for, if any.
 fn inspect_base(

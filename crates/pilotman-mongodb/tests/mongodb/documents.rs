@@ -5,7 +5,6 @@ use std::time::Duration;
 use mongodb::Collection;
 use mongodb::bson::oid::ObjectId;
 use mongodb::bson::{DateTime, Document, doc};
-use pilotman_core::backend::Backend;
 use pilotman_core::{ErrorKind, Locks};
 use pilotman_mongodb::MongoDb;
 use pilotman_testkit::servers::shared_or_skip;
@@ -84,12 +83,11 @@ async fn unique_index_of_another_program_is_named() {
 }
 
 #[tokio::test]
-async fn host_after_the_database_keeps_its_locks_and_is_warned_of() {
+async fn host_after_the_database_is_refused_and_an_escaped_comma_keeps_the_locks() {
     let Some(server) = shared_or_skip("mongodb") else { return };
     let url = format!("mongodb://127.0.0.1:{}/shop,db2:27017", server.ports()[0]);
-    assert_eq!(MongoDb::from_url(&url).unwrap().into_backend().unwrap().warnings().len(), 1);
-    let locks = open(&url);
-    assert_eq!(diagnosis(&locks).await, ["warning url", "note replication", "fine conditions"]);
+    assert!(MongoDb::from_url(&url).unwrap_err().to_string().contains("write each comma in it as %2C"));
+    let locks = open(&url.replace(',', "%2C"));
     let _guard = locks.mutex("a").acquire().await.unwrap();
     let stored = client(server.url()).await.database("shop,db2:27017").collection("pilotman_locks");
     assert_eq!(all_documents(&stored).await.len(), 1);

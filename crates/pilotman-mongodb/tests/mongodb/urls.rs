@@ -12,7 +12,7 @@ fn bad_url_is_a_clear_error_without_secrets() {
         ("mongodb://app:12/s3cret@h", "write any / in a password as %2F"),
         ("mongodb://h/shop/s3cret", "?collection=NAME"),
         ("mongodb://h/local", "keeps the database local for itself"),
-        ("mongodb://h?collection=$s3cret", "collection is not valid"),
+        ("mongodb://h?collection=%24s3cret", "collection is not valid"),
         ("mongodb://:s3cret@h", "no user name"),
         ("mongodb://app:s3cret@h?authMechanism=s3cret", "must be one of SCRAM-SHA-256"),
         ("mongodb://app:s3cret@h?tls=s3cret", "`tls` option must be a boolean"),

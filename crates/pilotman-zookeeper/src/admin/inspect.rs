@@ -123,6 +123,14 @@ async fn read_queue(
     Ok(Queue { nodes, holders })
 }
 
+/// Returns whether a lock has any holder or waiter, with one request. The server has at least the state of this
+/// session's last write, so it needs no [`sync`] after a grant.
+pub(crate) async fn has_nodes(session: &Session, lock: &ZkLock) -> Result<bool> {
+    let names = children(session, &lock.queue_path).await?;
+    let mut kinds = names.iter().filter_map(|name| lock.node_options.layout.parse(name));
+    Ok(kinds.any(|(kind, _)| lock.kind.shares_queue_with(kind)))
+}
+
 /// Waits until the session's server has caught up with the ensemble's leader. A lagging server answers reads from its
 /// old state.
 async fn sync(session: &Session, path: &str) -> Result<()> {

@@ -52,7 +52,7 @@ async fn acquire_times_out_on_silent_member_in_real_time() {
 #[test]
 fn chroot_after_each_host_is_explained() {
     let error = ZooKeeper::from_url("zookeeper://127.0.0.1:1/app,127.0.0.1:2/app").unwrap_err();
-    assert!(error.to_string().contains("after the last host"), "{error}");
+    assert!(error.to_string().contains("list all hosts before the path"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

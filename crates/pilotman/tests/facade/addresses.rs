@@ -398,7 +398,7 @@ fn repeated_path_is_refused() {
 #[cfg(feature = "postgres")]
 #[test]
 fn unusual_path_keeps_its_meaning() {
-    for (path, database) in [("app,b:5432", "app,b:5432"), ("app@eu", "app@eu"), ("a%3Ab%40c", "a:b@c")] {
+    for (path, database) in [("app%2Cb:5432", "app,b:5432"), ("app@eu", "app@eu"), ("a%3Ab%40c", "a:b@c")] {
         let postgres = pilotman::postgres::Postgres::from_url(&format!("postgres://me@a/{path}")).unwrap();
         assert!(format!("{postgres:?}").contains(&format!("{database:?}")), "{postgres:?}");
     }

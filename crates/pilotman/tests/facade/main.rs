@@ -50,3 +50,5 @@ mod scheduled_prune;
 #[allow(dead_code, reason = "the tests of busy programs use the rest")]
 #[path = "../busy/server.rs"]
 mod server;
+#[cfg(all(feature = "file", feature = "postgres", feature = "redis"))]
+mod slips;

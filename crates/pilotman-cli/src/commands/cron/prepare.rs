@@ -9,8 +9,9 @@ use pilotman::{Labels, Primitive};
 
 use super::as_run;
 use super::crontab::{CronJob, Crontab};
+use crate::args::slips::name_warnings;
 use crate::args::{Kind, WaitOptions};
-use crate::backend::Backend;
+use crate::backend::{Backend, Purpose};
 use crate::exit::{Code, Failure};
 use crate::output::events::{Event, Reporter};
 use crate::platform::now;
@@ -38,8 +39,8 @@ pub(super) fn choose_backend(
     backend: Option<String>,
     reporter: &Reporter,
 ) -> Result<Backend, Failure> {
-    let backend = Backend::choose_for_job(backend, "pilotman cron".as_ref(), Labels::new())?;
-    let slips = backend.slips(crontab.jobs.iter().map(|job| job.name.as_str()));
+    let backend = Backend::choose_for_job(backend, Purpose::Replicas, "pilotman cron".as_ref(), Labels::new())?;
+    let slips = name_warnings(crontab.jobs.iter().map(|job| job.name.as_str()));
     for warning in backend.warning().iter().chain(&slips) {
         reporter.warn(warning);
     }

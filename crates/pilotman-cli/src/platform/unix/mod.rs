@@ -1,5 +1,6 @@
 //! Unix. A job runs under two processes, so that either can end it if the other is killed: see [`wrapper`].
 
+mod arguments;
 mod child;
 mod environment;
 mod files;
@@ -15,6 +16,7 @@ mod terminal;
 mod tree;
 mod wrapper;
 
+pub(crate) use arguments::overwrite_arguments;
 pub(crate) use files::{
     DEFAULT_PATH, check_executable, executable_names, open_status_output, wait_until_output_is_unread,
 };

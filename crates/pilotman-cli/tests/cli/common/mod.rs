@@ -86,16 +86,22 @@ pub fn copy_program(from: impl AsRef<Path>, to: &Path) {
     assert!(Command::new("install").args(["-m", "755"]).arg(from.as_ref()).arg(to).status().unwrap().success());
 }
 
-/// Returns a `pilotman` command that inherits no `PILOTMAN*` variables and has no input.
+/// Returns a `pilotman` command that has no input, and none of the variables of [`remove_surroundings`].
 pub fn pilotman_command(arguments: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_pilotman"));
+    remove_surroundings(&mut command);
+    command.args(arguments).stdin(Stdio::null());
+    command
+}
+
+/// Removes the `PILOTMAN*` variables, and those which show that the tests run in a container.
+pub fn remove_surroundings(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         if name.to_string_lossy().starts_with("PILOTMAN") {
             command.env_remove(name);
         }
     }
-    command.args(arguments).stdin(Stdio::null());
-    command
+    command.env_remove("KUBERNETES_SERVICE_HOST").env_remove("container");
 }
 
 /// Starts a command as session leader on a new terminal, and returns the master side. `size` is (rows, columns).

@@ -117,14 +117,14 @@ fn due_time_stays_open_if_its_command_cannot_start() {
 
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
-fn process_1_reaps_orphans_stops_on_term_and_warns_of_its_private_files() {
+fn process_1_reaps_orphans_and_stops_on_term() {
     // `kill -0` succeeds for a zombie.
     let script = r#"cat >crontab <<'END'
 CRON_TZ=UTC
 # pilotman: job
 * * * * * * * if [ ! -e pid ]; then sleep 0.5 & echo $! >pid; elif ! kill -0 $(cat pid); then kill 1; fi
 END
-        container=test timeout -s KILL 60 unshare --pid --kill-child $PILOTMAN cron crontab 2>&1"#;
+        timeout -s KILL 60 unshare --pid --kill-child $PILOTMAN cron crontab 2>&1"#;
     let Some(log) = crate::home::run_in_namespace(script) else { return };
-    assert!(log.contains("pilotman: stopping") && log.contains("inside this container"), "{log}");
+    assert!(log.contains("pilotman: stopping"), "{log}");
 }

@@ -6,7 +6,6 @@ use std::process::Stdio;
 
 use nix::sys::signal::Signal;
 use pilotman_testkit::Process;
-use pilotman_testkit::wait::eventually;
 
 use super::{Instance, cron, with_crontab};
 use crate::common::*;
@@ -64,19 +63,21 @@ fn mode_of_a_pipe_or_a_device_is_ignored() {
     }
 }
 
+#[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[test]
 fn quiet_start_warns_once_of_the_default_backend() {
-    for variable in [None, Some(("PILOTMAN_BACKEND", "")), Some(("container", "test"))] {
-        // Without a job, nothing is written to this user's lock directory.
-        let scratch = with_crontab("");
-        let mut command = cron(&scratch, &["-q"]);
-        command.env_remove("PILOTMAN_BACKEND").envs(variable);
-        let mut instance = start(&scratch, command);
-        eventually("the warning", || instance.log().contains("the default backend"));
-        instance.stop();
-        let log = instance.log();
-        assert!(log.lines().count() == 1 && log.contains("or to file:///"), "{log}");
-    }
+    let script = r#"printf 'CRON_TZ=UTC\n# pilotman: job\n* * * * * * * touch ran\n' >crontab
+        for option in -q --json; do
+            rm -f ran
+            $PILOTMAN cron $option crontab 2>&1 &
+            until [ -e ran ]; do kill -0 $!; sleep 0.02; done
+            kill $!; wait
+        done"#;
+    let Some(log) = crate::home::run_in_namespace(script) else { return };
+    let quiet: Vec<_> = log.lines().filter(|line| !line.starts_with('{')).collect();
+    assert!(quiet.len() == 1 && quiet[0].contains("set PILOTMAN_BACKEND='file:///"), "{log}");
+    let start = events(&log).into_iter().find(|event| event["event"] == "scheduling").unwrap();
+    assert_eq!(start["backend_url"], "file:///root/.local/state/pilotman/locks");
 }
 
 #[test]
@@ -84,11 +85,10 @@ fn start_names_the_backend_without_secrets_or_added_options() {
     let scratch = with_crontab("");
     let shown = |url: &str| {
         let instance = Instance::start(&scratch, url);
-        assert_eq!(instance.log().contains("the default backend"), url.is_empty());
+        assert!(!instance.log().contains("the default backend"));
         instance.wait_for("scheduling")["backend_url"].as_str().unwrap().to_owned()
     };
     assert_eq!(shown(&scratch.url()), scratch.url());
-    assert!(!shown("").contains('?'));
     #[cfg(feature = "redis")]
     assert_eq!(shown("redis://u:hunter2@127.0.0.1:1?prefix=a"), "redis://u:***@127.0.0.1:1?prefix=a");
 }

@@ -6,8 +6,9 @@ use super::{Bounds, Servers};
 use crate::common::with_option;
 
 /// Connect; try to create the holder's node; create the lock's node and the holder's; check that the holder's node is
-/// still ours; delete both; end the session. A job adds a read and two writes, and `--all` a second pair of creations.
-const MISSING_NODES: Bounds = Bounds { run: 6, job: 9, all: 8 };
+/// still ours; look for the other kind of lock; delete both; end the session. A job adds a read and two writes, and
+/// `--all` a second pair of creations.
+const MISSING_NODES: Bounds = Bounds { run: 7, job: 10, all: 9 };
 
 #[test]
 fn dotnet_layout_in_real_time() {

@@ -2,7 +2,7 @@
 
 use pilotman_core::backend::{BoxFuture, Budget, NewRecord};
 use pilotman_core::unstable::{SlotPermit, Slots};
-use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_core::{Error, ErrorKind, Primitive, Result, Target};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::Sessions;
@@ -140,6 +140,23 @@ impl<D: Driver> Sessions<D> {
                 let state = handle.state();
                 state.holds_only(lock) && state.may_be_hung(now)
             })
+    }
+
+    /// Implements `Backend::may_be_held`: runs `query` on the session that holds only the other kind of lock with the
+    /// name of `target`. Any other session might have to log in first, so without that one the answer is `false`.
+    #[doc(hidden)]
+    pub async fn may_be_held<F>(
+        &self,
+        target: &Target,
+        key_of: impl FnOnce(&Target) -> Option<<<D::Session as Session>::Request as Request>::Key>,
+        query: F,
+    ) -> Result<bool>
+    where
+        F: for<'a> FnOnce(&'a mut D::Session, bool) -> BoxFuture<'a, Result<bool>> + Clone + Send + 'static,
+    {
+        let primitive = if target.primitive == Primitive::Mutex { Primitive::Write } else { Primitive::Mutex };
+        let held = key_of(&Target { name: target.name.clone(), primitive }).filter(|held| self.has_own_session(held));
+        if held.is_some() { self.visit_holder(held, query).await } else { Ok(false) }
     }
 
     /// Runs a function on the session whose only hold is `lock`. That needs no second connection, and a failure loses

@@ -76,7 +76,7 @@ fn the_default_backend_is_a_directory_of_the_user() {
     };
     let found = name(None, "/nonexistent");
     assert_eq!(found, name(None, "/"), "jobs of cron and of a shell have different environments");
-    assert_eq!(found, name(Some(""), "/"), "an empty variable names no backend");
+    assert_eq!(found, name(Some(""), "/"), "an empty variable names no backend for a call that takes no lock");
 
     let shell = |script: &str| {
         let output = Command::new("sh").args(["-c", script]).output().unwrap();
