@@ -16,7 +16,7 @@ use crate::clock::{Clock, Sleep};
 use crate::records::{Records, mutex_holders, newer_record_error};
 use crate::select::{Either, either, within};
 use crate::shutdown::Shutdown;
-use crate::{Error, ErrorKind, FencedGuard, Held, Mutex, Result};
+use crate::{Error, ErrorKind, FencedGuard, Held, Mutex, Result, neighbours};
 
 mod candidate;
 mod observer;
@@ -126,13 +126,17 @@ impl Election {
     /// # Errors
     ///
     /// Any error of [`Lock::acquire`](crate::Lock::acquire), `Misconfigured` for a bad value, and `Unsupported` on
-    /// backends without fencing tokens or records.
+    /// backends without fencing tokens or records. On MySQL, also `Misconfigured` if another database holds the mutex.
     ///
     /// # Cost
     ///
     /// A [fenced](crate::Lock::fenced) acquire and a durable write.
     pub async fn campaign(&self, value: impl Into<String> + Send) -> Result<Leadership> {
         let leadership = self.try_campaign_for(value, Duration::MAX).await?;
+        Self::expect_term(leadership)
+    }
+
+    fn expect_term(leadership: Option<Leadership>) -> Result<Leadership> {
         leadership.ok_or_else(|| Error::new(ErrorKind::Internal, "a campaign with no timeout ended without a result"))
     }
 
@@ -144,7 +148,17 @@ impl Election {
         value: impl Into<String> + Send,
         limit: Duration,
     ) -> Result<Option<Leadership>> {
-        self.campaign_within(value.into(), Some(limit)).await
+        let value = value.into();
+        // The holder is checked after a refusal, which a wait without a limit never gets.
+        if limit == Duration::MAX && neighbours::may_have_other_database(&self.mutex) {
+            match Box::pin(self.campaign_within(value.clone(), None)).await {
+                Ok(None) => {}
+                // The wait has its own rules for an outage.
+                Err(error) if error.is_retryable() => {}
+                decided => return decided,
+            }
+        }
+        self.campaign_within(value, Some(limit)).await
     }
 
     /// Without a limit, makes one attempt that waits its turn behind the other work of this process.
@@ -181,7 +195,7 @@ impl Election {
             match either(pin!(acquire), pin!(self.until_unhealthy())).await {
                 Either::First(acquired) => match acquired? {
                     Some(guard) => break guard,
-                    None => return Ok(None),
+                    None => return neighbours::check_campaign(&self.mutex).await.map(|()| None),
                 },
                 Either::Second(()) => {}
             }

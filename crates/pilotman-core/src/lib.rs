@@ -54,6 +54,7 @@ mod loss;
 pub mod memory;
 mod metrics;
 mod name;
+mod neighbours;
 mod outage_log;
 mod primitives;
 mod provider;

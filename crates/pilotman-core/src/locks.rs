@@ -12,6 +12,7 @@ use crate::clock::{Clock, SystemClock};
 use crate::election::Election;
 use crate::engine::{Engine, Wait};
 use crate::memory::MemoryBackend;
+use crate::neighbours::check_force_release;
 use crate::primitives::{Lock, MultiGuard, Mutex, RwLock, Semaphore};
 use crate::random::{Random, SystemRandom};
 use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, Name, Primitive, Result, Target};
@@ -407,7 +408,7 @@ impl Locks {
     ///
     /// # Errors
     ///
-    /// `Unsupported`, or another error of the backend.
+    /// `Unsupported`, or another error of the backend. `Misconfigured` on MySQL if another database holds the lock.
     ///
     /// # Cancel safety
     ///
@@ -418,6 +419,7 @@ impl Locks {
     /// A few round trips. PostgreSQL and MySQL also wait up to 5 s for the holders' sessions to end.
     pub async fn force_release(&self, name: &str, primitive: Primitive) -> Result<Vec<Holder>> {
         let target = self.target(name, primitive)?;
+        check_force_release(&self.lock(name, primitive)).await?;
         let backend = self.engine.backend.clone();
         let broken = self.engine.call_backend(async move { backend.force_release(&target).await }).await;
         broken.map_err(|error| self.add_context(error, name))
@@ -439,6 +441,7 @@ impl Locks {
     /// That of [`Self::force_release`], and on some backends another inspection.
     pub async fn force_release_of(&self, name: &str, primitive: Primitive, holders: &[Holder]) -> Result<Vec<Holder>> {
         let target = self.target(name, primitive)?;
+        check_force_release(&self.lock(name, primitive)).await?;
         let backend = self.engine.backend.clone();
         let holders = holders.to_vec();
         let broken = self.engine.call_backend(async move { backend.force_release_of(&target, &holders).await }).await;
@@ -506,6 +509,7 @@ impl Locks {
         self.engine.check_open()?;
         let backend = self.engine.backend.clone();
         let mut findings = self.engine.call_backend(async move { backend.diagnose().await }).await?;
+        findings.extend(Box::pin(self.diagnose_neighbours()).await);
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
         Ok(findings)
     }

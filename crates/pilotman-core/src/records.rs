@@ -128,7 +128,7 @@ pub(crate) async fn mutex_holders(mutex: &Lock, kind: RecordKind) -> Result<Vec<
 }
 
 /// Connects if necessary, then runs `request` with the operation timeout.
-async fn call_with_timeout<T: Send + 'static>(
+pub(crate) async fn call_with_timeout<T: Send + 'static>(
     engine: &Arc<Engine>,
     timeout: Duration,
     queueing: Queueing,

@@ -1,11 +1,13 @@
 //! Implements the `Backend` trait for MySQL and MariaDB.
 
+mod neighbours;
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
+    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Neighbours, Prepared, RecordStore,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
 use pilotman_session::{Sessions, VisitKind, delegate_records, delegate_to_sessions};
@@ -192,7 +194,11 @@ impl Backend for MySqlBackend {
         self.name(target).map(|name| name.as_str().to_owned())
     }
 
-    delegate_to_sessions!(MySqlRequest);
+    delegate_to_sessions!(MySqlRequest, beside_table);
+
+    fn neighbours(&self) -> Option<&dyn Neighbours> {
+        Some(self)
+    }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.sessions.visit(|session| {

@@ -10,6 +10,7 @@ use mysql_async::{Conn, Row};
 use pilotman_connect::{Host, connect_any};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
+use pilotman_session::table::TableCheck;
 use pilotman_session::{EnvironmentCell, Tokens};
 
 use crate::cluster;
@@ -49,6 +50,7 @@ pub(crate) struct Connector {
     /// Whether the latest login failed to read the password.
     pub(crate) is_password_unreadable: AtomicBool,
     pub(crate) hold_counts: HoldCounts,
+    pub(crate) table_check: Arc<TableCheck>,
     pub(crate) tidb: TidbLimit,
     /// Whether a session has been opened, which shows that the URL doesn't name a replica.
     had_session: AtomicBool,
@@ -112,6 +114,7 @@ pub(crate) struct Identity {
 impl Connector {
     pub(crate) fn new(mysql: MySql) -> Self {
         Self {
+            table_check: TableCheck::new(mysql.has_chosen_scope),
             mysql,
             environment: EnvironmentCell::default(),
             tokens: TokenHistory::default(),
@@ -148,6 +151,7 @@ impl Connector {
             sql.push(check_session(conn.id().into()));
             sql.extend(early_settings.clone());
             sql.push(variables::query());
+            sql.extend(self.neighbour_statements());
         }
         let mut results = rows_of_each(&mut conn, &sql).await.into_iter();
         let row = next_row(&mut results).map_err(failed)?;
@@ -185,10 +189,11 @@ impl Connector {
         }
         if self.mysql.trusts_proxy {
             // Read the identity again: a proxy might not assign a session until the client changes a setting.
-            let sql = [IDENTITY_QUERY.to_owned(), variables::query()];
+            let sql = [vec![IDENTITY_QUERY.to_owned(), variables::query()], self.neighbour_statements()].concat();
             results = rows_of_each(&mut conn, &sql).await.into_iter();
             row = next_row(&mut results).map_err(failed)?.ok_or_else(not_mysql)?;
         }
+        self.note_neighbours(results.as_slice());
         let variables = results.next().and_then(Variables::new);
         self.tidb.note_login(&version, variables.as_ref());
         let may_be_in_cluster = cluster::is_possible(variables.as_ref());

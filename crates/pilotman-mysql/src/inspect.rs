@@ -7,6 +7,7 @@ use pilotman_core::backend::{Holder, Inspection, printable};
 use pilotman_core::{Primitive, Result, Target};
 
 use crate::names::LockName;
+use crate::neighbours::marks;
 use crate::session::MySqlSession;
 use crate::statements::{LABELS_ATTRIBUTE, is_on, literal, number, text};
 use crate::{failure, tokens};
@@ -101,7 +102,8 @@ async fn count_waiters_and_locks(session: &mut MySqlSession, name: &str, id: u64
         "SELECT CAST(SUM({has_name} AND l.LOCK_STATUS='PENDING') AS SIGNED), \
          CAST(SUM(t.PROCESSLIST_ID={id} AND l.LOCK_STATUS='GRANTED') AS SIGNED), MAX({has_name}) \
          FROM performance_schema.metadata_locks l JOIN performance_schema.threads t ON t.THREAD_ID=l.OWNER_THREAD_ID \
-         WHERE l.OBJECT_TYPE='USER LEVEL LOCK'"
+         WHERE l.OBJECT_TYPE='USER LEVEL LOCK' AND {}",
+        marks::is_no_mark()
     );
     let parse_counts = |row: &Row| Some((number(row, 0)?, number(row, 1)?, is_on(row, 2)));
     match session.rows(&sql).await.ok().and_then(|rows| parse_counts(rows.first()?)) {

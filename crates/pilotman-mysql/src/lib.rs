@@ -62,6 +62,7 @@
 // - `stranded`: locks that the server may keep after the process has exited
 // - `session`: the state of one session, and its calls to the server
 // - `locking`: the acquire, wait and release operations that the session pool calls
+// - `neighbours`: recognizes holders on the lock table, and the sessions of other databases
 // - `tokens`: fencing tokens
 // - `prune`: removes old tokens
 // - `list`: all locks of the server
@@ -82,6 +83,7 @@ mod inspect;
 mod list;
 mod locking;
 mod login;
+mod neighbours;
 mod options;
 mod proxy;
 mod prune;

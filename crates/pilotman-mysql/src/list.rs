@@ -6,6 +6,7 @@ use mysql_async::Error as ClientError;
 use pilotman_core::backend::Inspection;
 use pilotman_core::{Error, NameRule, Result};
 
+use crate::neighbours::marks;
 use crate::options::MySql;
 use crate::session::MySqlSession;
 use crate::statements::{is_on, number, text};
@@ -31,7 +32,8 @@ pub(crate) async fn list(session: &mut MySqlSession) -> Result<Vec<Inspection>> 
         "SELECT l.OBJECT_TYPE='USER LEVEL LOCK',HEX(l.OBJECT_NAME),l.LOCK_STATUS,t.PROCESSLIST_ID,{is_cut} \
          FROM performance_schema.metadata_locks l \
          LEFT JOIN performance_schema.threads t ON t.THREAD_ID=l.OWNER_THREAD_ID \
-         WHERE l.OBJECT_TYPE='USER LEVEL LOCK' OR l.OBJECT_SCHEMA='performance_schema'"
+         WHERE l.OBJECT_TYPE='USER LEVEL LOCK' AND {} OR l.OBJECT_SCHEMA='performance_schema'",
+        marks::is_no_mark()
     );
     let rows = match session.rows(&sql).await {
         Err(ref error @ ClientError::Server(ref refusal)) if failure::lacks_permission(error) => {

@@ -68,6 +68,7 @@ pub struct MySql {
     pub(crate) certificates: Certificates,
     pub(crate) connect_timeout: ConnectTimeout,
     pub(crate) scope: Scope,
+    pub(crate) has_chosen_scope: bool,
     pub(crate) trusts_proxy: bool,
     pub(crate) names: NameRule,
     pub(crate) prefix: String,
@@ -128,6 +129,7 @@ impl MySql {
             certificates: Certificates::default(),
             connect_timeout: ConnectTimeout::default(),
             scope: Scope::default(),
+            has_chosen_scope: false,
             trusts_proxy: false,
             names: NameRule::default(),
             prefix: String::new(),
@@ -210,9 +212,11 @@ impl MySql {
         self
     }
 
-    /// Sets what owns a hold on the server. Default: [`Scope::Session`].
+    /// Sets what owns a hold on the server. Default: [`Scope::Session`], but the first grant then fails if somebody
+    /// holds its name on the lock table.
     pub fn scope(mut self, scope: Scope) -> Self {
         self.scope = scope;
+        self.has_chosen_scope = true;
         self
     }
 

@@ -147,7 +147,8 @@ fn read(address: &mut Address) -> Result<MySql> {
             return Err(Error::misconfigured("mysql+table:// means scope=lease")
                 .with_advice("remove the option 'scope', or start the URL with mysql://"));
         }
-        None | Some("session") => {}
+        None => {}
+        Some("session") => mysql = mysql.scope(Scope::Session),
         Some(_) => return Err(Error::misconfigured("the option 'scope' must be session or lease")),
     }
     match query.take_word(PROXY).as_deref() {

@@ -1,14 +1,17 @@
 //! Implements the `Backend` trait for PostgreSQL.
 
+mod neighbours;
+mod search_path;
+
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
+    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Neighbours, Prepared, RecordStore,
 };
-use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Primitive, Result, Target, Waiting};
+use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Name, NameRule, Primitive, Result, Target, Waiting};
 use pilotman_session::names::postgres::for_lock;
 use pilotman_session::table::compare_hosts;
 use pilotman_session::{Sessions, VisitKind, delegate_records, delegate_to_sessions};
@@ -33,6 +36,8 @@ pub struct PostgresBackend {
     sessions: Sessions<PostgresDriver>,
     connector: Arc<Connector>,
     inspections: Arc<Questions>,
+    /// The schema that the options select.
+    schema: Option<String>,
 }
 
 impl PostgresBackend {
@@ -40,16 +45,19 @@ impl PostgresBackend {
     ///
     /// # Errors
     ///
-    /// `Misconfigured` if a session limit or the heartbeat is zero.
+    /// `Misconfigured` if a session limit or the heartbeat is zero, or the prefix is invalid.
     /// Also for [`Scope::Lease`], which needs [`Postgres::into_backend`].
     pub fn new(postgres: Postgres) -> Result<Self> {
         postgres.refuse_table()?;
+        check_prefix(&postgres)?;
+        let schema = postgres.startup_options.as_deref().and_then(search_path::first_schema);
         let options = postgres.sessions.clone();
         let connector = Arc::new(Connector::new(postgres));
         Ok(Self {
             sessions: Sessions::new(PostgresDriver(connector.clone()), options)?,
             connector,
             inspections: Arc::default(),
+            schema,
         })
     }
 
@@ -64,7 +72,15 @@ impl PostgresBackend {
         if target.name.is_physical() {
             return physical_key(target);
         }
-        for_lock(&target.name, target.primitive, names, dotnet_rw).map(PostgresKey::new)
+        for_lock(&self.with_prefix(&target.name)?, target.primitive, names, dotnet_rw).map(PostgresKey::new)
+    }
+
+    fn with_prefix(&self, name: &Name) -> Result<Name> {
+        let prefix = &self.connector.postgres.prefix;
+        if prefix.is_empty() || name.is_physical() {
+            return Ok(name.clone());
+        }
+        Name::new(format!("{prefix}{}", name.as_str()))
     }
 
     fn lock_key(&self, target: &Target) -> Option<PostgresKey> {
@@ -94,6 +110,21 @@ impl fmt::Debug for PostgresBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PostgresBackend").field("sessions", &self.sessions).finish()
     }
+}
+
+/// Listings find a client's records by their `name` column, which keeps only the start of a name, and only plain text.
+fn check_prefix(postgres: &Postgres) -> Result<()> {
+    const MAX_LENGTH: usize = 100;
+    let prefix = &postgres.prefix;
+    if !prefix.is_empty() && postgres.names == NameRule::Exact {
+        return Err(Error::misconfigured("with names=exact, a name is a key, which can't have a prefix")
+            .with_advice("remove one of the two options"));
+    }
+    if prefix.len() > MAX_LENGTH || !prefix.chars().all(|c| (' '..='~').contains(&c) && !"'\\".contains(c)) {
+        return Err(Error::misconfigured("invalid prefix")
+            .with_advice(format!("use up to {MAX_LENGTH} printable ASCII characters, without ' and \\")));
+    }
+    Ok(())
 }
 
 /// Reads the key from a physical name.
@@ -157,7 +188,7 @@ impl Backend for PostgresBackend {
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
         self.connector.postgres.check_database()?;
         let scope = self.connector.postgres.scope;
-        self.connector.sole_lock.add(&target.name);
+        self.connector.sole_lock.add(&self.with_prefix(&target.name)?);
         if options.token {
             self.connector.sequence.is_wanted.store(true, Ordering::Relaxed);
         }
@@ -176,7 +207,11 @@ impl Backend for PostgresBackend {
         self.key(target).map(PostgresKey::decimal)
     }
 
-    delegate_to_sessions!(PostgresRequest);
+    delegate_to_sessions!(PostgresRequest, beside_table);
+
+    fn neighbours(&self) -> Option<&dyn Neighbours> {
+        Some(self)
+    }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.sessions.visit(|session| Box::pin(async move { inspect::check(session).await })))

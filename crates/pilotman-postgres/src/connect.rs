@@ -9,6 +9,7 @@ use std::time::Duration;
 use pilotman_connect::{Host, catch_panic, connect_any};
 use pilotman_core::unstable::{explain_refusal, logs};
 use pilotman_core::{Error, Result};
+use pilotman_session::table::TableCheck;
 use pilotman_session::{EnvironmentCell, QueueTimer, Tokens};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
@@ -36,6 +37,7 @@ pub(crate) struct Connector {
     pub(crate) environment: EnvironmentCell,
     pub(crate) sequence: Sequence,
     pub(crate) sole_lock: SoleLock,
+    pub(crate) table_check: Arc<TableCheck>,
     pub(crate) primaries: Primaries,
     /// Whether a test has shown that the pooler doesn't share sessions. The test then isn't repeated.
     pub(crate) is_pooler_checked: AtomicBool,
@@ -113,6 +115,7 @@ impl Identity {
 impl Connector {
     pub(crate) fn new(postgres: Postgres) -> Self {
         Self {
+            table_check: TableCheck::new(postgres.has_chosen_scope),
             postgres: postgres.with_implied_tls(),
             environment: EnvironmentCell::default(),
             sequence: Sequence::default(),

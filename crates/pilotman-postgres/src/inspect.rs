@@ -266,9 +266,11 @@ pub(crate) async fn list(session: &mut PostgresSession) -> Result<Vec<Inspection
     let postgres = &session.connector.postgres;
     let to_inspection = |(key, found): (PostgresKey, Vec<LockRow>)| {
         let mut inspection = Inspection::default();
-        inspection.name = key.short_name().filter(|_| postgres.names == NameRule::DotNet).or_else(|| {
+        let whole_name = key.short_name().filter(|_| postgres.names == NameRule::DotNet).or_else(|| {
             found.iter().filter_map(|found| found.lock_name.clone()).find(|name| has_key(postgres, name, key))
         });
+        let name = whole_name.as_deref().and_then(|name| name.strip_prefix(&postgres.prefix));
+        inspection.name = name.filter(|name| !name.is_empty()).map(str::to_owned);
         inspection.physical = key.decimal();
         inspection.holders = found.iter().filter(|found| found.is_holder()).map(LockRow::holder).collect();
         inspection.waiters = Some(count_waiters(found.iter()));

@@ -73,10 +73,12 @@ pub struct Postgres {
     pub(crate) certificates: Certificates,
     pub(crate) connect_timeout: ConnectTimeout,
     pub(crate) scope: Scope,
+    pub(crate) has_chosen_scope: bool,
     pub(crate) trusts_pooler: bool,
     /// Whether to skip a primary whose transactions are read-only by default (`target_session_attrs=read-write`).
     pub(crate) skips_read_only: bool,
     pub(crate) names: NameRule,
+    pub(crate) prefix: String,
     pub(crate) dotnet_rw: bool,
     pub(crate) token_sequence: String,
     pub(crate) record_table: String,
@@ -141,9 +143,11 @@ impl Postgres {
             certificates: Certificates::default(),
             connect_timeout: ConnectTimeout::default(),
             scope: Scope::default(),
+            has_chosen_scope: false,
             trusts_pooler: false,
             skips_read_only: false,
             names: NameRule::default(),
+            prefix: String::new(),
             dotnet_rw: false,
             token_sequence: "public.pilotman_fencing_token".to_owned(),
             record_table: "public.pilotman_record".to_owned(),
@@ -176,6 +180,9 @@ impl Postgres {
         connect_timeout,
         /// Sets how lock names are mapped to advisory lock keys. Default: [`NameRule::DotNet`].
         names,
+        /// Sets a prefix for all names of session locks, in printable ASCII. Use it to separate tenants, because all
+        /// schemas of a database share its locks and records. Default: none.
+        prefix,
         /// Sets whether reader-writer locks use the keys of the .NET library DistributedLock. If they do, a mutex and
         /// a reader-writer lock of the same name are the same lock. Default: `false`.
         dotnet_rw,
@@ -226,9 +233,11 @@ impl Postgres {
         self
     }
 
-    /// Sets what owns a hold on the server. Default: [`Scope::Session`].
+    /// Sets what owns a hold on the server. Default: [`Scope::Session`], but the first grant then fails if somebody
+    /// holds its name on the lock table.
     pub fn scope(mut self, scope: Scope) -> Self {
         self.scope = scope;
+        self.has_chosen_scope = true;
         self
     }
 

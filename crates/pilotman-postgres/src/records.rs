@@ -43,8 +43,8 @@ fn is_missing_table(error: &tokio_postgres::Error) -> bool {
 impl RecordTable for PostgresSession {
     const PAGE_ROWS: usize = 500;
 
-    fn prefix(&self) -> &'static str {
-        ""
+    fn prefix(&self) -> &str {
+        &self.connector.postgres.prefix
     }
 
     async fn select(&mut self, selection: Selection<'_>, _: bool) -> Result<Vec<Row>> {

@@ -31,6 +31,10 @@ impl Postgres {
             return Err(Error::misconfigured("scope=lease can't share the advisory locks of other programs")
                 .with_advice("remove rw=dotnet and names=exact, or use another scope"));
         }
+        if !self.prefix.is_empty() {
+            return Err(Error::misconfigured("prefix doesn't apply to scope=lease")
+                .with_advice("remove it; to separate tenants, give each its own lock-table"));
+        }
         let name = self.lock_table.clone();
         let sessions = self.sessions.clone();
         driver_backend(TableConnector(Arc::new(Connector::new(self))), &sessions, name.as_deref())

@@ -64,6 +64,8 @@ pilotman_core::url_options! {
     SERVER_OPTIONS = "options";
     /// How lock names become keys: `dotnet`, `strict` or `exact`.
     NAMES = "names", default "`dotnet`";
+    /// A prefix for all lock names. All schemas of a database share its locks and records.
+    PREFIX = "prefix";
     /// `dotnet`: reader-writer locks use the layout of the .NET library.
     RW = "rw";
     /// The sequence of the fencing tokens: `name` or `schema.name`.
@@ -206,6 +208,9 @@ fn read(address: &mut Address) -> Result<Postgres> {
     if let Some(rule) = query.take_names(NAMES)? {
         postgres = postgres.names(rule);
     }
+    if let Some(prefix) = query.take(PREFIX) {
+        postgres = postgres.prefix(prefix);
+    }
     if query.take_dotnet(RW)? {
         postgres = postgres.dotnet_rw(true);
     }
@@ -322,7 +327,8 @@ fn with_scope_and_pooler(postgres: Postgres, query: &mut Query, is_table: bool) 
         }
         // Unlike the table, this scope has the same locks as the server's direct URL.
         None if has_transaction_pooler => postgres.scope(Scope::Transaction),
-        None | Some("session") => postgres,
+        None => postgres,
+        Some("session") => postgres.scope(Scope::Session),
         Some("transaction") => postgres.scope(Scope::Transaction),
         Some(_) => {
             return Err(Error::misconfigured("the option 'scope' must be session, transaction or lease"));
@@ -339,7 +345,7 @@ fn with_scope_and_pooler(postgres: Postgres, query: &mut Query, is_table: bool) 
 /// Returns where the locks of a URL are.
 pub(crate) fn identity(url: &str) -> Result<Identity> {
     let mut address = URL_FORMAT.address(url)?;
-    let mut location = address.location("postgres", &[RW, SERVER_NAME]);
+    let mut location = address.location("postgres", &[PREFIX, RW, SERVER_NAME]);
     location.hosts[0] = location.hosts[0].replace(NO_HOST, "");
     let query = &mut address.query;
     // If the URL names no database, the server uses the one that is named after the user.

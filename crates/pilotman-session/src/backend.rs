@@ -7,27 +7,9 @@
 /// `$request` is the type that the backend's `prepare` returns.
 #[macro_export]
 macro_rules! delegate_to_sessions {
-    ($request:ty) => {
+    (@holds) => {
         fn ready(&self) -> Option<$crate::core::backend::BoxFuture<'_, $crate::core::Result<()>>> {
             self.sessions.ready()
-        }
-
-        fn direct(&self) -> Option<&dyn $crate::core::backend::DirectBackend> {
-            self.sessions.direct()
-        }
-
-        fn try_acquire<'a>(
-            &'a self,
-            attempt: &'a $crate::core::backend::Attempt,
-        ) -> $crate::core::backend::BoxFuture<'a, $crate::core::Result<$crate::core::backend::Outcome>> {
-            Box::pin(self.sessions.try_acquire(attempt, attempt.spec.prepared::<$request>()))
-        }
-
-        fn enqueue<'a>(
-            &'a self,
-            attempt: &'a $crate::core::backend::Attempt,
-        ) -> $crate::core::backend::BoxFuture<'a, $crate::core::Result<$crate::core::backend::Grant>> {
-            Box::pin(self.sessions.enqueue(attempt, attempt.spec.prepared::<$request>()))
         }
 
         fn abandon<'a>(
@@ -80,5 +62,48 @@ macro_rules! delegate_to_sessions {
         fn close(&self) -> $crate::core::backend::BoxFuture<'_, ()> {
             Box::pin(self.sessions.close())
         }
+    };
+    ($request:ty) => {
+        fn direct(&self) -> Option<&dyn $crate::core::backend::DirectBackend> {
+            self.sessions.direct()
+        }
+
+        fn try_acquire<'a>(
+            &'a self,
+            attempt: &'a $crate::core::backend::Attempt,
+        ) -> $crate::core::backend::BoxFuture<'a, $crate::core::Result<$crate::core::backend::Outcome>> {
+            Box::pin(self.sessions.try_acquire(attempt, attempt.spec.prepared::<$request>()))
+        }
+
+        fn enqueue<'a>(
+            &'a self,
+            attempt: &'a $crate::core::backend::Attempt,
+        ) -> $crate::core::backend::BoxFuture<'a, $crate::core::Result<$crate::core::backend::Grant>> {
+            Box::pin(self.sessions.enqueue(attempt, attempt.spec.prepared::<$request>()))
+        }
+
+        $crate::delegate_to_sessions!(@holds);
+    };
+    // For a driver whose database may also have a lock table.
+    ($request:ty, beside_table) => {
+        fn direct(&self) -> Option<&dyn $crate::core::backend::DirectBackend> {
+            self.sessions.direct_beside_table()
+        }
+
+        fn try_acquire<'a>(
+            &'a self,
+            attempt: &'a $crate::core::backend::Attempt,
+        ) -> $crate::core::backend::BoxFuture<'a, $crate::core::Result<$crate::core::backend::Outcome>> {
+            Box::pin(self.sessions.try_acquire_beside_table(attempt, attempt.spec.prepared::<$request>()))
+        }
+
+        fn enqueue<'a>(
+            &'a self,
+            attempt: &'a $crate::core::backend::Attempt,
+        ) -> $crate::core::backend::BoxFuture<'a, $crate::core::Result<$crate::core::backend::Grant>> {
+            Box::pin(self.sessions.enqueue_beside_table(attempt, attempt.spec.prepared::<$request>()))
+        }
+
+        $crate::delegate_to_sessions!(@holds);
     };
 }

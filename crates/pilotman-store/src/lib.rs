@@ -69,7 +69,7 @@
 // - `acquire`, `contender`, `holds`, `records`, `admin`, `doctor`: the operations, each of which changes a lock's record
 // - `change`, `retries`: the loop that reads, decides and writes, and its rule for trying again
 // - `lock`, `view`, `own_attempts`: what this process knows about one lock
-// - `lock_record`, `queue`, `traffic`: the stored format and its rules, without I/O
+// - `unexpired`, `lock_record`, `queue`, `traffic`: the stored format and its rules, without I/O
 // - `slot`, `requests`, `clock`: talk to the store, and follow its time
 // - `line`, `batch`: who sends the next request, and which changes share it
 // - `store`: the trait that a store implements
@@ -93,6 +93,7 @@ mod retries;
 mod slot;
 mod store;
 mod traffic;
+mod unexpired;
 mod view;
 
 pub use backend::StoreBackend;
@@ -105,6 +106,8 @@ pub use line::RowWait;
 #[doc(hidden)]
 pub use store::TextFilter;
 pub use store::{Family, ForeignHold, Object, Put, PutOutcome, ShownHold, Snapshot, Store};
+#[doc(hidden)]
+pub use unexpired::unexpired_holders;
 
 /// Locks a mutex. No critical section leaves its data inconsistent, so poisoning is ignored.
 fn locked<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {

@@ -57,7 +57,8 @@ impl Protocol {
         match self {
             // The login has the lock's name as a label, and an advisory lock's key is a hash.
             Self::Postgres => request.first() != Some(&0) && (text.contains(lock) || text.contains("pg_try_advisory")),
-            Self::MySql => text.contains("GET_LOCK("),
+            // The login also takes locks, to mark its database.
+            Self::MySql => text.contains("ELSE GET_LOCK("),
             // A lease has no name, and each attempt begins with one.
             Self::Grpc => text.contains(lock) || text.starts_with("LeaseGrant"),
             _ => text.contains(lock),

@@ -7,7 +7,7 @@ use pilotman::backend::Holder;
 use pilotman::blocking::Locks;
 
 use crate::args::{Kind, Release};
-use crate::backend::{Backend, queries};
+use crate::backend::{Backend, describe, queries};
 use crate::exit::{Code, Ending, Failure};
 use crate::output::events::{describe_first_holders, describe_holders};
 use crate::output::holder::{actual_holders, owner};
@@ -47,12 +47,13 @@ fn break_lock(locks: &Locks, args: &Release) -> Result<Ending, Failure> {
         let shown = actual_holders(primitive, &reported);
         if shown.is_empty() {
             print(&not_held_message(locks, &args.name, args.kind))?;
+            say_neighbours(locks, args);
             if let Some(hint) = &queries::physical_name_hint(locks, &args.name, args.kind) {
                 say(hint);
             }
             return Ok(Ending::Success);
         }
-        if !args.yes && !confirm_break(locks, &name, &shown)? {
+        if !args.yes && !confirm_break(locks, args, &shown)? {
             say("nothing was done");
             return Ok(Code::NotAcquired.into());
         }
@@ -89,13 +90,22 @@ fn break_lock(locks: &Locks, args: &Release) -> Result<Ending, Failure> {
 }
 
 /// Shows the holders, and asks whether to break their holds.
-fn confirm_break(locks: &Locks, name: &str, holders: &[Holder]) -> Result<bool, Failure> {
+fn confirm_break(locks: &Locks, args: &Release, holders: &[Holder]) -> Result<bool, Failure> {
+    let name = printable(&args.name);
     let held = describe_first_holders(holders, holders.len());
     say(&format!("'{name}' is {held}; a holder may keep running after its lock is broken"));
     if locks.capabilities().force_release_ends_session {
         say("breaking it ends the holder's database session, and all other locks of that session");
     }
+    say_neighbours(locks, args);
     confirm("Break the lock?", "break the lock")
+}
+
+/// Names the holders that this URL can't or won't break.
+fn say_neighbours(locks: &Locks, args: &Release) {
+    for neighbour in locks.neighbours(&args.name, args.kind.primitive()) {
+        say(&describe(&neighbour));
+    }
 }
 
 /// What has become of the holds that the user has agreed to break.

@@ -50,7 +50,8 @@ pub(crate) async fn acquire(
     };
     let report = |error: &Error| client.reporter.report(&Event::Unreachable(&error.clone().into()));
     let mut acquisition =
-        Acquisition::new(&client.locks, wait.retries_end(), wait.limit.is_some(), request.only_waits_until_free);
+        Acquisition::new(&client.locks, wait.retries_end(), wait.limit.is_some(), request.only_waits_until_free)
+            .with_election(request.is_election.then(|| client.locks.mutex(request.shown())));
     let acquired = acquisition.run(async |limit| acquire.attempt(limit).await, claim.as_deref_mut(), announce, report);
 
     client.report_warnings();

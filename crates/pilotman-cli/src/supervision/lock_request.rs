@@ -16,6 +16,7 @@ pub(crate) struct LockRequest {
     pub(crate) lease: Option<Duration>,
     pub(super) needs_token: bool,
     pub(super) only_waits_until_free: bool,
+    pub(super) is_election: bool,
 }
 
 impl LockRequest {
@@ -25,7 +26,15 @@ impl LockRequest {
 
     pub(crate) fn all(names: Vec<String>) -> Self {
         let primitive = Primitive::Mutex;
-        Self { names, primitive, is_all: true, lease: None, needs_token: false, only_waits_until_free: false }
+        Self {
+            names,
+            primitive,
+            is_all: true,
+            lease: None,
+            needs_token: false,
+            only_waits_until_free: false,
+            is_election: false,
+        }
     }
 
     /// Creates a request that waits until the lock is free. It doesn't acquire the lock, and so blocks nobody, unless

@@ -320,9 +320,14 @@ impl<'a> Round<'a> {
         let winner = client.allow_for_distance(self.wait.start.after(WINNER_TIMEOUT));
         let winner = self.wait.limit.map_or(winner, |_| self.wait.overrun(1).min(winner));
         let least = if tick.is_some() { client.allow_for_distance(now().after(MIN_START_TIMEOUT)) } else { Time::ZERO };
-        let confirmed = client.main_loop.within(self.wait.overrun(2).max(least), claim.confirm_refusal(winner));
+        let deadline = self.wait.overrun(2).max(least);
+        let confirmed = client.main_loop.within(deadline, claim.confirm_refusal(winner));
         let timed_out = || not_started(Code::Unavailable, "timed out reading its last run");
-        match interruptible(client.main_loop, confirmed).await?.ok_or_else(timed_out)?? {
+        let no_run = interruptible(client.main_loop, confirmed).await?.ok_or_else(timed_out)??;
+        // A check that comes too late refuses nothing.
+        let checked = client.main_loop.within(deadline, claim.check_holder(&no_run));
+        interruptible(client.main_loop, checked).await?.transpose()?;
+        match no_run {
             NoRun::Held(..) => Ok(stop),
             NoRun::Recent(run) => Ok(skip(self.setup, self.wait, &run)),
             NoRun::Missed(..) => {

@@ -89,6 +89,7 @@ impl Plan {
             }
         };
         let request = LockRequest { lease: args.lease, needs_token: args.token || args.has_record(), ..request };
+        let request = LockRequest { is_election: leader_value.is_some(), ..request };
         Ok(Self { args, request, leader_value, restarts })
     }
 

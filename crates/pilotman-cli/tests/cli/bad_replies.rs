@@ -162,7 +162,8 @@ fn job_succeeds_after_a_reset_instead_of_the_grant_on_pgbouncer() {
 #[test]
 fn job_succeeds_after_a_reset_instead_of_the_grant_on_mariadb() {
     for _ in 0..8 {
-        Relay::new("mariadb", "get_lock(", Fault::Reset).assert_job_succeeds();
+        // The login also takes locks, to mark its database.
+        Relay::new("mariadb", "else get_lock(", Fault::Reset).assert_job_succeeds();
     }
 }
 

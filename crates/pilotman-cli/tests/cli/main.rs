@@ -74,6 +74,8 @@ mod mistakes;
 mod mounts;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "mysql"))]
 mod mysql;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "mysql", feature = "postgres"))]
+mod neighbours;
 #[cfg(unix)]
 mod nested;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "os", feature = "postgres", feature = "redis"))]

@@ -34,7 +34,6 @@ use crate::random::Random;
 use crate::{Capabilities, Error, LockOptions, LossReason, Primitive, Result, Target, Votes, Waiver};
 
 mod diagnosis;
-mod direct;
 mod events;
 mod free_turns;
 mod holder;
@@ -42,7 +41,9 @@ mod host;
 mod identity;
 mod leftover;
 mod listing;
+mod neighbours;
 mod records;
+mod routes;
 mod shared_reads;
 mod text;
 mod timing;
@@ -50,7 +51,6 @@ pub use crate::attempt_id::AttemptId;
 pub use crate::calls::budget::Budget;
 pub use crate::select::within;
 pub use diagnosis::{Finding, Severity};
-pub use direct::DirectBackend;
 pub use events::Events;
 pub(crate) use events::{Report, Sink};
 pub use free_turns::FreeTurns;
@@ -59,7 +59,10 @@ pub use host::{host_name, parent_namespace_uid};
 pub use identity::Identity;
 pub use leftover::Leftover;
 pub use listing::{Inspection, Page};
+#[doc(hidden)]
+pub use neighbours::{Neighbour, Neighbours};
 pub use records::{ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
+pub use routes::{DirectBackend, LocalBackend};
 #[doc(hidden)]
 pub use shared_reads::SharedReads;
 pub use text::printable;
@@ -460,6 +463,12 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         None
     }
 
+    /// Returns `Some` if the backend can recognize clients that use its lock names without meaning to share them.
+    #[doc(hidden)]
+    fn neighbours(&self) -> Option<&dyn Neighbours> {
+        None
+    }
+
     /// Returns the record store, which elections and scheduled jobs need. Must agree with the
     /// [`records`](Capabilities::records) capability.
     fn records(&self) -> Option<&dyn RecordStore> {
@@ -547,44 +556,4 @@ pub trait Backend: fmt::Debug + Send + Sync + 'static {
         let _ = hold;
         None
     }
-}
-
-/// Lock operations that need only local system calls. They must not block for long.
-pub trait LocalBackend {
-    /// Tries once to acquire the lock, without waiting for holders.
-    ///
-    /// # Errors
-    ///
-    /// Any failure other than contention.
-    fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome>;
-
-    /// Makes the first attempt for a caller that is willing to wait. Must not grant the lock during a [free
-    /// turn](FreeTurns).
-    fn begin_wait(&self, attempt: &Attempt) -> Result<Outcome> {
-        self.try_acquire(attempt)
-    }
-
-    /// Called when a wait has timed out. A backend that can't read its locks for a moment may answer a waiter's
-    /// attempts with [`Outcome::Contended`], so that the wait continues.
-    ///
-    /// # Errors
-    ///
-    /// `Unavailable` if the last attempt got such an answer. The wait then ends with this error.
-    fn confirm_contention(&self) -> Result<()> {
-        Ok(())
-    }
-
-    /// Releases one hold.
-    ///
-    /// # Errors
-    ///
-    /// If the hold could not be released.
-    fn release(&self, hold: &Holding) -> Result<Released>;
-
-    /// Creates a fencing token for a local hand-off.
-    ///
-    /// # Errors
-    ///
-    /// If the token could not be created.
-    fn mint(&self, hold: &Holding) -> Result<u64>;
 }

@@ -116,7 +116,7 @@ impl Candidate {
             }
         }
         self.retries.note_success();
-        self.election.campaign(&self.value).await
+        Election::expect_term(self.election.campaign_within(self.value.clone(), Some(Duration::MAX)).await?)
     }
 
     fn postpone(&mut self, pause: Duration) {

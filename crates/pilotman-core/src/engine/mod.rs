@@ -57,6 +57,7 @@
 //! 3. [`LockQueue::on_loss`] wakes the holder, cleans up, and lets the next waiter ask the backend.
 //! 4. The loss is logged, because all lines were [held back](crate::logs::hold_back) until now.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -74,7 +75,7 @@ use crate::clock::{Clock, Time};
 use crate::outage_log::OutageLog;
 use crate::random::Random;
 use crate::sync::lock;
-use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, LossReason, Name, Result, Target};
+use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, LossReason, Name, Result, Target, Waiver};
 
 mod acquire;
 mod contention;
@@ -131,6 +132,7 @@ pub(crate) struct Engine {
     pub(crate) prune_progress: AtomicUsize,
     /// The builder's setting, for locks that have none of their own.
     operation_timeout: Option<Duration>,
+    pub(crate) waivers: BTreeSet<Waiver>,
     pub(crate) pace: Arc<Pace>,
     /// Shared by all jobs, which would otherwise each log the same outage.
     pub(crate) outage_log: OutageLog,
@@ -177,6 +179,7 @@ impl Engine {
             registry: registry::Registry::new(clock.clone()),
             pace: Pace::new(clock.clone()),
             operation_timeout: options.operation_timeout,
+            waivers: options.allow.clone(),
             clock,
             random,
             runtime,

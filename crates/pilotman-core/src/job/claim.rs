@@ -11,10 +11,11 @@ use super::{Decision, Job, JobNotice, JobRun, JobState, LastRun, MissCause, NoRu
 use crate::backend::{Record, RecordKind, RecordVersion};
 use crate::clock::{Sleep, Time};
 use crate::records::{Records, announce, newer_record_error};
-use crate::{Error, ErrorKind, Guard, LossReason, Result};
+use crate::{Error, ErrorKind, Guard, LossReason, Result, neighbours};
 
 mod interval;
 mod memory;
+mod neighbour;
 mod wait;
 
 use interval::IntervalCheck;
@@ -28,8 +29,9 @@ const LATE_START_GRACE: Duration = Duration::from_millis(500);
 /// What one run of a job remembers between its attempts.
 ///
 /// The library and the command acquire the lock in their own ways, and leave each decision to this type. A grant goes
-/// to `start`, a refusal to `confirm_refusal`, and any error to `pause_after`. A caller that gives up calls `withdraw`.
-/// An attempt goes through `attempt`, and a wait after its refusal through `wait`. A job with a tick has these states:
+/// to `start`, a refusal to `confirm_refusal` and then to `check_holder`, and any error to `pause_after`. A caller that
+/// gives up calls `withdraw`. An attempt goes through `attempt`, and a wait after its refusal through `wait`. A job
+/// with a tick has these states:
 ///
 /// ```text
 ///            an error that may pass: pause_after
@@ -188,6 +190,7 @@ impl JobClaim {
                 self.warn(warning);
             }
             if let Some(later) = self.job.later_due_run(history).filter(|_| !self.job.force) {
+                neighbours::check_skip_for_run(&self.job.mutex, later)?;
                 if self.warning.is_none() {
                     let tick = self.job.tick.as_deref().unwrap_or_default();
                     self.warn(format!("the due time {tick} is skipped, because all runs on record were due later"));
@@ -218,6 +221,7 @@ impl JobClaim {
             let gone = || Error::lost(LossReason::Gone).with_lock(self.job.mutex.name());
             return Err(self.loss.clone().unwrap_or_else(gone));
         }
+        neighbours::check_skip_for_run(&self.job.mutex, run)?;
         Ok(Err(NoRun::Recent(run.clone())))
     }
 

@@ -3,6 +3,7 @@
 //! ```text
 //! failed pid 7 on web-1 deploy=blue  tick=c took=1200 exit=3 attempts=2 ok=85000 s:86400:b c:172800:a x5 t41
 //! succeeded pid 7 on web-1  took=1200 before=9000
+//! succeeded pid 7 on web-1  tick=v2 schema=acme s:86400:v1 @acme
 //! running pid 7 on web-1  tick=2026-03-29T03:00:00Z schedule=@daily%20UTC due=2026-03-29T03:00:00Z keep=8812800000
 //! withdrawn pid 8 on web-2  5000  failed pid 7 on web-1 deploy=blue  tick=c …
 //! ```
@@ -99,6 +100,7 @@ impl History {
             duration: field("took=").and_then(parse_millis),
             exit_status: field("exit=").and_then(|status| status.parse().ok()),
             attempts: field("attempts=").and_then(|count| count.parse().ok()).unwrap_or(1),
+            schema: field("schema=").map(|schema| unescape(schema).into()),
             ..LastRun::new(state.unwrap_or(JobState::Unfinished), owner, age, field("tick=").filter(|it| is_tick(it)))
         };
 
@@ -110,7 +112,13 @@ impl History {
             let attempts = next.strip_prefix('x').and_then(|count| count.parse().ok()).unwrap_or(1);
             Some(LastRun { attempts, ..LastRun::new(state, UNKNOWN_OWNER, ago(offset)?, Some(tick)) })
         };
-        let next_fields = fields.split(' ').skip(1).chain([""]);
+        let mut earlier: Vec<LastRun> = Vec::new();
+        for (field, next) in fields.split(' ').zip(fields.split(' ').skip(1).chain([""])) {
+            match field.strip_prefix('@').zip(earlier.last_mut()) {
+                Some((schema, run)) => run.schema = Some(unescape(schema).into()),
+                None => earlier.extend(earlier_tick((field, next))),
+            }
+        }
 
         let last_success = match last.state {
             JobState::Succeeded if age == Duration::MAX => Some(age),
@@ -125,7 +133,7 @@ impl History {
 
         Self {
             last: Some(last),
-            earlier: fields.split(' ').zip(next_fields).filter_map(earlier_tick).collect(),
+            earlier,
             last_success,
             name: field("name=").map(unescape),
             is_withdrawn: false,
@@ -182,6 +190,7 @@ impl History {
             run.duration.map(|duration| format!("took={}", millis(duration))),
             run.exit_status.map(|status| format!("exit={status}")),
             (run.attempts > 1).then(|| format!("attempts={}", run.attempts)),
+            run.schema.as_deref().map(|schema| format!("schema={}", escape(schema))),
             self.last_success.filter(|_| run.state != JobState::Succeeded).map(|ago| format!("ok={}", millis(ago))),
             previous.filter(|previous| previous.state != JobState::Succeeded).map(|_| "after=failure".into()),
             schedule.map(|it| format!("schedule={} due={} keep={}", escape(&it.text), it.due, millis(it.keep))),
@@ -216,14 +225,20 @@ impl History {
             fields.remove(oldest);
         }
 
-        // A token is not worth a forgotten tick, so it gets only the room that is left.
+        // A token or a schema is not worth a forgotten tick, so they get only the room that is left.
         let mut spare = room.saturating_sub(length(&fields));
-        for (field, tick, _) in &mut fields {
-            let word = self.start_token(tick).map(|token| format!("t{token} ")).unwrap_or_default();
-            if word.len() <= spare {
+        let mut append = |field: &mut String, word: Option<String>| {
+            if let Some(word) = word.filter(|word| word.len() <= spare) {
                 spare -= word.len();
                 field.push_str(&word);
             }
+        };
+        for (field, tick, _) in &mut fields {
+            append(field, self.start_token(tick).map(|token| format!("t{token} ")));
+        }
+        for (field, tick, _) in &mut fields {
+            let schema = self.run_of(tick).and_then(|run| run.schema.as_deref());
+            append(field, schema.map(|schema| format!("@{} ", escape(schema))));
         }
         fields.into_iter().map(|(field, ..)| field).collect()
     }
@@ -393,6 +408,14 @@ mod tests {
     }
 
     #[test]
+    fn schema_of_each_tick_is_read_and_written() {
+        let history = read("running pid 7 on a  tick=c schema=a%20b s:1:b c:2:a x5 t41 @x", Duration::ZERO);
+        let run = LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some("d"));
+        let text = history.text_with(&LastRun { schema: Some("y".into()), ..run }, None, &Name::new("x").unwrap());
+        assert_eq!(text, "running pid 9 on c  tick=d schema=y c:0:c t1 @a%20b s:1:b c:2:a x5 t41 @x");
+    }
+
+    #[test]
     fn longest_schedule_fits_and_its_runs_outlast_a_backfill() {
         let owner = format!("pid {} on {} {}", u32::MAX, "h".repeat(64), "l".repeat(crate::Labels::MAX_LENGTH));
         let success = "2026-03-28T03:00:00Z";
@@ -418,6 +441,7 @@ mod tests {
         for number in 1..400 {
             let run = LastRun::new(JobState::Succeeded, &owner, Duration::ZERO, Some(&format!("{number:064}")));
             let run = LastRun { duration: Some(century), exit_status: Some(u32::MAX), ..run };
+            let run = LastRun { schema: Some("s".repeat(63).into()), ..run };
             let text = history.text_with(&run, None, &Name::new("/".repeat(number)).unwrap());
             let text = read(&text, century).text_withdrawn(&owner);
             assert!(text.len() <= NewRecord::MAX_BYTES, "{text}");

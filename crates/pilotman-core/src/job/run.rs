@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::history::{History, RecordedSchedule, with_earlier_start};
 use super::retries::EndRetries;
 use super::{Job, JobState, LastRun};
-use crate::backend::{NewRecord, RecordVersion};
+use crate::backend::{Neighbours, NewRecord, RecordVersion};
 use crate::clock::Time;
 use crate::records::Records;
 use crate::{Error, Result};
@@ -98,7 +98,8 @@ impl JobRun {
 
         let text = |state, duration| {
             let run = LastRun::new(state, &owner, Duration::ZERO, job.tick.as_deref());
-            let run = LastRun { duration, exit_status: self.exit_status, attempts: *attempts, ..run };
+            let schema = records.engine.backend.neighbours().and_then(Neighbours::schema).map(Box::from);
+            let run = LastRun { duration, exit_status: self.exit_status, attempts: *attempts, schema, ..run };
             history.text_with(&run, schedule, &records.key.name)
         };
         let duration = self.ended.map(|ended| ended.since(*time));

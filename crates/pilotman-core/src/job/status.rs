@@ -59,6 +59,8 @@ pub struct LastRun {
     pub exit_status: Option<u32>,
     /// The number of attempts so far: 1, and one more each time that a run was [repeated](Job::retry_failed).
     pub attempts: u32,
+    /// The schema that the URL of the run's client has selected, if that is on record.
+    pub(crate) schema: Option<Box<str>>,
 }
 
 impl LastRun {
@@ -66,7 +68,7 @@ impl LastRun {
         let succeeded = matches!(state, JobState::Succeeded | JobState::Failed).then(|| state == JobState::Succeeded);
         let owner = owner.to_owned();
         let tick = tick.map(str::to_owned);
-        Self { owner, ago, succeeded, state, tick, duration: None, exit_status: None, attempts: 1 }
+        Self { owner, ago, succeeded, state, tick, duration: None, exit_status: None, attempts: 1, schema: None }
     }
 
     /// Returns whether the run may still hold its lock.

@@ -13,6 +13,7 @@ mod init_connect;
 mod keepalive;
 mod list;
 mod names;
+mod neighbours;
 mod physical;
 mod prepared;
 mod prototypes;

@@ -112,7 +112,14 @@ async fn wait_is_refused_if_its_session_already_has_the_lock() {
 #[tokio::test]
 async fn server_that_refuses_get_lock_is_a_misconfiguration() {
     const REFUSAL: &str = "\x03SIGNAL SQLSTATE '42000' SET MYSQL_ERRNO=1235, MESSAGE_TEXT='GET_LOCK in cluster'";
-    let rewrite = |sql: String| std::future::ready(if sql.contains("GET_LOCK") { REFUSAL.to_owned() } else { sql });
+    // The server runs the statements before the one that it refuses.
+    let rewrite = |sql: String| {
+        std::future::ready(match sql.split_once("GET_LOCK").map(|(start, _)| start.rsplit_once(';')) {
+            Some(Some((earlier, _))) => format!("{earlier};{}", &REFUSAL[1..]),
+            Some(None) => REFUSAL.to_owned(),
+            None => sql,
+        })
+    };
     let locks = locks_with(start_rewriting_proxy(mariadb(), rewrite).await);
     assert_error(&locks.mutex("m").try_acquire().await.unwrap_err(), ErrorKind::Misconfigured, "in cluster");
     assert_eq!(finding(&locks, "version").await.severity, Severity::Problem);
@@ -138,9 +145,9 @@ async fn force_release_spares_a_holder_that_arrives_after_its_check() {
     let rewrite = move |sql: String| {
         let state = state.clone();
         async move {
-            let (sessions, checks, name) = &*state;
-            // The second check is part of the `KILL` statement. Change the holder just before the server gets it.
-            if sql.contains("IS_USED_LOCK") && checks.fetch_add(1, Ordering::SeqCst) == 1 {
+            let (sessions, kills, name) = &*state;
+            // The last check is part of the `KILL` statement. Change the holder just before the server gets it.
+            if sql.contains("KILL CONNECTION") && kills.fetch_add(1, Ordering::SeqCst) == 0 {
                 let mut sessions = sessions.lock().await;
                 sessions[0].value(&format!("SELECT RELEASE_LOCK('{name}')")).await;
                 sessions[1].value(&format!("SELECT GET_LOCK('{name}',0)")).await;

@@ -116,7 +116,8 @@ fn assert_no_locks(namespace: &str) {
     let sql = format!(
         "SELECT GROUP_CONCAT(CONCAT(l.LOCK_STATUS,' ',l.OBJECT_NAME) SEPARATOR '; ') \
          FROM performance_schema.metadata_locks l JOIN performance_schema.threads t ON t.THREAD_ID=l.OWNER_THREAD_ID \
-         WHERE l.OBJECT_TYPE='USER LEVEL LOCK' AND t.PROCESSLIST_DB='{}'",
+         WHERE l.OBJECT_TYPE='USER LEVEL LOCK' AND l.OBJECT_NAME NOT LIKE 'pilotman.mark.%' \
+         AND t.PROCESSLIST_DB='{}'",
         namespace.database
     );
     while let Some(left) = admin.value(&sql) {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::{join3, try_join};
+use futures_util::future::{join4, try_join};
 use pilotman_connect::Host;
 use pilotman_core::backend::within;
 use pilotman_core::unstable::logs;
@@ -143,7 +143,7 @@ impl Connector {
                 self.sequence.validate(&found);
             }
         };
-        join3(client.batch_execute(&settings), optional_setting, sequence).await.0
+        join4(client.batch_execute(&settings), optional_setting, sequence, self.probe_lock_table(client, guard)).await.0
     }
 
     /// Opens a second connection, and returns whether the server process `process` serves that one too.

@@ -20,6 +20,7 @@ mod full_pool;
 mod hosts;
 mod inspection;
 mod moved;
+mod neighbours;
 mod pgpool;
 mod physical;
 mod pooler;

@@ -9,6 +9,8 @@ use std::sync::Arc;
 use pilotman_core::{Error, NameRule, Result};
 use sha2::{Digest, Sha256, Sha512};
 
+/// The start of each [`mark`].
+pub const MARK_START: &str = "pilotman.mark.";
 /// The longest name that both servers accept, in UTF-16 units.
 const MAX_UTF16_UNITS: usize = 64;
 /// The longest name that MariaDB accepts, in bytes.
@@ -56,6 +58,11 @@ impl LockName {
             _ => &self.on_mariadb,
         }
     }
+}
+
+/// Returns the start of the name with which a session marks itself with these facts. Its connection id follows.
+pub fn mark(facts: &[&str]) -> String {
+    format!("{MARK_START}{}.", crate::hex(&Sha256::digest(facts.join("\0"))[..8]))
 }
 
 /// Maps a name as the .NET library does.
@@ -145,6 +152,15 @@ mod tests {
             assert_eq!(mapped(name, NameRule::DotNet), expected);
         }
         assert_eq!(dotnet_hash(""), "p6ad62yppho33ytkibum5wbqhqvbcsxa");
+    }
+
+    /// Releases recognize each other's sessions by these names.
+    #[test]
+    fn marks_keep_their_stored_form() {
+        assert_eq!(
+            [mark(&[""]), mark(&["", "shop"])],
+            ["pilotman.mark.e3b0c44298fc1c14.", "pilotman.mark.b30734b4719efd3d."]
+        );
     }
 
     #[test]

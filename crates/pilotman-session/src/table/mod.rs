@@ -17,6 +17,7 @@
 //! | the `shares` of a program's pool | from asking for a connection until its return | Requests in the pool's queue, and connections that are kept for the next caller, take room from the program too. |
 
 mod batches;
+mod beside;
 mod current_database;
 mod dialect;
 mod doctor;
@@ -31,6 +32,7 @@ mod statements;
 mod store;
 pub(crate) mod user_pool;
 
+pub use beside::{BesideTable, TableCheck};
 pub use dialect::{Dialect, MYSQL, POSTGRES};
 #[doc(hidden)]
 pub use doctor::{LACKS_STANDBY_QUERY, MISSING_STANDBY_ADVICE};

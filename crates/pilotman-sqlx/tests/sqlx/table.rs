@@ -65,7 +65,7 @@ async fn driver_and_pool_exclude_each_other_but_not_sessions() {
         }
     }
     let (url, name) = (url_of("postgres"), unique("both"));
-    let (leases, sessions) = (with_driver(&url), open(&url));
+    let (leases, sessions) = (with_driver(&url), open(&format!("{url}?scope=session")));
     let _both = (take(&leases, &name).await, take(&sessions, &name).await);
     let pool: PgPool = pool_of_two(&url);
     let refused = postgres::lock_in(&mut pool.begin().await.unwrap(), &leases, &name, postgres::Wait::No).await;

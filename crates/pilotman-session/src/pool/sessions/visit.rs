@@ -121,6 +121,21 @@ impl<D: Driver> Sessions<D> {
         }
     }
 
+    /// Runs a short function on the session that has just made `grant`. It has the arguments of [`Self::visit_holder`].
+    #[cfg(feature = "table")]
+    pub(crate) async fn visit_granter<T, F>(&self, grant: &pilotman_core::backend::Grant, visit: F) -> Result<T>
+    where
+        T: Send + 'static,
+        F: for<'a> FnOnce(&'a mut D::Session, bool) -> BoxFuture<'a, Result<T>> + Send + 'static,
+    {
+        let hold = grant.state.as_ref().and_then(|state| state.downcast_ref::<super::SessionHold<D::Session>>());
+        let handle = &hold.ok_or_else(interrupted_error)?.handle;
+        let (command, answer) = unchecked_command(visit, Vec::new());
+        let _caller = handle.callers.join();
+        handle.send(command);
+        answer.await.map_err(|_| interrupted_error())?
+    }
+
     /// Returns whether `lock` is the only hold of a session.
     pub(crate) fn has_own_session(&self, lock: &<<D::Session as Session>::Request as Request>::Key) -> bool {
         self.0.registry.handles().iter().any(|handle| handle.state().holds_only(lock))

@@ -38,7 +38,11 @@ fn assert_project_works(project: &str, url: &str, sql: impl Fn(&str) -> String) 
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     for (lock, statuses) in [("table", [75, 0]), ("advisory", [0, 75])] {
         assert_eq!(lines.next().expect(project).unwrap(), format!("holding the {lock} lock; press Enter"));
-        assert_eq!([&format!("{url}?scope=lease"), url].map(status_of_job), statuses, "{project}: {lock}");
+        assert_eq!(
+            ["lease", "session"].map(|scope| status_of_job(&format!("{url}?scope={scope}"))),
+            statuses,
+            "{project}: {lock}"
+        );
         child.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
     }
     assert!(child.wait().unwrap().success(), "{project}");
