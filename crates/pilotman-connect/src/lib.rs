@@ -22,6 +22,7 @@
 #![forbid(unsafe_code)]
 
 // Modules:
+// - `rivals`: finds several writable servers in a list of hosts
 // - `host`: parses hosts, and connects to the first that answers
 // - `resolver`: looks up names, and keeps that time out of the default connect timeout
 // - `pool_lookups`: keeps it out of the operation timeout too, for callers that wait for a pool
@@ -43,6 +44,7 @@ mod pool_lookups;
 #[cfg(feature = "tls")]
 mod provider;
 mod resolver;
+mod rivals;
 mod source;
 mod stagger;
 mod tcp;
@@ -65,6 +67,8 @@ pub use provider::{crypto_provider, install_crypto_provider, require_crypto_prov
 pub use resolver::ConnectTimeout;
 #[doc(hidden)]
 pub use resolver::Resolver;
+#[doc(hidden)]
+pub use rivals::{Login, RIVALS_ADVICE, Rivals, describe_rivals};
 pub use source::Source;
 pub use stagger::{STANDBY_ADVICE, first_success};
 #[doc(hidden)]

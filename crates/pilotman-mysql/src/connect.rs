@@ -1,5 +1,7 @@
 //! Opens and configures sessions, and rejects replicas, outdated servers and untrusted proxies.
 
+pub(crate) mod failover;
+
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,12 +9,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
-use pilotman_connect::{Host, connect_any};
+use pilotman_connect::{Host, Rivals};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use pilotman_session::table::TableCheck;
-use pilotman_session::{EnvironmentCell, Tokens};
+use pilotman_session::{EnvironmentCell, PrimarySearch, Tokens};
 
+use self::failover::MySqlLogin;
 use crate::cluster;
 use crate::control::shared::{self, SharedControl};
 use crate::failure::{self, catch_panic};
@@ -33,7 +36,8 @@ pub(crate) const SET_NO_ROW_LIMIT: &str = "SET SESSION sql_select_limit=42949672
 const STOP_AUTOCOMMIT: &str = "SET SESSION autocommit=0";
 const IDENTITY_QUERY: &str = "SELECT CONNECTION_ID(), VERSION(), @@global.read_only, @@global.innodb_read_only, \
                         (SELECT HOST FROM information_schema.PROCESSLIST WHERE ID=CONNECTION_ID()), \
-                        UNIX_TIMESTAMP(), @@global.server_id, @@global.hostname LIMIT 1";
+                        UNIX_TIMESTAMP(), @@global.server_id, @@global.hostname, \
+                        CONCAT_WS(' ',@@global.server_id,@@global.hostname,@@global.port) LIMIT 1";
 
 /// The state that sessions share.
 pub(crate) struct Connector {
@@ -52,6 +56,8 @@ pub(crate) struct Connector {
     pub(crate) hold_counts: HoldCounts,
     pub(crate) table_check: Arc<TableCheck>,
     pub(crate) tidb: TidbLimit,
+    pub(crate) rivals: Rivals,
+    primary_search: Arc<PrimarySearch>,
     /// Whether a session has been opened, which shows that the URL doesn't name a replica.
     had_session: AtomicBool,
 }
@@ -104,6 +110,8 @@ pub(crate) struct Identity {
     pub(crate) began_seconds: u64,
     /// The server's `server_id` and `hostname`, which distinguish the servers behind one address.
     pub(crate) server_name: [Option<String>; 2],
+    /// The same with its port, which also distinguishes the servers of one machine.
+    server_id: Option<String>,
     pub(crate) is_mariadb: bool,
     /// Whether a proxy was found to give the session to other clients.
     pub(crate) is_shared: bool,
@@ -124,15 +132,21 @@ impl Connector {
             is_password_unreadable: AtomicBool::new(false),
             hold_counts: HoldCounts::default(),
             tidb: TidbLimit::default(),
+            rivals: Rivals::default(),
+            primary_search: Arc::default(),
             had_session: AtomicBool::new(false),
         }
     }
 
-    /// Connects to the first host that accepts a session.
-    pub(crate) async fn connect_to_any_host(self: &Arc<Self>) -> Result<(Server, Conn, Identity)> {
+    /// Connects to the first host that accepts a session. Also returns an error if the session must grant no lock.
+    pub(crate) async fn connect_to_any_host(self: &Arc<Self>) -> Result<(MySqlLogin, Option<Error>)> {
         let connector = self.clone();
-        let open = move |host, address| connector.clone().open_session(Server { host, address });
-        connect_any(&self.environment.get()?.clock, &self.mysql.hosts, self.mysql.connect_timeout, open).await
+        let open = move |host, address| {
+            let login = connector.clone().open_session(Server { host, address });
+            async move { login.await.map(|(server, conn, identity)| MySqlLogin(server, conn, identity)) }
+        };
+        let clock = &self.environment.get()?.clock;
+        Box::pin(self.rivals.connect(clock, &self.mysql.hosts, self.mysql.connect_timeout, open)).await
     }
 
     pub(crate) async fn open_session(self: Arc<Self>, server: Server) -> Result<(Server, Conn, Identity)> {
@@ -200,8 +214,17 @@ impl Connector {
         let (id, began_seconds) = number(&row, 0).zip(number(&row, 5)).ok_or_else(not_mysql)?;
         let client = text(&row, 4).unwrap_or_default();
         let server_name = [text(&row, 6), text(&row, 7)];
-        let identity =
-            Identity { id, client, began_seconds, server_name, is_mariadb, is_shared: false, may_be_in_cluster };
+        let server_id = text(&row, 8);
+        let identity = Identity {
+            id,
+            client,
+            began_seconds,
+            server_name,
+            server_id,
+            is_mariadb,
+            is_shared: false,
+            may_be_in_cluster,
+        };
         self.had_session.store(true, Ordering::Relaxed);
         Ok((server, conn, identity))
     }

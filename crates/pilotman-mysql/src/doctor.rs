@@ -85,6 +85,7 @@ pub(crate) async fn hosts_finding(connector: &Arc<Connector>) -> Result<Option<F
     let environment = connector.environment.get()?;
     let mysql = &connector.mysql;
     let sql = format!("SELECT GET_LOCK('pilotman doctor {:x}',0)", environment.random.next());
+    let is_refused = connector.rivals.refusal().is_some();
     let connector = connector.clone();
     let (sender, mut sessions) = mpsc::unbounded_channel();
     let try_lock = move |host, address| {
@@ -120,9 +121,9 @@ pub(crate) async fn hosts_finding(connector: &Arc<Connector>) -> Result<Option<F
             Err(_) => {}
         }
     }
-    let text = format!("{} accept writes, and each has its own locks", granting.join(" and "));
-    let advice = "connect to only one of them, or set read_only on the others";
-    Ok((granting.len() > 1).then(|| Finding::warning("hosts", text).advice(advice)).or(refusal))
+    let text = pilotman_connect::describe_rivals(&granting);
+    let finding = if is_refused { Finding::problem("hosts", text) } else { Finding::warning("hosts", text) };
+    Ok((granting.len() > 1).then(|| finding.advice(pilotman_connect::RIVALS_ADVICE)).or(refusal))
 }
 
 /// Returns whether the server applies another server's changes. MySQL shows that only to users with the

@@ -85,7 +85,10 @@ impl MySqlSession {
             Some("1") => Ok(Attempted::Granted(self.count_grant())),
             Some("0" | ALREADY_HELD) => Ok(Attempted::Contended),
             // Retry in a new session, which reaches the primary or reports why it can't. This session keeps its holds.
-            Some(READ_ONLY) => Ok(Attempted::Elsewhere),
+            Some(READ_ONLY) => {
+                self.watch_for_successor();
+                Ok(Attempted::Elsewhere)
+            }
             _ => {
                 self.is_lost = true;
                 Err(Error::unavailable("the server returned no result for the attempt").no_effect(true))
@@ -249,6 +252,7 @@ impl Session for MySqlSession {
     }
 
     async fn ping(&mut self) -> Result<()> {
+        self.check_read_only().await?;
         // A proxy may answer a ping without forwarding it, so send a query instead.
         if self.mysql().trusts_proxy {
             return self.check_proxy().await;
@@ -266,13 +270,17 @@ impl Session for MySqlSession {
         Err(self.leave_old_primary())
     }
 
+    fn refusal(&self) -> Option<&Error> {
+        self.refusal.as_ref()
+    }
+
     fn is_usable(&self) -> bool {
         !self.is_lost && !self.conn.is_disconnected()
     }
 
     fn closed(&self) -> BoxFuture<'static, ()> {
         // The driver doesn't expose its socket, so only a ping can detect a closed connection.
-        Box::pin(future::pending())
+        self.successor.found()
     }
 
     fn longest_silence(&self) -> Option<Duration> {

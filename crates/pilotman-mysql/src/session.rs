@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row, Statement};
+use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
-use pilotman_session::{CachedStatement, ConnectionLimit, Stop, hex};
+use pilotman_session::{CachedStatement, ConnectionLimit, Stop, SuccessorWatch, hex};
 
+use crate::connect::failover::MySqlLogin;
 use crate::connect::{Connector, Identity, Server, TokenHistory};
 use crate::control;
 use crate::control::cancel::{self, Ended};
@@ -24,6 +26,11 @@ pub(crate) struct MySqlSession {
     pub(crate) conn: Conn,
     pub(crate) identity: Identity,
     pub(crate) holds: Arc<HoldCount>,
+    /// Why the session must grant no lock, according to its login.
+    pub(crate) refusal: Option<Error>,
+    /// When the session last asked whether its server is read-only.
+    pub(crate) checked_at: Time,
+    pub(crate) successor: SuccessorWatch,
     /// Whether the session is unusable, for example because it is unknown which locks it holds.
     pub(crate) is_lost: bool,
     /// Whether a wait had to end with its session, because the server had no connection left to cancel it.
@@ -59,7 +66,7 @@ pub(crate) async fn rows_of_each(conn: &mut Conn, statements: &[String]) -> Vec<
 
 impl MySqlSession {
     pub(crate) async fn open(connector: &Arc<Connector>) -> Result<Self> {
-        let (server, conn, identity) = connector.connect_to_any_host().await?;
+        let (MySqlLogin(server, conn, identity), refusal) = connector.connect_to_any_host().await?;
         // Over a Unix socket, the server can't miss the end of a connection.
         let holds = if server.address.is_some() { connector.hold_counts.register(identity.id) } else { Arc::default() };
         Ok(Self {
@@ -68,6 +75,9 @@ impl MySqlSession {
             conn,
             identity,
             holds,
+            refusal,
+            checked_at: connector.environment.now(),
+            successor: SuccessorWatch::default(),
             is_lost: false,
             has_left_full_server: false,
             has_issued_token: false,

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use pilotman_connect::{Host, catch_panic, connect_any};
+use pilotman_connect::{Host, Rivals, catch_panic, connect_any};
 use pilotman_core::unstable::{explain_refusal, logs};
 use pilotman_core::{Error, Result};
+use pilotman_session::sql::server_state::Sight;
 use pilotman_session::table::TableCheck;
-use pilotman_session::{EnvironmentCell, QueueTimer, Tokens};
+use pilotman_session::{EnvironmentCell, PrimarySearch, QueueTimer, Tokens};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio_postgres::error::SqlState;
@@ -19,14 +20,14 @@ use tokio_postgres::{AsyncMessage, Client, Config};
 use crate::authentication::{self, SettledTls};
 use crate::failure;
 use crate::options::{Postgres, TlsMode};
+use crate::session::server_check::ServerState;
 use crate::statements::parse_notice_interval;
 use crate::wire::{self, KeyRecorder, SessionKey, SessionKeySlot};
 
 pub(crate) mod client_name;
-pub(crate) mod failover;
-mod setup;
+mod failover;
+pub(crate) mod setup;
 use client_name::SoleLock;
-use failover::Primaries;
 
 /// The maximum number of bytes that the server keeps of `application_name`.
 pub(crate) const MAX_APPLICATION_NAME: usize = 63;
@@ -38,7 +39,8 @@ pub(crate) struct Connector {
     pub(crate) sequence: Sequence,
     pub(crate) sole_lock: SoleLock,
     pub(crate) table_check: Arc<TableCheck>,
-    pub(crate) primaries: Primaries,
+    rivals: Rivals,
+    pub(crate) primary_search: Arc<PrimarySearch>,
     /// Whether a test has shown that the pooler doesn't share sessions. The test then isn't repeated.
     pub(crate) is_pooler_checked: AtomicBool,
     pub(crate) has_warned_of_lost_cancels: AtomicBool,
@@ -56,17 +58,23 @@ pub(crate) struct Sequence {
 }
 
 /// What a new session is for.
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
     Locks,
-    /// To end a broken session, which may be on an old primary.
-    Cleanup,
+    /// To end a broken session on this host, which may be an old primary.
+    Cleanup(Host),
+}
+
+/// A connection whose session is set up.
+pub(crate) struct Login {
+    pub(crate) host: Host,
+    pub(crate) connection: Connection,
+    pub(crate) identity: Identity,
 }
 
 /// An open connection.
 pub(crate) struct Connection {
     pub(crate) client: Client,
-    pub(crate) task: ConnectionTask,
+    task: ConnectionTask,
     /// Becomes `true` when the connection ends.
     pub(crate) closed: watch::Receiver<bool>,
     /// Signals a notification on any channel.
@@ -78,8 +86,19 @@ pub(crate) struct Connection {
     announced_version: Option<i32>,
 }
 
+impl Connection {
+    /// Logs out and closes the connection.
+    pub(crate) async fn close(self) {
+        let Self { client, task, mut closed, .. } = self;
+        // The driver logs out when its client is dropped.
+        drop(client);
+        let _ = closed.wait_for(|closed| *closed).await;
+        drop(task);
+    }
+}
+
 /// The task that drives a connection. Dropping it closes the connection, even with unanswered statements.
-pub(crate) struct ConnectionTask(AbortHandle);
+struct ConnectionTask(AbortHandle);
 
 impl Drop for ConnectionTask {
     fn drop(&mut self) {
@@ -95,8 +114,10 @@ pub(crate) struct Identity {
     pub(crate) started: String,
     /// The start of the session, in microseconds of the server's clock.
     pub(crate) began_micros: u64,
-    /// Whether transactions were read-only by default, before the session changed that.
-    began_read_only: bool,
+    /// The server's state at the login. `None` if the role can't read it.
+    pub(crate) server: Option<ServerState>,
+    /// Where the role may look for a read-only setting.
+    pub(crate) sight: Sight,
     pub(crate) version: i32,
     /// The key that cancels a statement of the session.
     pub(crate) key: Option<SessionKey>,
@@ -120,31 +141,34 @@ impl Connector {
             environment: EnvironmentCell::default(),
             sequence: Sequence::default(),
             sole_lock: SoleLock::default(),
-            primaries: Primaries::default(),
+            rivals: Rivals::default(),
+            primary_search: Arc::default(),
             is_pooler_checked: AtomicBool::new(false),
             has_warned_of_lost_cancels: AtomicBool::new(false),
             is_record_table_checked: AtomicBool::new(false),
         }
     }
 
-    /// Connects to the first host that accepts a session.
+    /// Connects to the first host that suits the purpose. Also returns an error if the session must grant no lock.
     pub(crate) async fn connect_to_any_host(
         self: &Arc<Self>,
         purpose: Purpose,
         timer: Option<QueueTimer>,
-    ) -> Result<(Host, Connection, Identity)> {
+    ) -> Result<(Login, Option<Error>)> {
+        let Purpose::Cleanup(first) = purpose else { return Box::pin(self.connect_to_primary(timer)).await };
+        let mut hosts = self.postgres.hosts.clone();
+        hosts.sort_by_key(|host| *host != first);
         let connector = self.clone();
-        let open = move |host, address| connector.clone().open(host, address, purpose, timer.clone());
-        connect_any(&self.environment.get()?.clock, &self.postgres.hosts, self.postgres.connect_timeout, open).await
+        let open = move |host, address| connector.clone().open(host, address, timer.clone());
+        Ok((connect_any(&self.environment.get()?.clock, &hosts, self.postgres.connect_timeout, open).await?, None))
     }
 
     async fn open(
         self: Arc<Self>,
         host: Host,
         address: Option<SocketAddr>,
-        purpose: Purpose,
         timer: Option<QueueTimer>,
-    ) -> Result<(Host, Connection, Identity)> {
+    ) -> Result<Login> {
         let (connection, key, address) = self.dial(&host, address).await?;
         // A full PgBouncer accepts the login, and then queues the first statement for two minutes.
         let queued = timer.map_or_else(|| Box::pin(pending()) as _, |start| start());
@@ -153,10 +177,7 @@ impl Connector {
             identity = self.set_up_session(&host, &connection, key, address) => identity?,
             () = queued => return Err(failure::queued_login(&host)),
         };
-        if purpose == Purpose::Locks {
-            self.refuse_old_primary(&host, &connection.client, &identity).await?;
-        }
-        Ok((host, connection, identity))
+        Ok(Login { host, connection, identity })
     }
 
     /// Connects and logs in.

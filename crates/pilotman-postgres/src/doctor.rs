@@ -1,13 +1,15 @@
 //! Checks that a database is configured safely for locks. It changes nothing.
 
+use std::time::Duration;
+
 use pilotman_connect::Host;
 use pilotman_core::backend::Finding;
 use pilotman_core::{ErrorKind, Result};
+use pilotman_session::sql::server_state::STUCK_COMMIT;
 use pilotman_session::table::{LACKS_STANDBY_QUERY, MISSING_STANDBY_ADVICE};
 use pilotman_session::{Attempted, Session};
 use tokio_postgres::error::SqlState;
 
-use crate::connect::failover::READ_ONLY_QUERY;
 use crate::failure;
 use crate::key::PostgresKey;
 use crate::options::{DEFAULT_PORT, Postgres, Scope, TlsMode};
@@ -137,7 +139,7 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
     let standbys = query_if_permitted(session, STANDBYS_QUERY).await?;
     let lacks_standby = query_if_permitted(session, LACKS_STANDBY_QUERY).await?;
     let may_terminate = query_if_permitted(session, MAY_TERMINATE_QUERY).await?;
-    let is_read_only = query_if_permitted(session, READ_ONLY_QUERY).await?.is_some();
+    session.check_server(Duration::ZERO, "").await;
     // This test comes last, because it makes a pooler in statement mode close the connection.
     let lock_test = test_lock(session).await;
     let row = crate::statements::first_row(&messages);
@@ -237,19 +239,23 @@ pub(crate) async fn diagnose(session: &mut PostgresSession) -> Result<Vec<Findin
         )
         .advice("stop the old primary before the new one is promoted"),
     });
-    if is_read_only {
-        findings.push(
-            Finding::warning(
-                "read-only",
-                "the server is read-only, but still grants locks; if it is an old primary, they don't exclude the \
-                 clients of the new one",
-            )
-            .advice("connect to the new primary, and set target_session_attrs=read-write unless the role is read-only"),
-        );
-    }
+    findings.extend(server_findings(session));
     findings.extend(postgres.database_problem());
     findings.extend(schema_problems);
     Ok(findings)
+}
+
+/// Returns the refusals for the server's state.
+fn server_findings(session: &PostgresSession) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if session.server.is_read_only() {
+        let what = failure::describe_read_only(&session.host);
+        findings.push(Finding::problem("read-only", what).advice(failure::READ_ONLY_ADVICE));
+    }
+    if session.server.has_stuck_commit() {
+        findings.push(Finding::problem("commits", STUCK_COMMIT).advice(MISSING_STANDBY_ADVICE));
+    }
+    findings
 }
 
 /// Acquires and releases a lock with a random key.

@@ -6,6 +6,7 @@ use std::fmt::Display;
 use pilotman_connect::{tls_cause, tls_error};
 use pilotman_core::{Error, ErrorKind};
 use pilotman_session::ConnectionLimit;
+use pilotman_session::sql::server_state::{is_stuck_commit, stuck_commit_error};
 use tokio_postgres::error::SqlState;
 
 /// The text that identifies a failure of the check in `pooler.rs`. The server quotes it in its error message.
@@ -14,6 +15,9 @@ pub(crate) const SHARED_SESSION_MESSAGE: &str = "a pooler gives this session to 
 /// The advice for a table whose row-level security keeps the role from writing.
 pub(crate) const ROW_SECURITY_ADVICE: &str =
     "create a policy that lets this role read and write all rows of the table, or disable its row-level security";
+
+/// The advice for a read-only primary.
+pub(crate) const READ_ONLY_ADVICE: &str = "connect to the new primary; if there is none, set allow=read-only";
 
 /// Returns whether a cancel request ended the statement.
 pub(crate) fn is_cancelled(error: &tokio_postgres::Error) -> bool {
@@ -41,6 +45,8 @@ pub(crate) fn statement_error(error: tokio_postgres::Error) -> Error {
         shared_session()
     } else if is_standby(&error) {
         standby("the server behind the pooler")
+    } else if is_stuck_commit(&message) {
+        stuck_commit_error()
     } else if message.contains("statement pooling mode") {
         Error::misconfigured(with_cause("the pooler is in statement mode, which can't keep a lock"))
             .with_advice("set pool_mode=transaction or session at the pooler for this database and user")
@@ -55,7 +61,7 @@ pub(crate) fn statement_error(error: tokio_postgres::Error) -> Error {
         Error::unavailable(with_cause("the server has no room for more locks"))
             .with_advice("raise max_locks_per_transaction at the server")
     } else if code == SqlState::READ_ONLY_SQL_TRANSACTION {
-        Error::misconfigured(with_cause("the server is read-only")).with_advice("connect to the primary").read_only()
+        read_only("the server")
     } else if is_in_class(&code, &["08", "57"]) {
         // A pooler sends such an error when it gives up on a statement, which the server can still commit.
         return Error::unavailable(with_cause("the server ended the session")).may_have_taken_effect();
@@ -101,6 +107,16 @@ pub(crate) fn standby(server: impl Display) -> Error {
     not_primary(format!("{server} is a standby, whose locks don't exclude clients of the primary"))
 }
 
+/// Says why a read-only primary grants no lock.
+pub(crate) fn describe_read_only(server: impl Display) -> String {
+    format!("{server} is read-only, so its locks may not exclude the clients of a new primary")
+}
+
+/// Returns the error for a read-only primary. It may become writable again, or the address may move.
+pub(crate) fn read_only(server: impl Display) -> Error {
+    Error::unavailable(describe_read_only(server)).with_advice(READ_ONLY_ADVICE).read_only().no_effect(true)
+}
+
 /// Fails if the value of [`SERVER_KIND`](pilotman_session::sql::SERVER_KIND) names a server that can't keep locks.
 pub(crate) fn check_server_kind(kind: &str, server: impl Display) -> Result<(), Error> {
     match kind {
@@ -140,7 +156,7 @@ fn is_transient(code: &SqlState) -> bool {
 
 /// Returns whether repeating a statement can't help: a feature, schema, function or column is missing, a value is
 /// refused, or a sequence is exhausted. A missing table or sequence is not permanent: the next attempt creates it.
-fn is_permanent(code: &SqlState) -> bool {
+pub(crate) fn is_permanent(code: &SqlState) -> bool {
     *code != SqlState::UNDEFINED_TABLE && is_in_class(code, &["0A", "22", "23", "3F", "42"])
 }
 

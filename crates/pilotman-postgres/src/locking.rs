@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::join;
+use futures_util::future::{OptionFuture, join, join3};
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::Sleep;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
+use pilotman_session::sql::server_state::CHECK_INTERVAL;
 use pilotman_session::{Attempted, Driver, Granted, QueueTimer, Session, Stop};
 use tokio_postgres::error::SqlState;
 
@@ -70,6 +71,7 @@ impl PostgresSession {
     /// lock. A cookie is the index of a permit, or 0 for other locks.
     pub(crate) async fn attempt(&self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
         if request.wants_token {
+            self.ensure_writable()?;
             self.ensure_sequence().await?;
         }
         let attempted = match self.scope() {
@@ -82,6 +84,54 @@ impl PostgresSession {
             }
             attempted => Ok(attempted),
         }
+    }
+
+    /// Like [`Self::attempt`], on the fast path if that suits.
+    async fn try_one(&mut self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
+        // Boxing the other paths keeps this future small for a lock without a token.
+        if !self.can_try_fast(request) {
+            Box::pin(self.attempt(request, held)).await
+        } else if request.wants_token {
+            Box::pin(self.try_batch(&[(*request, Vec::new())])).await.remove(0)
+        } else {
+            Ok(batch::without_token(&self.try_lock_fast(&[request.key], None).await?[0]))
+        }
+    }
+
+    /// Makes attempts, and checks the server in the same round trip. A read-only server sends them all elsewhere, where
+    /// a new session reaches the new primary, or reports why it can't. This session keeps its holds.
+    async fn try_checked(&mut self, requests: &[(PostgresRequest, Vec<Cookie>)]) -> Vec<Result<Attempted<Cookie>>> {
+        self.recheck_fault().await;
+        let mut results = Vec::new();
+        if !self.server.is_read_only() {
+            // The attempt of a transaction includes the check.
+            let check = if self.scope() == Scope::Session { self.send_check().await } else { None };
+            let attempts = async {
+                match requests {
+                    [(request, held)] => vec![self.try_one(request, held).await],
+                    several => self.try_batch(several).await,
+                }
+            };
+            let answer;
+            (answer, results) = join(OptionFuture::from(check), attempts).await;
+            if let Some(answer) = answer {
+                self.note_lone_check(answer);
+            }
+        }
+        if !self.server.is_read_only() {
+            return results;
+        }
+
+        let mut grants = Vec::new();
+        for ((request, _), result) in requests.iter().zip(results) {
+            if let Ok(Attempted::Granted(granted)) = result {
+                grants.push((*request, granted.cookie));
+            }
+        }
+        if !grants.is_empty() && self.release(&grants).await.is_err() {
+            self.mark_lost();
+        }
+        requests.iter().map(|_| Ok(Attempted::Elsewhere)).collect()
     }
 
     /// Tries to acquire a mutex, read or write lock. With `wants_token`, the same statement draws a fencing token.
@@ -150,7 +200,14 @@ impl PostgresSession {
             }
             mode => format!("select case when {} then 0 end", statements::attempt(key, Scope::Transaction, mode)),
         };
-        let found = self.query(&format!("{};{attempt}", statements::begin(self))).await;
+        // The rollback releases the check's locks on the catalog.
+        let check = self.due_check(CHECK_INTERVAL);
+        let check = check.map(|check| format!("savepoint server;{check};rollback to server;release server;"));
+        let sql = format!("{};{}{attempt}", statements::begin(self), check.as_deref().unwrap_or_default());
+        let mut found = self.query(&sql).await;
+        if let (Some(_), Ok(messages)) = (check, &mut found) {
+            self.note_check(messages);
+        }
         match found.map(|messages| permits::parse_outcome(&messages, mode)) {
             Ok(PermitOutcome::Granted(cookie)) => {
                 let key = if matches!(mode, Mode::Permit(_)) { key.permit(cookie) } else { key };
@@ -171,7 +228,12 @@ impl PostgresSession {
         if !request.wants_token {
             return Ok(Granted { cookie, token: None });
         }
-        match self.token().await {
+        match async {
+            self.ensure_writable()?;
+            self.token().await
+        }
+        .await
+        {
             Ok(token) => Ok(Granted { cookie, token: Some(token) }),
             Err(error) => Err(self.undo(request, cookie, error).await),
         }
@@ -189,7 +251,27 @@ impl PostgresSession {
         }
     }
 
-    /// Releases a hold after its token request failed, and returns the error.
+    /// Fails if a grant would be of no use.
+    async fn prepare_wait(&self, request: &PostgresRequest) -> Result<()> {
+        self.recheck_fault().await;
+        self.leave_old_primary()?;
+        if request.wants_token {
+            self.ensure_writable()?;
+            self.ensure_sequence().await?;
+        }
+        Ok(())
+    }
+
+    /// Gives up a session without holds if its server has become read-only. A new one may reach the new primary.
+    fn leave_old_primary(&self) -> Result<()> {
+        if !self.server.is_read_only() || self.refusal.is_some() {
+            return Ok(());
+        }
+        self.mark_lost();
+        Err(failure::read_only(&self.host))
+    }
+
+    /// Releases a hold that its caller won't get, and returns the error.
     async fn undo(&self, request: &PostgresRequest, cookie: Cookie, error: Error) -> Error {
         if self.release(&[(*request, cookie)]).await.is_err() {
             self.mark_lost();
@@ -232,18 +314,14 @@ impl Session for PostgresSession {
     type Cookie = Cookie;
 
     async fn try_lock(&mut self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
-        // Boxing the other paths keeps this future small for a lock without a token.
-        if !self.can_try_fast(request) {
-            Box::pin(self.attempt(request, held)).await
-        } else if request.wants_token {
-            Box::pin(self.try_batch(&[(*request, Vec::new())])).await.remove(0)
-        } else {
-            Ok(batch::without_token(&self.try_lock_fast(&[request.key], None).await?[0]))
+        if self.is_server_fine() {
+            return self.try_one(request, held).await;
         }
+        Box::pin(self.try_checked(&[(*request, held.to_vec())])).await.remove(0)
     }
 
     async fn try_lock_each(&mut self, requests: &[(PostgresRequest, Vec<Cookie>)]) -> Vec<Result<Attempted<Cookie>>> {
-        self.try_batch(requests).await
+        Box::pin(self.try_checked(requests)).await
     }
 
     fn attempts_at_once(&self) -> usize {
@@ -254,9 +332,7 @@ impl Session for PostgresSession {
     }
 
     async fn lock(&mut self, request: &PostgresRequest, mut stop: Stop) -> Result<Option<Granted<Cookie>>> {
-        if request.wants_token {
-            self.within_heartbeat(Box::pin(self.ensure_sequence())).await?;
-        }
+        self.within_heartbeat(Box::pin(self.prepare_wait(request))).await?;
         let cookie = match (self.scope(), request.mode) {
             // With `Scope::Transaction`, waiters poll, because waiting on the server would occupy one of a pooler's few
             // sessions. `shares_sessions` returns `false`, so the session pool never calls this method.
@@ -270,14 +346,22 @@ impl Session for PostgresSession {
     }
 
     async fn complete_wait(&mut self, request: &PostgresRequest, granted: Granted<Cookie>) -> Result<Granted<Cookie>> {
+        // The waiter must confirm the grant with `CLAIM`, or the server ends the session. A permit has that already.
+        let claim = (!matches!(request.mode, Mode::Permit(_))).then(|| self.query_in_wait(waiting::CLAIM));
+        let check = Box::pin(self.check_server(CHECK_INTERVAL, ""));
         let token = Box::pin(self.with_token(request, granted.cookie));
-        if matches!(request.mode, Mode::Permit(_)) {
-            return token.await;
+        // The driver pipelines the three.
+        let (claimed, _, granted) = join3(OptionFuture::from(claim), check, token).await;
+        claimed.transpose()?;
+        if !self.server.is_read_only() {
+            return granted;
         }
-        // The waiter must confirm the grant with `CLAIM`, or the server ends the session. The driver pipelines that
-        // statement and the token request.
-        let (claimed, granted) = join(self.query_in_wait(waiting::CLAIM), token).await;
-        claimed.and(granted)
+        // A new primary may have given the lock to somebody else.
+        let error = failure::read_only(&self.host).demoted();
+        Err(match granted {
+            Ok(granted) => self.undo(request, granted.cookie, error).await,
+            Err(_) => error,
+        })
     }
 
     async fn unlock(&mut self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
@@ -296,6 +380,8 @@ impl Session for PostgresSession {
         if !self.is_usable() {
             return Err(Error::lost(LossReason::SessionEnded));
         }
+        self.recheck_fault().await;
+        self.ensure_writable()?;
         let token = self.token().await;
         if token.is_err() && self.scope() == Scope::Transaction {
             // The failed transaction has released the lock.
@@ -308,6 +394,8 @@ impl Session for PostgresSession {
         if !self.is_usable() {
             return Err(Error::lost(LossReason::SessionEnded));
         }
+        self.recheck_fault().await;
+        self.ensure_writable()?;
         self.more_tokens(count).await
     }
 
@@ -317,11 +405,27 @@ impl Session for PostgresSession {
             Scope::Session => pooler::check_process(self.identity.process, ""),
             _ => String::new(),
         };
+        // The check of the server serves as the ping. If it fails, a plain one shows whether the session is at fault.
+        if Box::pin(self.check_server(CHECK_INTERVAL, &check)).await {
+            return Ok(());
+        }
+        if self.transaction_hold().is_some() && !self.is_usable() {
+            return Err(Error::unavailable("the transaction of a hold has failed"));
+        }
         self.query(&format!("{check}select 1")).await.map(drop).map_err(failure::connection_error)
     }
 
     async fn check_idle(&mut self) -> Result<()> {
-        self.read("select 1").await.map(drop).map_err(failure::statement_error)
+        let answer = match self.due_check(CHECK_INTERVAL) {
+            Some(check) => self.query_with_state(&check, "select 1").await,
+            None => self.read("select 1").await,
+        };
+        answer.map_err(failure::statement_error)?;
+        self.leave_old_primary()
+    }
+
+    fn refusal(&self) -> Option<&Error> {
+        self.refusal.as_ref()
     }
 
     fn is_usable(&self) -> bool {
@@ -330,9 +434,14 @@ impl Session for PostgresSession {
 
     fn closed(&self) -> BoxFuture<'static, ()> {
         let mut closed = self.connection.closed.clone();
+        let successor = self.server.successor.found();
         Box::pin(async move {
-            // If the sender is gone, the connection has ended too.
-            let _ = closed.wait_for(|closed| *closed).await;
+            tokio::select! {
+                biased;
+                // If the sender is gone, the connection has ended too.
+                _ = closed.wait_for(|closed| *closed) => {}
+                () = successor => {}
+            }
         })
     }
 
@@ -342,7 +451,7 @@ impl Session for PostgresSession {
     }
 
     fn terminate(&self) -> BoxFuture<'static, bool> {
-        self.connector.primaries.note_lost_session();
+        let host = self.host.clone();
         let Identity { process, started, .. } = &self.identity;
         let connector = self.connector.clone();
         let process = *process;
@@ -355,7 +464,7 @@ impl Session for PostgresSession {
         Box::pin(async move {
             let mut pause = Duration::from_millis(250);
             for _ in 0..TERMINATE_TRIES {
-                match Self::open(&connector, Purpose::Cleanup, None).await {
+                match Self::open(&connector, Purpose::Cleanup(host.clone()), None).await {
                     Ok(other) if other.terminate_session(process, &started).await.unwrap_or(false) => return true,
                     // Retrying a refused login could make the server lock the account.
                     Err(error) if error.kind() == ErrorKind::Misconfigured => break,
@@ -375,9 +484,6 @@ impl Session for PostgresSession {
     }
 
     async fn end(self) {
-        if *self.connection.closed.borrow() {
-            self.connector.primaries.note_lost_session();
-        }
         self.close().await;
     }
 }

@@ -1,5 +1,7 @@
 //! The state of one session, and its calls to the server.
 
+pub(crate) mod server_check;
+
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,7 +15,8 @@ use pilotman_session::{QueueTimer, Stop};
 use tokio::sync::Notify;
 use tokio_postgres::SimpleQueryMessage;
 
-use crate::connect::{Connection, Connector, Identity, Purpose};
+use self::server_check::ServerCheck;
+use crate::connect::{Connection, Connector, Identity, Login, Purpose};
 use crate::exclusive::{Answer, Draws, KeyFunction};
 use crate::failure;
 use crate::hold_transaction::TransactionHold;
@@ -33,9 +36,12 @@ const LOST_CANCELS: u32 = 4;
 /// A session that acquires and releases locks.
 pub(crate) struct PostgresSession {
     pub(crate) connector: Arc<Connector>,
-    host: Host,
+    pub(crate) host: Host,
     pub(crate) connection: Connection,
     pub(crate) identity: Identity,
+    /// Why the session must grant no lock, according to its login.
+    pub(crate) refusal: Option<Error>,
+    pub(crate) server: ServerCheck,
     /// Whether the session's holds or its state are unknown.
     pub(crate) is_lost: AtomicBool,
     /// The lock whose wait statements are currently stored in the session's settings.
@@ -70,12 +76,14 @@ pub(crate) type Cookie = u32;
 impl PostgresSession {
     /// Opens a session. With `timer`, gives up if a pooler queues it.
     pub(crate) async fn open(connector: &Arc<Connector>, purpose: Purpose, timer: Option<QueueTimer>) -> Result<Self> {
-        let (host, connection, identity) = connector.connect_to_any_host(purpose, timer).await?;
+        let (Login { host, connection, identity }, refusal) = connector.connect_to_any_host(purpose, timer).await?;
         Ok(Self {
             connector: connector.clone(),
             host,
             connection,
+            server: ServerCheck::new(connector, &identity),
             identity,
+            refusal,
             is_lost: AtomicBool::new(false),
             stored_wait: None,
             shares_lock_timeout: false,
@@ -112,8 +120,23 @@ impl PostgresSession {
         match self.transaction_hold() {
             // An open transaction stays on its server.
             Some(hold) => self.read_in_hold(hold, sql).await,
-            None => self.query_with_check(sql).await,
+            // A client that only reads must follow a switchover too.
+            None => match self.due_check(self.connector.postgres.sessions.heartbeat / 2) {
+                Some(check) => self.query_with_state(&check, sql).await,
+                None => self.query_with_check(sql).await,
+            },
         }
+    }
+
+    /// Runs a query outside a hold, after the statement that [reads the server's state](Self::due_check).
+    pub(crate) async fn query_with_state(
+        &self,
+        check: &str,
+        sql: &str,
+    ) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
+        let mut messages = self.query_with_check(&format!("{check};{sql}")).await?;
+        self.note_check(&mut messages);
+        Ok(messages)
     }
 
     /// A pooler may have switched to a standby, which has stale records and none of the locks. It refuses `read write`.
@@ -141,7 +164,9 @@ impl PostgresSession {
     /// Runs a writing statement and commits it, with the checks of [`Self::read`]. The request includes the settings
     /// that the statement needs, because a session behind a pooler has only the role's default settings.
     pub(crate) async fn write(&self, sql: &str) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
-        let sql = format!("set local synchronous_commit=on;select where {} is null;{sql}", self.lock_timeout_sql());
+        let lock_timeout = self.lock_timeout_sql();
+        let guards = self.write_guards();
+        let sql = format!("set local synchronous_commit=on;select where {lock_timeout} is null;{guards}{sql}");
         match self.transaction_hold() {
             Some(hold) => self.write_in_hold(hold, &sql).await,
             None => self.query_with_check(&sql).await,
@@ -308,9 +333,11 @@ impl PostgresSession {
             && !self.identity.is_pooled()
     }
 
-    /// Returns whether an attempt can take the fast path. Only the slow path checks and creates the sequence.
+    /// Returns whether an attempt can take the fast path. Only the slow path creates the sequence, or refuses a
+    /// token.
     pub(crate) fn can_try_fast(&self, request: &PostgresRequest) -> bool {
-        self.can_use_fast_path(request) && (!request.wants_token || self.has_validated_sequence())
+        self.can_use_fast_path(request)
+            && (!request.wants_token || self.has_validated_sequence() && !self.server.has_stuck_commit())
     }
 
     /// Tries to acquire exclusive locks that this session doesn't hold, in one statement.
@@ -335,11 +362,7 @@ impl PostgresSession {
 
     /// Logs out and closes the connection.
     pub(crate) async fn close(self) {
-        let Connection { client, task, mut closed, .. } = self.connection;
-        // The driver logs out when its client is dropped.
-        drop(client);
-        let _ = closed.wait_for(|closed| *closed).await;
-        drop(task);
+        self.connection.close().await;
     }
 
     /// Ends another session of this lock backend, given its process id and start time. Returns whether it has gone.

@@ -89,11 +89,7 @@ impl Connect for TableConnector {
     }
 
     async fn close(connection: Connection) {
-        let Connection { client, task, mut closed, .. } = connection;
-        // The driver logs out when its client is dropped.
-        drop(client);
-        let _ = closed.wait_for(|closed| *closed).await;
-        drop(task);
+        connection.close().await;
     }
 }
 

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::sql::SERVER_KIND;
+use pilotman_session::sql::server_state::{Sight, is_read_only};
+use pilotman_session::sql::{connection_refusal, read_only_error, repeatable_read_error};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Transaction};
 
@@ -46,16 +47,18 @@ impl Wait {
 /// Acquires an exclusive lock that ends with this transaction. Returns `false` if others hold it. The lock conflicts
 /// with a [`Mutex`](pilotman_core::Mutex) of the same key; [`PostgresKey::of_name`] returns the key of a name.
 ///
-/// A wait changes the transaction's timeout settings, and restores them afterwards. A *repeatable read* or
-/// *serializable* transaction sees the data from before the wait, so use [`lock_on`] before you begin such a
-/// transaction.
+/// A wait changes the transaction's timeout settings, and restores them afterwards.
+///
+/// Use *read committed*. At a higher level, the transaction sees the data from before it got the lock. So *repeatable
+/// read* is refused, and *serializable* is safe only if the other holders use it too.
 ///
 /// # Errors
 ///
 /// `Deadlock` if the server detected one, or if this connection already holds the lock and would wait for itself.
-/// `Unavailable` if the connection failed, the transaction is aborted, or the server is a standby. `Misconfigured` on
-/// CockroachDB. The transaction survives any error that ends the wait, but is aborted by a statement that fails before
-/// the wait.
+/// `Unavailable` if the connection failed, the transaction is aborted, or the server is a standby or read-only.
+/// `Misconfigured` under *repeatable read*, or on CockroachDB. The transaction survives any error that ends the wait,
+/// but is aborted by a statement that fails before the wait. If the server has become read-only during the wait, the
+/// lock is not kept.
 ///
 /// # Cancel safety
 ///
@@ -63,12 +66,12 @@ impl Wait {
 ///
 /// # Cost
 ///
-/// Two round trips with [`Wait::No`], five with a wait. No durable write.
+/// Two round trips with [`Wait::No`], six with a wait. No durable write.
 pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait) -> Result<bool> {
     let with_context = |error: Error| error.with_lock(&key.to_string()).with_backend("postgres");
     let client = transaction.client();
     let limit = wait.millis()?;
-    if is_held(client, key).await.map_err(with_context)? {
+    if check_connection(client, key, Scope::Transaction).await.map_err(with_context)? {
         return refuse_reentry(limit).map_err(with_context);
     }
     match limit {
@@ -85,8 +88,8 @@ pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait
 /// # Errors
 ///
 /// `Deadlock` if the server detected one, or if this connection already holds the lock and would wait for itself.
-/// `Unavailable` if the connection failed, its transaction is aborted, or the server is a standby. `Misconfigured` on
-/// CockroachDB.
+/// `Unavailable` if the connection failed, its transaction is aborted, or the server is a standby or read-only.
+/// `Misconfigured` on CockroachDB.
 ///
 /// # Cancel safety
 ///
@@ -94,11 +97,11 @@ pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait
 ///
 /// # Cost
 ///
-/// Two round trips with [`Wait::No`], up to six with a wait. No durable write.
+/// Two round trips with [`Wait::No`], up to seven with a wait. No durable write.
 pub async fn lock_on(client: &Client, key: PostgresKey, wait: Wait) -> Result<bool> {
     let with_context = |error: Error| error.with_lock(&key.to_string()).with_backend("postgres");
     let limit = wait.millis()?;
-    if is_held(client, key).await.map_err(with_context)? {
+    if check_connection(client, key, Scope::Session).await.map_err(with_context)? {
         return refuse_reentry(limit).map_err(with_context);
     }
     let locked = match limit {
@@ -140,7 +143,12 @@ pub(crate) fn convert_error(error: tokio_postgres::Error) -> Error {
             .retryable(false)
             .no_effect(true);
     }
-    if error.as_db_error().is_some() {
+    if let Some(db) = error.as_db_error() {
+        // The caller may have begun a read-only transaction, which no retry changes.
+        if *db.code() == SqlState::READ_ONLY_SQL_TRANSACTION {
+            let what = format!("the server is read-only: {} ({})", db.message(), db.code().code());
+            return Error::misconfigured(what).with_advice("connect to the primary").read_only().no_effect(true);
+        }
         return failure::statement_error(error);
     }
     if error.is_closed() {
@@ -155,15 +163,30 @@ async fn query_bool(client: &Client, sql: &str) -> Result<bool> {
     Ok(statements::first_row(&messages).and_then(|row| row.get(0)) == Some("t"))
 }
 
-/// Returns whether this connection holds the lock. This needs its own check, because the server would simply grant the
-/// lock again. Fails on a server whose locks would give two holders.
-async fn is_held(client: &Client, key: PostgresKey) -> Result<bool> {
-    let is_own = key.own_lock_condition(1);
-    let sql = format!("select {SERVER_KIND}, exists(select from pg_catalog.pg_locks where granted and {is_own})");
+/// Returns the condition that this connection holds the lock.
+fn is_held(key: PostgresKey) -> String {
+    format!("exists(select from pg_catalog.pg_locks where granted and {})", key.own_lock_condition(1))
+}
+
+/// Fails if a lock on this connection would protect nothing. Returns whether the connection holds the lock, because the
+/// server would simply grant it again.
+async fn check_connection(client: &Client, key: PostgresKey, scope: Scope) -> Result<bool> {
+    let sql = format!("select {}, {}", connection_refusal(scope == Scope::Transaction), is_held(key));
     let messages = client.simple_query(&statements::on_primary(&sql)).await.map_err(convert_error)?;
     let column = |index: usize| statements::first_row(&messages).and_then(|row| row.get(index)).unwrap_or_default();
-    failure::check_server_kind(column(0), "the server")?;
-    Ok(column(1) == "t")
+    match column(0) {
+        "read-only" => Err(read_only_error()),
+        "repeatable read" => Err(repeatable_read_error("lock_on")),
+        kind => failure::check_server_kind(kind, "the server").map(|()| column(1) == "t"),
+    }
+}
+
+/// Fails if the server has become read-only during a wait.
+async fn confirm_wait(client: &Client) -> Result<()> {
+    if query_bool(client, &format!("select {}", is_read_only(Sight::Connection))).await? {
+        return Err(read_only_error());
+    }
+    Ok(())
 }
 
 /// Returns the result for a connection that already holds the lock. `limit` is `None` for an attempt that doesn't wait.
@@ -202,6 +225,7 @@ async fn wait_in_open_savepoint(client: &Client, key: PostgresKey, scope: Scope,
         let wait = statements::wait(key, scope, Mode::Exclusive);
         let sql = format!("set local lock_timeout={millis};set local statement_timeout=0;select {wait}");
         client.simple_query(&sql).await.map_err(WaitError::Statement)?;
+        confirm_wait(client).await?;
         // A rollback to the savepoint would restore the settings, but also release the lock.
         let sql = format!(
             "set local lock_timeout={lock_timeout};set local statement_timeout={statement_timeout};\
@@ -226,23 +250,25 @@ async fn wait_outside_transaction(client: &Client, key: PostgresKey, millis: u32
     let restored = client
         .batch_execute(&format!("set lock_timeout={lock_timeout};set statement_timeout={statement_timeout}"))
         .await;
-    match (locked, restored) {
-        (Ok(_), Ok(())) => Ok(true),
-        (Err(error), _) | (_, Err(error)) => {
-            handle_failed_wait(client, key, Scope::Session, WaitError::Statement(error)).await
-        }
-    }
+    let wait_error = match (locked, restored) {
+        (Ok(_), Ok(())) => match confirm_wait(client).await {
+            Ok(()) => return Ok(true),
+            Err(error) => WaitError::Other(error),
+        },
+        (Err(error), _) | (_, Err(error)) => WaitError::Statement(error),
+    };
+    handle_failed_wait(client, key, Scope::Session, wait_error).await
 }
 
 /// Why a wait failed.
 enum WaitError {
     Statement(tokio_postgres::Error),
-    ReadingSettings(Error),
+    Other(Error),
 }
 
 impl From<Error> for WaitError {
     fn from(error: Error) -> Self {
-        Self::ReadingSettings(error)
+        Self::Other(error)
     }
 }
 
@@ -251,15 +277,15 @@ impl From<Error> for WaitError {
 async fn handle_failed_wait(client: &Client, key: PostgresKey, scope: Scope, wait_error: WaitError) -> Result<bool> {
     let timed_out =
         matches!(&wait_error, WaitError::Statement(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE));
-    let is_held = scope == Scope::Session && is_held(client, key).await?;
+    let is_held = scope == Scope::Session && query_bool(client, &format!("select {}", is_held(key))).await?;
+    if timed_out {
+        return Ok(is_held);
+    }
+    if is_held {
+        query_bool(client, &format!("select {}", statements::unlock(key, Mode::Exclusive))).await?;
+    }
     match wait_error {
-        _ if timed_out => Ok(is_held),
-        WaitError::Statement(error) => {
-            if is_held {
-                query_bool(client, &format!("select {}", statements::unlock(key, Mode::Exclusive))).await?;
-            }
-            Err(convert_error(error))
-        }
-        WaitError::ReadingSettings(error) => Err(error),
+        WaitError::Statement(error) => Err(convert_error(error)),
+        WaitError::Other(error) => Err(error),
     }
 }

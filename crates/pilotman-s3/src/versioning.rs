@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use pilotman_core::Result;
 use pilotman_core::backend::Finding;
-use pilotman_core::{Error, Result};
 use reqwest::header::HeaderMap;
 
 const WHAT: &str = "the bucket is on Ceph and has had versioning, so two processes can hold one lock";
@@ -25,10 +25,7 @@ impl VersionedCeph {
     }
 
     pub(crate) fn check(&self) -> Result<()> {
-        if self.0.load(Ordering::Relaxed) {
-            return Err(Error::misconfigured(WHAT).with_advice(ADVICE).no_effect(true));
-        }
-        Ok(())
+        self.problem().map_or(Ok(()), |problem| Err(problem.into_refusal()))
     }
 
     pub(crate) fn problem(&self) -> Option<Finding> {

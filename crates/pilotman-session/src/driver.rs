@@ -319,10 +319,18 @@ pub trait Session: Send + 'static {
         self.ping()
     }
 
+    /// Returns why this session must grant no lock, if its login has found a reason that can pass. The pool then uses
+    /// it only for queries, and soon replaces it.
+    #[doc(hidden)]
+    fn refusal(&self) -> Option<&Error> {
+        None
+    }
+
     /// Returns whether the session can run statements and its state is known.
     fn is_usable(&self) -> bool;
 
-    /// Completes when the connection has ended. If the driver can't watch its socket, the future never completes.
+    /// Completes when the connection has ended, or another server has taken over. If the driver can notice neither, the
+    /// future never completes.
     fn closed(&self) -> BoxFuture<'static, ()>;
 
     /// Returns how long a session with holds may be idle before it is pinged. The value is capped at half of

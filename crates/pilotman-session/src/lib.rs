@@ -66,6 +66,7 @@
 // - `permits`: semaphores, for databases that have only plain locks
 // - `pool`: the session pool, on which `Sessions` runs attempts, waits and releases
 // - `driver`: the traits that a backend implements for its database
+// - `successor`: ends the sessions on an old primary
 // - `stop`: the signal that ends a wait
 // - `connection_limit`, `row_lock`: how a driver says that the server is full, or a record is locked
 // - `options`: limits, idle timeout and heartbeat
@@ -106,6 +107,7 @@ mod silence;
 pub mod sql;
 mod statement_cache;
 mod stop;
+mod successor;
 #[cfg(feature = "table")]
 #[doc(hidden)]
 pub mod table;
@@ -125,6 +127,8 @@ pub use records::{RECORD_READ_LIMIT, from_hex, hex, listed_job, record_id};
 pub use silence::SilenceTimes;
 pub use statement_cache::CachedStatement;
 pub use stop::Stop;
+#[doc(hidden)]
+pub use successor::{PrimarySearch, SuccessorWatch};
 pub use tokens::{TokenFloor, Tokens};
 pub use url::{SESSION_OPTIONS, database_in_path, take_sessions};
 

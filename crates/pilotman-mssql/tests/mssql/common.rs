@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use pilotman_core::{Error, ErrorKind, Locks};
-use tiberius::{AuthMethod, Client, Config, EncryptionLevel};
 use pilotman_mssql::{MsSql, MsSqlBackend, SessionOptions, TlsMode};
 pub(crate) use pilotman_testkit::wait::{until, with_timeout};
 use pilotman_testkit_mssql::StandIn;
+use tiberius::{AuthMethod, Client, Config, EncryptionLevel};
 use tokio::net::TcpStream;
 use tokio_util::compat::{Compat, TokioAsyncWriteCompatExt};
 

@@ -227,12 +227,12 @@ async fn about_hosts_of_table(ports: &[u16]) -> Vec<Severity> {
 }
 
 #[tokio::test]
-async fn table_warns_only_of_a_second_writable_server() {
+async fn table_reports_only_a_second_writable_server() {
     for flavour in flavours() {
         let [first, mut second] = [(); 2].map(|()| Server::start(flavour, &[]).unwrap());
         let route_to_first = Proxy::in_front_of(first.port()).unwrap();
         let ports = [first.port(), route_to_first.port(), second.port()];
-        assert_eq!(about_hosts_of_table(&ports).await, [Severity::Warning]);
+        assert_eq!(about_hosts_of_table(&ports).await, [Severity::Problem]);
         second.sql("SET GLOBAL read_only=ON").unwrap();
         assert_eq!(about_hosts_of_table(&ports).await, []);
         second.kill().unwrap();
@@ -245,5 +245,5 @@ async fn table_warns_only_of_a_second_writable_server() {
 async fn members_of_one_galera_cluster_share_the_table() {
     let members = Server::start_galera(2).unwrap();
     assert_eq!(about_hosts_of_table(&[members[0].port(), members[1].port()]).await, []);
-    assert_eq!(about_hosts_of_table(&[members[0].port(), mariadb()]).await, [Severity::Warning]);
+    assert_eq!(about_hosts_of_table(&[members[0].port(), mariadb()]).await, [Severity::Problem]);
 }

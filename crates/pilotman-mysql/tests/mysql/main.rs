@@ -9,6 +9,7 @@ mod common;
 mod doctor;
 mod faults;
 mod fence;
+mod hosts;
 mod init_connect;
 mod keepalive;
 mod list;

@@ -17,27 +17,23 @@ fn locks_on(ports: [u16; 2]) -> Locks {
     locks_with(hosts.user(LOCKER).password(PASSWORD).database(DATABASE))
 }
 
-/// Returns the old primary, and a client with an idle session on it. The shared server is the new primary.
-async fn connect_to_old_primary() -> (Server, Locks) {
-    let (old, name) = (Server::start(Flavour::MariaDb, &[]).unwrap(), unique("old"));
-    let mut admin = SqlSession::admin(old.port()).await;
-    admin.value(&format!("DO GET_LOCK('{name}',0)")).await;
-    // Only the old primary has this lock, so seeing its holder shows that the client is connected there. Retry, because
-    // on a busy machine the second host can answer first.
-    for _ in 0..10 {
-        let locks = locks_on([old.port(), mariadb()]);
-        if !locks.inspect(&name, Primitive::Mutex).await.unwrap().holders.is_empty() {
-            return (old, locks);
-        }
-    }
-    panic!("the first host never answered in time");
+/// Returns the old primary, a client with an idle session on it, and the route to the new primary, which is the shared
+/// server. That route was closed during the login, because the client would refuse two writable hosts.
+async fn connect_to_old_primary() -> (Server, Locks, Proxy) {
+    let old = Server::start(Flavour::MariaDb, &[]).unwrap();
+    let route = Proxy::in_front_of(mariadb()).unwrap();
+    route.refuse();
+    let locks = locks_on([old.port(), route.port()]);
+    locks.check().await.unwrap();
+    route.accept_again().unwrap();
+    (old, locks, route)
 }
 
 #[tokio::test]
 #[ignore = "long: starts its own server"]
 async fn wait_starts_on_the_new_primary() {
     let (name, mut new_admin) = (unique("moved"), SqlSession::admin(mariadb()).await);
-    let (old, locks) = connect_to_old_primary().await;
+    let (old, locks, _route) = connect_to_old_primary().await;
     new_admin.value(&format!("DO GET_LOCK('{name}',0)")).await;
     old.sql("SET GLOBAL read_only=1").unwrap();
     let mutex = locks.mutex(&name);
@@ -50,7 +46,7 @@ async fn wait_starts_on_the_new_primary() {
 #[tokio::test]
 #[ignore = "long: starts its own server"]
 async fn inspection_reads_the_new_primary() {
-    let (old, observer) = connect_to_old_primary().await;
+    let (old, observer, _route) = connect_to_old_primary().await;
     let guard = locks(mariadb()).mutex(unique("seen")).acquire().await.unwrap();
     old.sql("SET GLOBAL read_only=1").unwrap();
     assert_eq!(observer.inspect(guard.name(), Primitive::Mutex).await.unwrap().holders.len(), 1);
@@ -59,7 +55,7 @@ async fn inspection_reads_the_new_primary() {
 #[tokio::test]
 #[ignore = "long: starts its own server"]
 async fn waiter_gets_its_token_from_the_new_primary() {
-    let ((old, locks), name) = (connect_to_old_primary().await, unique("token"));
+    let ((old, locks, _route), name) = (connect_to_old_primary().await, unique("token"));
     let mut admin = SqlSession::admin(old.port()).await;
     admin.value(&format!("DO GET_LOCK('{name}',0)")).await;
     let mutex = locks.mutex(&name).fenced().unwrap();
@@ -113,10 +109,10 @@ async fn full_pool_moves_to_the_new_primary() {
     let locks = locks_with(options(virtual_ip.port()).sessions(sessions));
     let kept = locks.mutex("kept").acquire().await.unwrap();
     old.sql("SET GLOBAL read_only=1").unwrap();
-    virtual_ip.redirect(mariadb());
     // A session with holds stays open.
     assert_error(&locks.mutex(&name).try_acquire().await.unwrap_err(), ErrorKind::Unavailable, "all 1 sessions");
-    assert_eq!(kept.release().await.unwrap(), pilotman_core::Release::Released);
+    virtual_ip.redirect(mariadb());
+    with_timeout("the loss is reported", kept.lost()).await;
     let _guard = locks.mutex(&name).try_acquire().await.unwrap().expect("it is free");
     assert!(SqlSession::admin(mariadb()).await.holder(&name).await.is_some());
 }
@@ -236,4 +232,22 @@ async fn retrying_wait_takes_the_old_primary_for_an_outage() {
     assert_eq!(mutex.acquire_timeout(Duration::from_secs(2)).await.unwrap_err().kind(), ErrorKind::Unavailable);
     server.sql("SET GLOBAL read_only=0").unwrap();
     with_timeout("the lock is acquired", mutex.acquire()).await.unwrap().finish().await.unwrap();
+}
+
+#[tokio::test]
+async fn holder_reports_its_loss_only_once_its_address_leads_to_another_writable_server_in_real_time() {
+    let old = Server::start(Flavour::MariaDb, &[]).unwrap();
+    let virtual_ip = Proxy::in_front_of(old.port()).unwrap();
+    let mut sessions = SessionOptions::default();
+    sessions.heartbeat = Duration::from_secs(1);
+    let guard = locks_with(options(virtual_ip.port()).sessions(sessions)).mutex("m").acquire().await.unwrap();
+    // The second pause lets the holder log in to the server after it has become writable again.
+    for (is_on, millis) in [(1, 3000), (0, 1500)] {
+        old.sql(&format!("SET GLOBAL read_only={is_on}")).unwrap();
+        sleep(Duration::from_millis(millis)).await;
+        guard.ensure_held().unwrap();
+    }
+    old.sql("SET GLOBAL read_only=1").unwrap();
+    virtual_ip.redirect(mariadb());
+    with_timeout("the loss is reported", guard.lost()).await;
 }

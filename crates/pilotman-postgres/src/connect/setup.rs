@@ -4,30 +4,32 @@ use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures_util::future::{join4, try_join};
+use futures_util::future::{join5, try_join};
 use pilotman_connect::Host;
 use pilotman_core::backend::within;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::sql::SERVER_KIND;
-use tokio_postgres::Client;
+use pilotman_session::sql::server_state::{MAY_READ_CATALOG, Sight, override_own_setting};
+use tokio_postgres::{Client, SimpleQueryMessage};
 
 use super::{Connection, Connector, Identity};
 use crate::options::Scope;
-use crate::statements::{VERSION_14, VERSION_17, first_row, keepalives, on_primary};
+use crate::session::server_check::ServerState;
+use crate::statements::{VERSION_14, VERSION_17, first_row, keepalives, on_primary, rows};
 use crate::wire::SessionKey;
 use crate::{failure, pooler};
 
 /// Session settings that disable the server's timeouts. [`Connector::configure`] adds those of newer versions.
 const SETTINGS: &str = "set lock_timeout=0;set statement_timeout=0;set idle_in_transaction_session_timeout=0;\
-                        set synchronous_commit=on;set default_transaction_read_only=off;set client_min_messages=notice";
+                        set synchronous_commit=on;set client_min_messages=notice";
 
 /// The time limit for the extra connection that tests whether a pooler shares sessions between clients.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Begins each query of the setup. The role's default isolation level may be *serializable*, which a standby refuses. A
 /// serializable transaction that is read-only and deferrable also waits for other clients' transactions.
-const READ_COMMITTED: &str = "set transaction isolation level read committed;";
+pub(crate) const READ_COMMITTED: &str = "set transaction isolation level read committed;";
 
 const IDENTITY_COLUMNS: &str = "pg_catalog.pg_backend_pid(), pg_catalog.current_setting('server_version_num'), \
                         (extract(epoch from pg_catalog.clock_timestamp())*1000000)::int8, \
@@ -90,7 +92,7 @@ impl Connector {
         key: Option<SessionKey>,
         address: Option<SocketAddr>,
     ) -> Result<Identity> {
-        let messages = client.simple_query(&format!("{READ_COMMITTED}select {SERVER_KIND}, {IDENTITY_COLUMNS}")).await;
+        let messages = self.query_identity(client).await;
         let messages = messages.map_err(|error| failure::connect_error(&host.to_string(), "", error))?;
         let row = first_row(&messages);
         let column = |index: usize| row.and_then(|row| row.get(index)).unwrap_or_default();
@@ -99,13 +101,16 @@ impl Connector {
             return Err(Error::new(ErrorKind::Internal, format!("{host} returned no data about its session")));
         };
         failure::check_server_kind(column(0), host)?;
-        let began_read_only = column(5) == "on";
-        if self.postgres.skips_read_only && began_read_only {
+        if self.postgres.skips_read_only && column(5) == "on" {
             return Err(failure::not_primary(format!("{host} is read-only, but target_session_attrs is read-write")));
         }
         let started = column(4).to_owned();
         let began_micros = column(3).parse().unwrap_or(0);
-        let identity = Identity { process, started, began_micros, began_read_only, version, key, address };
+        let server_row = rows(&messages).nth(1);
+        let server = server_row.map(ServerState::parse);
+        let may_read_catalog = server_row.and_then(|row| row.get(ServerState::COLUMNS)) == Some("t");
+        let sight = if may_read_catalog { Sight::Catalog } else { Sight::Connection };
+        let identity = Identity { process, started, began_micros, server, sight, version, key, address };
         if self.postgres.scope == Scope::Session && identity.is_pooled() && !self.postgres.trusts_pooler {
             return Err(Error::misconfigured(format!(
                 "{host} is behind a pooler, which may give a session's locks to others"
@@ -118,13 +123,35 @@ impl Connector {
         Ok(identity)
     }
 
+    /// Returns a row about the session, and one about the server unless the role can't read that.
+    async fn query_identity(&self, client: &Client) -> Result<Vec<SimpleQueryMessage>, tokio_postgres::Error> {
+        let session = format!("{READ_COMMITTED}select {SERVER_KIND}, {IDENTITY_COLUMNS}");
+        let server = format!("{},{MAY_READ_CATALOG}", self.state_query(Sight::Connection));
+        match client.simple_query(&format!("{session};{server}")).await {
+            Err(error) if error.code().is_some_and(failure::is_permanent) => {
+                logs::debug!(%error, "can't read the server's state");
+                client.simple_query(&session).await
+            }
+            answer => answer,
+        }
+    }
+
     /// Applies the session's settings, and checks the token sequence if it will be needed. The driver pipelines these
     /// requests. Each begins with the statements of `guard`.
     async fn configure(&self, client: &Client, version: i32, guard: &str) -> Result<(), tokio_postgres::Error> {
         let settings_14 = if version >= VERSION_14 { ";set idle_session_timeout=0" } else { "" };
         let settings_17 = if version >= VERSION_17 { ";set transaction_timeout=0" } else { "" };
         let keepalives = keepalives("set", &self.postgres.sessions);
-        let settings = format!("{guard}{SETTINGS}{keepalives}{settings_14}{settings_17}");
+        let waiver = if self.allows_read_only() { ";set default_transaction_read_only=off" } else { "" };
+        let settings = format!("{guard}{SETTINGS}{keepalives}{settings_14}{settings_17}{waiver}");
+        let own_setting = async {
+            // The server's setting stays, so that the session notices a switchover, and doesn't write after it.
+            if let Err(error) =
+                client.batch_execute(&format!("{READ_COMMITTED}{guard}{}", override_own_setting())).await
+            {
+                logs::debug!(%error, "can't see whether the role is read-only");
+            }
+        };
         let optional_setting = async {
             // Not all operating systems support this setting.
             let sql = format!("{guard}set client_connection_check_interval=2000");
@@ -143,7 +170,8 @@ impl Connector {
                 self.sequence.validate(&found);
             }
         };
-        join4(client.batch_execute(&settings), optional_setting, sequence, self.probe_lock_table(client, guard)).await.0
+        let lock_table = self.probe_lock_table(client, guard);
+        join5(client.batch_execute(&settings), own_setting, optional_setting, sequence, lock_table).await.0
     }
 
     /// Opens a second connection, and returns whether the server process `process` serves that one too.

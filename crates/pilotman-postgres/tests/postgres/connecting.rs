@@ -345,7 +345,7 @@ async fn read_write_target_skips_a_read_only_primary() {
     assert!(both.mutex(&name).try_acquire().await.unwrap().is_none(), "the lock was taken on the old primary");
     assert_error(&open(&old_host, "read-write").check().await.unwrap_err(), ErrorKind::Unavailable, &["is read-only"]);
     for target in ["any", "primary"] {
-        assert!(open(&old_host, target).mutex(&name).try_acquire().await.unwrap().is_some(), "{target}");
+        open(&old_host, target).check().await.expect("a read-only primary serves queries");
     }
     guard.release().await.unwrap();
 }

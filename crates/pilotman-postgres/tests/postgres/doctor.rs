@@ -184,7 +184,8 @@ async fn user_defaults_to_postgres() {
 }
 
 /// Each finding, what triggers it, and what clears it. Some are tested in the other modules.
-const TESTED_FINDINGS: [(&str, &str, &str); 12] = [
+const TESTED_FINDINGS: [(&str, &str, &str); 13] = [
+    ("commits", "a commit has waited for a synchronous standby for the operation timeout", "the standby is back"),
     ("connections", "alter role … connection limit 9", "connection limit -1"),
     ("environment", "PGUSER is set, but no user is", "the user is set"),
     ("failover", "always reported, with or without a standby", "never"),

@@ -29,6 +29,7 @@ mod records;
 mod schemas;
 mod sessions;
 mod stopped;
+mod stuck_commits;
 mod suite;
 mod switchover;
 mod tokens;

@@ -4,11 +4,14 @@
 use std::time::{Duration, Instant};
 
 use pilotman_core::ErrorKind;
-use pilotman_postgres::tokio_postgres::Client;
+use pilotman_postgres::tokio_postgres::{Client, IsolationLevel};
 use pilotman_postgres::{PostgresKey, Wait, lock_in, lock_on, unlock_on};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
 
-use crate::common::{Server, TIMEOUT, assert_error, client, locks, ms, options_for_port, unique, value, within};
+use crate::common::{
+    Server, TIMEOUT, assert_error, client, eventually, locks, ms, options_for_port, unique, value, within,
+};
+use crate::switchover::set_read_only;
 
 async fn setting(client: &Client, name: &str) -> String {
     value(client, &format!("select current_setting('{name}')")).await.unwrap()
@@ -147,4 +150,55 @@ async fn server_that_calls_itself_cockroachdb_grants_no_lock() {
     assert_server_is_refused(server.port(), ErrorKind::Misconfigured, &words).await;
     let error = locks(options_for_port(server.port())).mutex("m").try_acquire().await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &words);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn read_only_primary_grants_no_lock_even_to_a_waiter() {
+    let server = Cluster::start(&[]).unwrap();
+    let (holder, waiter, key) = (client(server.port()).await, client(server.port()).await, PostgresKey::Big(7));
+    assert!(lock_on(&holder, key, Wait::No).await.unwrap());
+    let switch_over = async {
+        let waits = || async { value(&holder, "select 1 from pg_locks where not granted").await.is_some() };
+        eventually("it waits", waits).await;
+        set_read_only(&server, "system", true).await;
+        assert!(unlock_on(&holder, key).await.unwrap());
+    };
+    let (waited, ()) = tokio::join!(lock_on(&waiter, key, Wait::Forever), switch_over);
+    assert_error(&waited.unwrap_err(), ErrorKind::Unavailable, &["is read-only"]);
+    assert_server_is_refused(
+        server.port(),
+        ErrorKind::Unavailable,
+        &["is read-only", "default_transaction_read_only=off"],
+    )
+    .await;
+
+    waiter.batch_execute("set default_transaction_read_only=off").await.unwrap();
+    assert!(lock_on(&waiter, key, Wait::No).await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn healthy_read_only_connection_gets_locks() {
+    let mut connection = Server::get().admin().await;
+    connection.batch_execute("set default_transaction_read_only=on").await.unwrap();
+    let key = PostgresKey::of_name(&unique("reader"));
+    assert!(lock_in(&connection.transaction().await.unwrap(), key, Wait::Forever).await.unwrap());
+    assert!(lock_on(&connection, key, Wait::Forever).await.unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_repeatable_read_is_refused() {
+    let mut connection = Server::get().admin().await;
+    let key = PostgresKey::of_name(&unique("level"));
+    let begin = connection.build_transaction().isolation_level(IsolationLevel::RepeatableRead);
+    let transaction = begin.start().await.unwrap();
+    for wait in [Wait::No, Wait::Forever] {
+        let error = lock_in(&transaction, key, wait).await.unwrap_err();
+        assert_error(&error, ErrorKind::Misconfigured, &["repeatable read", "lock_on"]);
+    }
+    transaction.commit().await.unwrap();
+
+    let begin = connection.build_transaction().isolation_level(IsolationLevel::Serializable);
+    assert!(lock_in(&begin.start().await.unwrap(), key, Wait::No).await.unwrap());
+    connection.batch_execute("set default_transaction_isolation='repeatable read'").await.unwrap();
+    assert!(lock_on(&connection, key, Wait::No).await.unwrap());
 }

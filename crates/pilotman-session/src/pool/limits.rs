@@ -17,6 +17,9 @@ pub(crate) const HANG_THRESHOLD: Duration = Duration::from_millis(500);
 pub(crate) const MAX_SILENT_SESSIONS: u32 = 2;
 /// How many new sessions may turn an attempt away. If that many do, the cause is not in the sessions.
 pub(crate) const MAX_USELESS_LOGINS: u32 = 3;
+/// How long a session fails attempts with the refusal of its login. A later attempt logs in again, to see whether the
+/// reason has passed.
+pub(crate) const REFUSAL_LIFETIME: Duration = Duration::from_secs(1);
 /// The most broken sessions that one operation tries, so that it ends even if `max_sessions` is practically unlimited.
 pub(crate) const MAX_BROKEN_SESSIONS: usize = 1024;
 /// Once a lock has holds on this many sessions, further readers or permits join those instead of taking an empty one. A

@@ -13,10 +13,14 @@
 
 mod advisory;
 mod fence;
+#[doc(hidden)]
+pub mod server_state;
 
 pub use crate::client::{Client, Connection, Database, Failure, Pool, Rows};
 pub use crate::table::user_pool::{table_backend, table_backend_named};
 pub use advisory::{AdvisoryGuard, AdvisoryLock, Wait, advisory_lock_in, advisory_lock_on};
 #[doc(hidden)]
-pub use advisory::{ON_PRIMARY, SERVER_KIND, cockroach_error, lock_key_in};
+pub use advisory::{
+    ON_PRIMARY, SERVER_KIND, cockroach_error, connection_refusal, lock_key_in, read_only_error, repeatable_read_error,
+};
 pub use fence::{admit, create_table};

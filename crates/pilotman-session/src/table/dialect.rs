@@ -8,6 +8,7 @@ use pilotman_core::backend::printable;
 
 use crate::ObjectNames;
 use crate::client::{Database, Request};
+use crate::sql::server_state::SERVER_ID;
 
 pub(super) const LOCKED: &str = "another session has locked the lock table, or the server's cluster can't commit";
 pub(super) const LOCKED_ADVICE: &str = "run mysqldump and mariadb-dump with --single-transaction; \
@@ -37,6 +38,8 @@ pub struct Dialect {
     pub(super) now: &'static str,
     /// An expression that says whether the server is read-only, for a [`Status`](super::reply::Status).
     pub(crate) state: &'static str,
+    /// An expression that tells the server from others.
+    pub server_id: &'static str,
     missing_table: &'static [&'static str],
     /// The codes for a row or table that another client has created first.
     duplicate: &'static [&'static str],
@@ -77,6 +80,7 @@ pub const POSTGRES: Dialect = Dialect {
             WHEN NOT pg_catalog.pg_is_in_recovery() AND EXISTS (SELECT FROM pg_catalog.pg_settings s \
             WHERE s.name='default_transaction_read_only' AND s.source IN ('user','database user')) THEN 'reader' \
             ELSE 'on' END",
+    server_id: SERVER_ID,
     missing_table: &["42P01"],
     duplicate: &["23505", "42P07", "42710"],
     read_only: &["25006"],
@@ -112,6 +116,7 @@ pub const MYSQL: Dialect = Dialect {
     // Newer versions of MariaDB show `read_only` as a word.
     state: "CASE WHEN CONCAT(@@global.read_only) NOT IN ('0','OFF') OR @@global.innodb_read_only THEN 'on' \
             WHEN @@autocommit THEN 'off' ELSE 'manual' END",
+    server_id: "CONCAT_WS(' ',@@global.server_id,@@global.hostname,@@global.port)",
     missing_table: &["1146", "42S02"],
     duplicate: &["1062", "1050", "23000", "42S01"],
     read_only: &["1290", "1792", "1836", "3989", "25006"],
@@ -182,9 +187,11 @@ impl Dialect {
         }
     }
 
-    /// Sets up a new connection, and reads its [status](Self::status).
-    pub(super) fn first_request(&self) -> Request {
-        self.request(Request::query(self.status()).after(self.setup), false)
+    /// Sets up a new connection, and reads its [status](Self::status). With `identifies`, its
+    /// [`server_id`](Self::server_id) follows.
+    pub(super) fn first_request(&self, identifies: bool) -> Request {
+        let query = if identifies { format!("{},{}", self.status(), self.server_id) } else { self.status() };
+        self.request(Request::query(query).after(self.setup), false)
     }
 }
 

@@ -6,31 +6,32 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use pilotman_connect::{Host, Resolver, connect_timed_out};
+use pilotman_connect::{Host, RIVALS_ADVICE, Resolver, connect_timed_out, describe_rivals};
 use pilotman_core::backend::{Finding, printable, within};
 use pilotman_core::clock::Clock;
 use pilotman_core::{Error, Result};
 
 use super::own_pool::Connect;
-use super::reply::Status;
+use super::reply::Reply;
 use crate::client::{Client, Database, Failure, Rows};
-use crate::sql::ON_PRIMARY;
 
-/// A promoted standby keeps the system identifier, but has its own start. The epoch doesn't depend on the time zone.
-const POSTGRES_START: &str = "SELECT pg_catalog.date_part('epoch',pg_catalog.pg_postmaster_start_time())::text";
+/// Asks for the input of [`cluster_id`]. Unlike `SELECT`, these don't fail on a server that lacks a variable.
+pub const MYSQL_CLUSTER: [&str; 2] = [
+    "SHOW GLOBAL STATUS LIKE 'wsrep_cluster_state_uuid'",
+    "SHOW GLOBAL VARIABLES WHERE Variable_name IN \
+     ('group_replication_group_name','group_replication_single_primary_mode','version')",
+];
 
-/// Unlike `SELECT`, these don't fail on a server that lacks a variable.
-const MYSQL_SERVER: &str =
-    "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('datadir','hostname','port','server_id','server_uuid')";
-const MYSQL_CLUSTER: &str = "SHOW GLOBAL STATUS LIKE 'wsrep_cluster_state_uuid';\
-    SHOW GLOBAL VARIABLES WHERE Variable_name IN ('group_replication_group_name','group_replication_single_primary_mode')";
+/// Products whose nodes all accept writes, and share one store. Their versions contain these names.
+const SHARED_STORES: [&str; 3] = ["TiDB", "Vitess", "OceanBase"];
 
-/// Warns if several servers accept writes, and don't share their tables. Adds a note for each host that gave no answer.
+/// Reports several servers that accept writes, and don't share their tables. Adds a note for each host that gave no
+/// answer.
 pub async fn compare_hosts<C: Connect>(connector: &C, clock: &Arc<dyn Clock>) -> Vec<Finding> {
     let (hosts, _) = connector.hosts();
     let resolver = Resolver::new(clock.clone(), connector.connect_timeout());
     let mut findings = Vec::new();
-    // The first address of each primary, by its identity.
+    // The first host and address of each primary, by its identity.
     let mut primaries = BTreeMap::new();
     for host in hosts {
         let addresses = match addresses_of(host, &resolver).await {
@@ -46,7 +47,7 @@ pub async fn compare_hosts<C: Connect>(connector: &C, clock: &Arc<dyn Clock>) ->
             match ask(connector, clock, host, address).await {
                 Ok(Some(identity)) => {
                     let shown = address.map_or_else(|| host.to_string(), |address| address.to_string());
-                    primaries.entry(identity).or_insert(shown);
+                    primaries.entry(identity).or_insert((host, shown));
                 }
                 Ok(None) => {}
                 Err(error) => errors.push(error),
@@ -59,9 +60,12 @@ pub async fn compare_hosts<C: Connect>(connector: &C, clock: &Arc<dyn Clock>) ->
     }
 
     if primaries.len() > 1 {
-        let addresses = Vec::from_iter(primaries.into_values()).join(" and ");
-        let warning = Finding::warning("hosts", format!("{addresses} accept writes, and each has its own locks"));
-        findings.push(warning.advice("stop the old primary, and start it only as a read-only replica of the new one"));
+        let (hosts, addresses): (Vec<_>, Vec<_>) = primaries.into_values().unzip();
+        let what = describe_rivals(&addresses);
+        // A login compares the hosts, but not the addresses of one host.
+        let is_refused = hosts.iter().any(|host| *host != hosts[0]);
+        let finding = if is_refused { Finding::problem("hosts", what) } else { Finding::warning("hosts", what) };
+        findings.push(finding.advice(RIVALS_ADVICE));
     }
     findings
 }
@@ -83,7 +87,7 @@ async fn ask<C: Connect>(
     clock: &Arc<dyn Clock>,
     host: &Host,
     address: Option<SocketAddr>,
-) -> Result<Option<Rows>> {
+) -> Result<Option<String>> {
     let visit = async {
         let mut connection = connector.open(host, address).await?;
         let identity = identity(&mut connection).await;
@@ -97,24 +101,25 @@ async fn ask<C: Connect>(
     within(clock, limit, Box::pin(visit)).await.unwrap_or_else(|| Err(connect_timed_out(host, limit)))
 }
 
-/// Returns rows that are equal on servers that share their tables, or `None` if the server is read-only.
-async fn identity<C: Client>(connection: &mut C) -> Result<Option<Rows>, Failure> {
-    let status = Status::of(C::DATABASE.dialect().first_request().commit(connection).await?);
-    if status.check("the server").is_err() {
+/// Returns a text that is equal on servers that share their tables, or `None` if the server is read-only.
+async fn identity<C: Client>(connection: &mut C) -> Result<Option<String>, Failure> {
+    let reply = Reply::new(C::DATABASE.dialect().first_request(true).commit(connection).await?);
+    if reply.check().is_err() {
         return Ok(None);
     }
-    let rows = match C::DATABASE {
-        Database::Postgres => connection.query(&format!("{ON_PRIMARY}{POSTGRES_START}")).await?,
-        Database::MySql => match cluster_id(&connection.query(MYSQL_CLUSTER).await?) {
-            Some(id) => vec![vec![id.to_owned()]],
-            None => connection.query(MYSQL_SERVER).await?,
-        },
-    };
-    Ok(Some(rows))
+    Ok(cluster_of(connection).await?.or(reply.rows.into_iter().flatten().next()))
 }
 
-/// Returns the id of a Galera cluster, or of a replication group in which every member accepts writes.
-fn cluster_id(variables: &Rows) -> Option<&str> {
+/// Asks a server for its [`cluster_id`].
+pub(super) async fn cluster_of<C: Client>(connection: &mut C) -> Result<Option<String>, Failure> {
+    Ok(match C::DATABASE {
+        Database::Postgres => None,
+        Database::MySql => cluster_id(&connection.query(&MYSQL_CLUSTER.join(";")).await?).map(str::to_owned),
+    })
+}
+
+/// Returns the id of a cluster in which every member accepts writes, such as Galera, a replication group or TiDB.
+pub fn cluster_id(variables: &Rows) -> Option<&str> {
     let value = |name: &str| {
         let row = variables.iter().find(|row| row.first().is_some_and(|first| first == name))?;
         // Outside a cluster, an id is empty or all zeros.
@@ -122,7 +127,9 @@ fn cluster_id(variables: &Rows) -> Option<&str> {
     };
     // A server keeps the name of a group that it has left. In a group with one primary, a second one has done that.
     let has_many_primaries = value("group_replication_single_primary_mode") == Some("OFF");
-    value("wsrep_cluster_state_uuid").or(value("group_replication_group_name").filter(|_| has_many_primaries))
+    let group = value("group_replication_group_name").filter(|_| has_many_primaries);
+    let product = value("version").and_then(|version| SHARED_STORES.into_iter().find(|name| version.contains(name)));
+    value("wsrep_cluster_state_uuid").or(group).or(product)
 }
 
 #[cfg(test)]
@@ -132,8 +139,10 @@ mod tests {
     #[test]
     fn only_a_cluster_with_several_primaries_counts_as_one_server() {
         let group = ["group_replication_group_name", "b-2"];
-        let cases: [(&[[&str; 2]], _); 6] = [
+        let cases: [(&[[&str; 2]], _); 8] = [
             (&[], None),
+            (&[["version", "8.0.11-TiDB-v8.5.0"]], Some("TiDB")),
+            (&[["version", "8.4.3"]], None),
             (&[["wsrep_cluster_state_uuid", "a-1"]], Some("a-1")),
             (&[["wsrep_cluster_state_uuid", ""]], None),
             (&[["wsrep_cluster_state_uuid", "00000000-0000-0000-0000-000000000000"]], None),

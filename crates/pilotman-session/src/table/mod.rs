@@ -24,6 +24,7 @@ mod doctor;
 mod hosts;
 mod key;
 mod listing;
+mod login;
 mod own_pool;
 mod primary_key;
 mod reply;
@@ -31,11 +32,12 @@ mod requests;
 mod statements;
 mod store;
 pub(crate) mod user_pool;
+mod write_guards;
 
 pub use beside::{BesideTable, TableCheck};
 pub use dialect::{Dialect, MYSQL, POSTGRES};
 #[doc(hidden)]
 pub use doctor::{LACKS_STANDBY_QUERY, MISSING_STANDBY_ADVICE};
 #[doc(hidden)]
-pub use hosts::compare_hosts;
+pub use hosts::{MYSQL_CLUSTER, cluster_id, compare_hosts};
 pub use own_pool::{Connect, driver_backend};

@@ -5,15 +5,15 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pilotman_connect::{ConnectTimeout, Host, PoolLookups, connect_any};
-use pilotman_core::backend::{Backend, Budget, Environment, Finding, printable};
+use pilotman_connect::{ConnectTimeout, Host, PoolLookups, Rivals};
+use pilotman_core::backend::{Backend, BoxFuture, Budget, Environment, Finding};
 use pilotman_core::clock::Time;
-use pilotman_core::{Error, Result};
+use pilotman_core::{Error, Result, Waiver};
 use tokio::sync::Notify;
 
 use super::dialect::Dialect;
 use super::hosts::compare_hosts;
-use super::reply::Status;
+use super::login::TableLogin;
 use super::requests::{Connections, MAX_CONNECTIONS};
 use super::store::backend;
 use crate::SessionOptions;
@@ -21,6 +21,8 @@ use crate::client::{Client, Failure, Request, Rows};
 
 /// How long the pool doesn't grow after a failed connect, as on a server at its connection limit.
 const GROWTH_PAUSE: Duration = Duration::from_secs(1);
+/// How long acquires fail for several writable servers, before one of them compares the hosts again.
+const COMPARISON_PAUSE: Duration = Duration::from_secs(1);
 
 /// Opens the connections of one driver.
 pub trait Connect: Send + Sync + 'static {
@@ -82,6 +84,8 @@ struct ConnectionPool<C: Connect> {
     idle_timeout: Duration,
     /// Serves callers in order. Only the first one waits for a change.
     queue: tokio::sync::Mutex<()>,
+    /// Lets one acquire compare the hosts for all.
+    comparison: tokio::sync::Mutex<()>,
 }
 
 struct Inner<C: Connect> {
@@ -89,6 +93,7 @@ struct Inner<C: Connect> {
     state: Mutex<State<C::Connection>>,
     changed: Notify,
     lookups: PoolLookups,
+    rivals: Rivals,
 }
 
 struct State<T> {
@@ -112,12 +117,29 @@ impl<C: Connect> ConnectionPool<C> {
                 state: Mutex::new(state),
                 changed: Notify::new(),
                 lookups: PoolLookups::default(),
+                rivals: Rivals::default(),
             }),
             limit: options.max_sessions.min(MAX_CONNECTIONS),
             // A new connection must last until its caller takes it.
             idle_timeout: options.idle.max(Duration::from_secs(1)),
             queue: tokio::sync::Mutex::default(),
+            comparison: tokio::sync::Mutex::default(),
         })
+    }
+
+    fn is_refusal_outdated(&self, environment: &Environment) -> bool {
+        self.inner.rivals.refusal().is_some_and(|(_, time)| environment.clock.now().since(time) >= COMPARISON_PAUSE)
+    }
+
+    async fn compare_again(&self, environment: &Environment) -> Result<()> {
+        let _comparison = self.comparison.lock().await;
+        if self.is_refusal_outdated(environment) {
+            let connection = self.inner.connect(environment).await?;
+            // The idle connections may lead to the server that has stepped down.
+            self.inner.state().idle = vec![(connection, environment.clock.now())];
+            self.inner.changed.notify_one();
+        }
+        Ok(())
     }
 
     async fn take_in_order(&self, environment: &Environment) -> Result<C::Connection> {
@@ -162,12 +184,22 @@ impl<C: Connect> Inner<C> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn grow(self: Arc<Self>, environment: Environment) {
+    /// Opens a connection to the primary. If that has a rival, the connection still serves all but acquires.
+    async fn connect(self: &Arc<Self>, environment: &Environment) -> Result<C::Connection> {
         let (hosts, _) = self.connector.hosts();
         let inner = self.clone();
-        let open = move |host, address| inner.clone().open_primary(host, address);
-        let connect = connect_any(&environment.clock, hosts, self.connector.connect_timeout(), open);
-        let opened = self.lookups.count(connect).await;
+        let allows_read_only = environment.allows(Waiver::ReadOnly);
+        let open = move |host, address| {
+            let inner = inner.clone();
+            async move { TableLogin::open(&inner.connector, host, address, allows_read_only).await }
+        };
+        let connect = self.rivals.connect(&environment.clock, hosts, self.connector.connect_timeout(), open);
+        let (login, _) = self.lookups.count(Box::pin(connect)).await?;
+        Ok(login.connection)
+    }
+
+    async fn grow(self: Arc<Self>, environment: Environment) {
+        let opened = self.connect(&environment).await;
         let mut state = self.state();
         let now = environment.clock.now();
         state.is_connecting = false;
@@ -179,20 +211,6 @@ impl<C: Connect> Inner<C> {
             }
         }
         self.changed.notify_one();
-    }
-
-    async fn open_primary(self: Arc<Self>, host: Host, address: Option<SocketAddr>) -> Result<C::Connection> {
-        let mut connection = self.connector.open(&host, address).await?;
-        let check = if self.connector.skips_read_only() { Status::check_writable } else { Status::check };
-        let checked = match ConnectionPool::<C>::DIALECT.first_request().commit(&mut connection).await {
-            Ok(rows) => check(&Status::of(rows), &host.to_string()),
-            Err(ref failure @ Failure::Refused { ref message, .. }) => {
-                let code = failure.code();
-                Err(Error::unavailable(format!("{host} refuses queries: {} ({code})", printable(message, 200))))
-            }
-            Err(Failure::Broken(error)) => Err(error),
-        };
-        checked.map(|()| connection).map_err(|error| error.no_effect(true))
     }
 }
 
@@ -224,6 +242,14 @@ impl<C: Connect> Connections for ConnectionPool<C> {
 
     async fn compare_hosts(&self, environment: &Environment) -> Vec<Finding> {
         compare_hosts(&self.inner.connector, &environment.clock).await
+    }
+
+    fn check_rivals(&self) -> Result<()> {
+        self.inner.rivals.refusal().map_or(Ok(()), |(error, _)| Err(error))
+    }
+
+    fn recheck_rivals<'a>(&'a self, environment: &'a Environment) -> Option<BoxFuture<'a, Result<()>>> {
+        self.is_refusal_outdated(environment).then(|| Box::pin(self.compare_again(environment)) as _)
     }
 
     async fn take(&self, environment: &Environment) -> Result<C::Connection> {

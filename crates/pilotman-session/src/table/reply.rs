@@ -55,11 +55,6 @@ impl Reply {
 }
 
 impl Status {
-    /// Reads the answer to a request for the status alone.
-    pub(super) fn of(rows: Rows) -> Self {
-        Reply::new(rows).status.unwrap_or_default()
-    }
-
     fn parse(row: &[String]) -> Self {
         let mut words = row.get(1).map_or("", String::as_str).splitn(2, ' ');
         let state = match words.next() {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use pilotman_core::backend::{Budget, Environment, Finding};
+use pilotman_core::backend::{BoxFuture, Budget, Environment, Finding};
 use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
@@ -17,6 +17,7 @@ use super::current_database::{CurrentDatabase, is_guard_failure};
 use super::dialect::{Dialect, Refusal, refusal_error};
 use super::reply::Reply;
 use super::statements::Statements;
+use super::write_guards::WriteGuards;
 use crate::EnvironmentCell;
 use crate::client::{Failure, Request, Rows};
 
@@ -84,6 +85,16 @@ pub(super) trait Connections: fmt::Debug + Send + Sync + 'static {
         async { Vec::new() }
     }
 
+    /// Fails if the latest login has found several writable servers.
+    fn check_rivals(&self) -> Result<()> {
+        Ok(())
+    }
+
+    /// Returns a login that compares the servers again, if [`Self::check_rivals`] has failed for a while.
+    fn recheck_rivals<'a>(&'a self, _: &'a Environment) -> Option<BoxFuture<'a, Result<()>>> {
+        None
+    }
+
     /// Returns a connection, or fails within a time limit of its own.
     fn take(&self, environment: &Environment) -> impl Future<Output = Result<Self::Connection>> + Send;
 
@@ -105,6 +116,7 @@ pub(super) struct Table<C> {
     /// One for each request in flight, also after its caller has gone.
     permits: Arc<Semaphore>,
     pub(super) environment: EnvironmentCell,
+    pub(super) write_guards: WriteGuards,
     /// Whether a statement has found the table locked since the last successful write.
     pub(super) is_locked: Arc<AtomicBool>,
     /// The problem of a name without a schema, once the catalog has been read.
@@ -155,6 +167,7 @@ impl<C: Connections> Table<C> {
             permits: Arc::new(Semaphore::new(connections.limit())),
             connections: Arc::new(connections),
             environment: EnvironmentCell::default(),
+            write_guards: WriteGuards::default(),
             is_locked: Arc::default(),
             schema_problem: OnceCell::new(),
         }
@@ -225,7 +238,7 @@ impl<C: Connections> Table<C> {
             Some(database) => database.guard(sql),
             None => sql,
         };
-        let request = self.statements.dialect.request(sql, C::IS_USERS_POOL);
+        let request = self.with_waiver(self.statements.dialect.request(sql, C::IS_USERS_POOL));
         for _ in 0..self.connections.max_in_transaction() {
             match self.run_once(request.clone(), row_wait.clone()).await {
                 Err(RequestError::Refused(Refusal::InTransaction, _)) => {
@@ -255,7 +268,7 @@ impl<C: Connections> Table<C> {
         let code = failure.code();
         match failure {
             Failure::Refused { message, .. } => {
-                let refusal = C::DIALECT.classify(&code);
+                let refusal = self.refusal_of(&code);
                 RequestError::Refused(refusal, refusal_error(refusal, &code, &message, &self.statements.create()))
             }
             // The server may have committed the statement before the connection broke.

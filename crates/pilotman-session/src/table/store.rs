@@ -108,7 +108,7 @@ impl<C: Connections> Table<C> {
         may_create_table: bool,
         row_wait: Option<RowWait>,
     ) -> Result<Reply, RequestError> {
-        let mut written = self.run_keeping(sql.clone(), row_wait.clone()).await;
+        let mut written = self.run_guarded(sql.clone(), row_wait.clone()).await;
         if may_create_table && matches!(written, Err(Refused(Refusal::MissingTable, _))) {
             written = match self.run(Request::execute(self.statements.create())).await {
                 Ok(_) | Err(Refused(Refusal::Duplicate, _)) => self.run_keeping(sql, row_wait).await,
@@ -186,7 +186,8 @@ impl<C: Connections> Store for Table<C> {
     }
 
     async fn delete_batch(&self, rows: &[(String, u128)]) -> Result<Option<Vec<bool>>> {
-        let kept = self.run(self.statements.delete_batch(rows)).await.map_err(RequestError::into_error)?;
+        let kept =
+            self.run_guarded(self.statements.delete_batch(rows), None).await.map_err(RequestError::into_error)?;
         let kept: BTreeSet<_> = kept.rows.iter().filter_map(|row| row.first()).collect();
         Ok(Some(rows.iter().map(|(id, _)| !kept.contains(id)).collect()))
     }
@@ -207,7 +208,7 @@ impl<C: Connections> Store for Table<C> {
 
     fn ready_to_write(&self) -> Option<BoxFuture<'_, Result<()>>> {
         if self.schema_problem.initialized() || !self.follows_search_path() {
-            return None;
+            return self.connections.recheck_rivals(self.environment.get().ok()?);
         }
         Some(Box::pin(async {
             let environment = self.environment.get()?;
@@ -222,8 +223,10 @@ impl<C: Connections> Store for Table<C> {
     }
 
     fn check_exclusion(&self) -> Result<()> {
-        let problem = self.connections.problem().or_else(|| self.schema_problem.get()?.clone());
-        problem.map_or(Ok(()), |problem| Err(problem.into_refusal()))
+        match self.connections.problem().or_else(|| self.schema_problem.get()?.clone()) {
+            Some(problem) => Err(problem.into_refusal()),
+            None => self.connections.check_rivals(),
+        }
     }
 
     fn warnings(&self) -> Vec<Finding> {

@@ -11,15 +11,17 @@ use crate::client::Borrowed;
 ///
 /// `locks` only maps the name to a key, and opens no connection. It must use the transaction's database.
 ///
-/// `wait` overrides the transaction's `lock_timeout` and `statement_timeout`, which have their old values afterwards. A
-/// *repeatable read* or *serializable* transaction sees the data from before it got the lock, so use *read committed*.
+/// `wait` overrides the transaction's `lock_timeout` and `statement_timeout`, which have their old values afterwards.
+///
+/// Use *read committed*. At a higher level, the transaction sees the data from before it got the lock. So *repeatable
+/// read* is refused, and *serializable* is safe only if the other holders use it too.
 ///
 /// # Errors
 ///
-/// `Misconfigured` if `locks` has another backend than PostgreSQL. `InvalidName`. `Deadlock` if the server detected
-/// one, or if this connection already holds the lock and would wait for itself. `Unavailable` if the connection has
-/// failed, the transaction is aborted, or the server is a standby. The transaction survives a deadlock or a
-/// cancellation of the wait.
+/// `Misconfigured` under *repeatable read*, or if `locks` has another backend than PostgreSQL. `InvalidName`.
+/// `Deadlock` if the server detected one, or if this connection already holds the lock and would wait for itself.
+/// `Unavailable` if the connection has failed, the transaction is aborted, or the server is a standby or read-only. The
+/// transaction survives a deadlock or a cancellation of the wait.
 ///
 /// # Cancel safety
 ///
@@ -29,7 +31,7 @@ use crate::client::Borrowed;
 ///
 /// # Cost
 ///
-/// One round trip, which reads `pg_locks`, and one more for every 2 s of waiting. No durable write.
+/// One round trip, which reads `pg_locks`, one for every 2 s of waiting, and one after a wait. No durable write.
 pub async fn lock_in(
     transaction: &mut Transaction<'_, Postgres>,
     locks: &Locks,

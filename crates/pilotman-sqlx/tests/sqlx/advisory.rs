@@ -6,7 +6,9 @@ use pilotman::{ErrorKind, NameRule, Primitive, Result};
 use pilotman_sqlx::postgres::{AdvisoryLock, Wait, advisory_lock_in};
 use pilotman_sqlx::{mysql, postgres};
 use pilotman_testkit::servers::mysql::{Flavour, MySql as Server};
+use pilotman_testkit::servers::postgres::Postgres as Cluster;
 use pilotman_testkit::servers::shared_or_skip;
+use pilotman_testkit::wait::until;
 use sqlx::pool::{PoolConnection, PoolOptions};
 use sqlx::{Executor, MySql, MySqlPool, PgPool, Postgres};
 
@@ -125,4 +127,69 @@ async fn bad_input_and_a_replica_are_refused() {
         let refused = mysql::advisory_lock_on(pool.acquire().await.unwrap(), lock, Wait::No).await;
         assert_error(&refused.unwrap_err(), kind, words);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_repeatable_read_is_refused() {
+    let (pool, name) = (pool::<Postgres>(&url_of("postgres")), unique("level"));
+    let lock = AdvisoryLock::mutex(&name, NameRule::DotNet);
+    let mut transaction = pool.begin_with("BEGIN ISOLATION LEVEL REPEATABLE READ").await.unwrap();
+    let error = advisory_lock_in(&mut transaction, lock, BRIEFLY).await.unwrap_err();
+    assert_error(&error, ErrorKind::Misconfigured, "advisory_lock_on");
+    assert!(!is_contended(&open(&url_of("postgres")), &name).await);
+    transaction.commit().await.unwrap();
+
+    for begin in ["BEGIN ISOLATION LEVEL SERIALIZABLE", "BEGIN READ ONLY"] {
+        let mut transaction = pool.begin_with(begin).await.unwrap();
+        assert!(advisory_lock_in(&mut transaction, lock, LONG).await.unwrap(), "{begin}");
+        transaction.commit().await.unwrap();
+    }
+    pool.execute("SET default_transaction_isolation='repeatable read';SET default_transaction_read_only=on")
+        .await
+        .unwrap();
+    assert!(postgres::advisory_lock_on(pool.acquire().await.unwrap(), lock, LONG).await.unwrap().is_some());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn read_only_postgres_grants_nothing_even_to_waiters() {
+    let server = Cluster::start(&[]).unwrap();
+    let lock = AdvisoryLock::read("x", NameRule::DotNet);
+    let holder = open(&server.url()).lock("x", Primitive::Write).acquire().await.unwrap();
+    let take_both = async |url: &str| {
+        let mut transaction = pool::<Postgres>(url).begin().await.unwrap();
+        let connection = pool::<Postgres>(url).acquire().await.unwrap();
+        let (is_locked, guard) = tokio::join!(
+            advisory_lock_in(&mut transaction, lock, LONG),
+            postgres::advisory_lock_on(connection, lock, LONG)
+        );
+        [is_locked, guard.map(|guard| guard.is_some())]
+    };
+    let answers = |sql: &str, expected: &str| server.sql(sql).unwrap().trim() == expected;
+    let switch_over = async {
+        until("both wait", || answers("select count(*) from pg_locks where not granted", "2")).await;
+        server.sql("alter system set default_transaction_read_only=on").unwrap();
+        server.sql("select pg_reload_conf()").unwrap();
+        until("it is read-only", || answers("show transaction_read_only", "on")).await;
+        holder.release().await.unwrap();
+    };
+    let url = server.url();
+    let (waited, ()) = tokio::join!(take_both(&url), switch_over);
+    for refused in waited.into_iter().chain(take_both(&url).await) {
+        assert_error(&refused.unwrap_err(), ErrorKind::Unavailable, "is read-only");
+    }
+    for locked in take_both(&format!("{url}?options=-c%20default_transaction_read_only%3Doff")).await {
+        assert!(locked.unwrap());
+    }
+}
+
+/// The server applies `ALTER DATABASE` only to new connections.
+#[tokio::test(flavor = "multi_thread")]
+async fn table_on_an_open_pool_stops_writing_to_a_read_only_database() {
+    let server = Cluster::start(&[]).unwrap();
+    let locks = crate::table::with_backend(postgres::table_backend(pool::<Postgres>(&server.url())));
+    take(&locks, "x").await.finish().await.unwrap();
+    server.sql("alter database postgres set default_transaction_read_only=on").unwrap();
+    // A client relies on its last check for 50 ms.
+    tokio::time::sleep(Duration::from_millis(60)).await;
+    assert_error(&locks.mutex("x").try_acquire().await.unwrap_err(), ErrorKind::Unavailable, "read-only");
 }

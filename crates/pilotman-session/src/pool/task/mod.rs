@@ -1,5 +1,6 @@
 //! The task that runs the statements of a session, in order.
 
+mod refusal;
 mod waiting;
 mod watchdog;
 
@@ -8,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::{AttemptId, Released, within};
-use pilotman_core::clock::Sleep;
+use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, LossReason, Result};
 use tokio::sync::{mpsc, oneshot};
@@ -30,6 +31,7 @@ pub(crate) struct Task<S: Session> {
     handle: Arc<SessionHandle<S>>,
     watchdog: Watchdog<S>,
     idle: Duration,
+    opened_at: Time,
     /// Held back until the session counts as idle. Otherwise the next visit would open another one.
     visit_reply: Option<VisitReply>,
     /// What has failed and ends the session. It is logged only after the holders have been told.
@@ -51,7 +53,9 @@ impl<S: Session> Task<S> {
     ) -> Self {
         let handle = drop_guard.handle.clone();
         let watchdog = Watchdog::new(drop_guard, session.closed());
-        Self { session, commands, backlog: VecDeque::new(), handle, watchdog, idle, visit_reply: None, failure: None }
+        let opened_at = watchdog.last_reply_at;
+        let backlog = VecDeque::new();
+        Self { session, commands, backlog, handle, watchdog, idle, opened_at, visit_reply: None, failure: None }
     }
 
     pub(crate) async fn run(mut self) {
@@ -117,7 +121,9 @@ impl<S: Session> Task<S> {
         } else {
             self.idle_timeout().max(MIN_IDLE_TIMEOUT)
         };
-        let timer = Sleep::until(self.watchdog.clock(), self.watchdog.last_reply_at.after(pause));
+        let ping_at = self.watchdog.last_reply_at.after(pause);
+        let wake_at = self.expire_refusal()?.map_or(ping_at, |expiry| expiry.min(ping_at));
+        let timer = Sleep::until(self.watchdog.clock(), wake_at);
 
         let command = tokio::select! {
             biased;
@@ -254,6 +260,7 @@ impl<S: Session> Task<S> {
 
         let answers = match &requests[..] {
             [] => return Ok(()),
+            all if self.session.refusal().is_some() => Ok(all.iter().filter_map(|_| self.refuse_attempt()).collect()),
             [(request, held)] => {
                 self.watchdog.run(async { Ok(vec![self.session.try_lock(request, held).await]) }).await?
             }

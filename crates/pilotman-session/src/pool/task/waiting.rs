@@ -94,6 +94,10 @@ impl<S: Session> Task<S> {
         request: S::Request,
         reply: oneshot::Sender<Result<Waited<S::Cookie>>>,
     ) -> SessionResult {
+        if let Some((refusal, outcome)) = self.refuse_wait() {
+            let _ = reply.send(Err(refusal));
+            return outcome;
+        }
         let (stopper, stop) = Stop::new();
         let inbox = Inbox { id, commands: &mut self.commands, backlog: &mut self.backlog, handle: &self.handle };
         let overdue = inbox.until_overdue(stopper, self.watchdog.stop_timer());

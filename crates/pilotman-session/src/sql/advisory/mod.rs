@@ -14,7 +14,9 @@ use crate::client::failure::unexpected_reply;
 use crate::client::{Client, Connection, Database, Failure, Loan, Request};
 use crate::names;
 
-pub use postgres::{ON_PRIMARY, SERVER_KIND, cockroach_error};
+pub use postgres::{
+    ON_PRIMARY, SERVER_KIND, cockroach_error, connection_refusal, read_only_error, repeatable_read_error,
+};
 
 /// How long to wait for a lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,17 +104,20 @@ impl<'a> AdvisoryLock<'a> {
 ///
 /// `wait` overrides the transaction's `lock_timeout` and `statement_timeout`, which have their old values afterwards. A
 /// waiter rejoins the server's queue after `deadlock_timeout` plus a second (2 s by default), and can be overtaken
-/// then. A *repeatable read* or *serializable* transaction sees the data from before it got the lock, so use *read
-/// committed*.
+/// then.
+///
+/// Use *read committed*. At a higher level, the transaction sees the data from before it got the lock. So *repeatable
+/// read* is refused, and *serializable* is safe only if the other holders use it too.
 ///
 /// The call needs `SELECT` on `pg_locks`, and PL/pgSQL for a wait. Every role has both by default.
 ///
 /// # Errors
 ///
-/// `Misconfigured` outside a transaction, or on CockroachDB. `Unsupported` on MySQL. `InvalidName`. `Deadlock` if the
-/// server detected one, or if this connection would wait for itself. `Unavailable` if the connection has failed, the
-/// transaction is aborted, or the server is a standby. The transaction survives a deadlock or a cancellation of the
-/// wait.
+/// `Misconfigured` outside a transaction, under *repeatable read*, or on CockroachDB. `Unsupported` on MySQL.
+/// `InvalidName`. `Deadlock` if the server detected one, or if this connection would wait for itself. `Unavailable` if
+/// the connection has failed, the transaction is aborted, or the server is a standby or read-only. The transaction
+/// survives a deadlock or a cancellation of the wait. If the server has become read-only during the wait, roll the
+/// transaction back, because it has the lock.
 ///
 /// # Cancel safety
 ///
@@ -121,8 +126,8 @@ impl<'a> AdvisoryLock<'a> {
 ///
 /// # Cost
 ///
-/// One call of the client, which reads `pg_locks`, and one for every 2 s of waiting. Twice as many without
-/// [`Client::MULTI_STATEMENT`]. No durable write.
+/// One call of the client, which reads `pg_locks`, one for every 2 s of waiting, and one after a wait. Up to twice as
+/// many without [`Client::MULTI_STATEMENT`]. No durable write.
 pub async fn advisory_lock_in<C: Client>(transaction: &mut C, lock: AdvisoryLock<'_>, wait: Wait) -> Result<bool> {
     let locked = async {
         match C::DATABASE {
@@ -151,7 +156,7 @@ pub async fn lock_key_in(transaction: &mut impl Client, key: String, wait: Wait)
 ///
 /// `InvalidName`. `Unsupported` for a read or write lock on MySQL. `Deadlock` if the server detected one, or if this
 /// session has the lock already. `Unavailable` if the connection has failed or is inside a transaction, or if the
-/// server is a replica. `Misconfigured` on CockroachDB. The last three kinds close the connection.
+/// server is a replica or read-only. `Misconfigured` on CockroachDB. The last three kinds close the connection.
 ///
 /// # Cancel safety
 ///
@@ -159,8 +164,8 @@ pub async fn lock_key_in(transaction: &mut impl Client, key: String, wait: Wait)
 ///
 /// # Cost
 ///
-/// One call of the client, and on PostgreSQL one for every 2 s of waiting. Twice as many without
-/// [`Client::MULTI_STATEMENT`]. No durable write.
+/// One call of the client, and on PostgreSQL one for every 2 s of waiting and one after a wait. Up to twice as many
+/// without [`Client::MULTI_STATEMENT`]. No durable write.
 pub async fn advisory_lock_on<C: Connection>(
     connection: C,
     lock: AdvisoryLock<'_>,
@@ -269,6 +274,8 @@ fn read_attempt(outcome: &str) -> Option<Result<bool>> {
                 .no_effect(true))
         }
         "cockroach" => Err(cockroach_error()),
+        "read-only" => Err(read_only_error()),
+        "repeatable read" => Err(repeatable_read_error("advisory_lock_on")),
         "interrupted" => Err(Error::unavailable("the server interrupted the wait").with_advice("try again")),
         _ => Err(unexpected_reply()),
     })

@@ -11,6 +11,7 @@ use super::{last_row, read_attempt};
 use crate::client::failure::unexpected_reply;
 use crate::client::request::REQUIRE_TRANSACTION;
 use crate::client::{Client, Failure, Request};
+use crate::sql::server_state::{Sight, is_read_only};
 use crate::table::POSTGRES;
 
 /// A slice lasts this much longer than `deadlock_timeout`, after which the server looks for a deadlock.
@@ -35,6 +36,33 @@ pub fn cockroach_error() -> Error {
         .no_effect(true)
 }
 
+/// Returns an expression that names why the user's connection must get no lock: a [`SERVER_KIND`], `read-only`, or for
+/// a lock that ends with the transaction, `repeatable read`. It is null otherwise.
+pub fn connection_refusal(ends_with_transaction: bool) -> String {
+    // The catalog would stay locked until the user's transaction ends.
+    let is_read_only = is_read_only(Sight::Connection);
+    let level = "when pg_catalog.current_setting('transaction_isolation')='repeatable read' then 'repeatable read' ";
+    let level = if ends_with_transaction { level } else { "" };
+    format!("coalesce({SERVER_KIND},case when {is_read_only} then 'read-only' {level}end)")
+}
+
+/// Returns the error for the user's connection to a read-only primary.
+pub fn read_only_error() -> Error {
+    Error::unavailable("the server is read-only, so its locks may not exclude the clients of a new primary")
+        .with_advice(
+            "connect to the new primary; if there is none, set default_transaction_read_only=off for the connection",
+        )
+        .read_only()
+        .no_effect(true)
+}
+
+/// Returns the error for a *repeatable read* transaction. `function` is the one that locks a connection.
+pub fn repeatable_read_error(function: &str) -> Error {
+    Error::misconfigured("a repeatable read transaction would miss the writes of the lock's previous holder")
+        .with_advice(format!("use read committed, or call {function} before you begin the transaction"))
+        .no_effect(true)
+}
+
 pub(super) struct Lock {
     /// One number, or two with a comma between them.
     pub(super) key: String,
@@ -46,7 +74,7 @@ impl Lock {
         let start = Instant::now();
         let try_lock = self.call("try_advisory_xact_lock");
         let is_own = self.is_held(if self.is_shared { " and mode<>'ShareLock'" } else { "" });
-        let request = attempt(&is_own, &try_lock).after(REQUIRE_TRANSACTION);
+        let request = attempt(&connection_refusal(true), &is_own, &try_lock).after(REQUIRE_TRANSACTION);
         let [outcome, deadlock_millis, restore] = last_row(client, request).await.map_err(Failure::into_error)?;
         if outcome == "own" && limit.as_millis() == 0 {
             return Ok(false);
@@ -59,7 +87,7 @@ impl Lock {
             let wait = format!("savepoint pilotman_lock;{wait};select {restore};release savepoint pilotman_lock");
             // The attempt after the wait succeeds if the wait did.
             let failure = match last_row(client, select(&try_lock).after(&wait)).await {
-                Ok([locked]) if locked == "1" => return Ok(true),
+                Ok([locked]) if locked == "1" => return confirm_wait(client).await,
                 Ok(_) => continue,
                 Err(failure) => failure,
             };
@@ -78,7 +106,7 @@ impl Lock {
         let try_lock = self.call("try_advisory_lock");
         let is_held = self.is_held("");
         // A stray transaction would keep the lock of a slice beyond the release.
-        let request = POSTGRES.request(attempt(&is_held, &try_lock), true);
+        let request = POSTGRES.request(attempt(&connection_refusal(false), &is_held, &try_lock), true);
         let [outcome, deadlock_millis, _] = last_row(client, request).await.map_err(Failure::into_error)?;
         if let Some(locked) = read_attempt(&outcome) {
             return locked;
@@ -90,7 +118,7 @@ impl Lock {
                 row = last_row::<1>(client, select(&is_held)).await;
             }
             if row.map_err(Failure::into_error)? == ["1"] {
-                return Ok(true);
+                return confirm_wait(client).await;
             }
         }
         Ok(false)
@@ -137,16 +165,25 @@ impl Lock {
     }
 }
 
+/// Fails if the server has become read-only during a wait. A session adopts a new configuration only between two
+/// requests, so this takes one of its own.
+async fn confirm_wait(client: &mut impl Client) -> Result<bool> {
+    match last_row(client, select(&is_read_only(Sight::Connection))).await.map_err(Failure::into_error)? {
+        [is_read_only] if is_read_only == "1" => Err(read_only_error().may_have_taken_effect()),
+        _ => Ok(true),
+    }
+}
+
 /// Reads a condition as 1 or 0.
 fn select(condition: &str) -> Request {
     Request::query(format!("{ON_PRIMARY}select ({condition})::int4::text"))
 }
 
 /// Yields the outcome, `deadlock_timeout` in milliseconds, and expressions that restore the caller's timeouts.
-fn attempt(is_own: &str, try_lock: &str) -> Request {
+fn attempt(refusal: &str, is_own: &str, try_lock: &str) -> Request {
     // The server would grant the lock again to a connection that holds it.
     Request::query(format!(
-        "{ON_PRIMARY}select coalesce({SERVER_KIND},case when {is_own} then 'own' else {try_lock}::int4::text end),\
+        "{ON_PRIMARY}select coalesce({refusal},case when {is_own} then 'own' else {try_lock}::int4::text end),\
          (extract(epoch from pg_catalog.current_setting('deadlock_timeout')::interval)*1000)::int8::text,\
          pg_catalog.format('pg_catalog.set_config(''lock_timeout'',%L,true),\
          pg_catalog.set_config(''statement_timeout'',%L,true)',\
