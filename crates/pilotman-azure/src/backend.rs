@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use pilotman_core::backend::{
     Attempt, AttemptId, Backend, BoxFuture, DirectBackend, Environment, Finding, Grant, Holder, Holding, Identity,
-    Inspection, Leftover, ListedJob, LocalBackend, NewRecord, Outcome, Page, Prepared, Record, RecordKey, RecordKind,
-    RecordStore, RecordVersion, Released, Renewal, SharedReads, Spec, Watch,
+    Inspection, Leftover, ListedJob, LocalBackend, Neighbours, NewRecord, Outcome, Page, Prepared, Record, RecordKey,
+    RecordKind, RecordStore, RecordVersion, Released, Renewal, SharedReads, Spec, Watch,
 };
 use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Name, Primitive, Result, Target, Votes};
 use pilotman_store::StoreBackend;
@@ -119,6 +119,7 @@ impl Backend for AzureBackend {
         fn local() -> Option<&dyn LocalBackend>;
         fn direct() -> Option<&dyn DirectBackend>;
         fn shared_reads() -> Option<&dyn SharedReads>;
+        fn neighbours() -> Option<&dyn Neighbours>;
         fn records() -> Option<&dyn RecordStore>;
         fn detach<'a>(hold: &'a Holding, id: AttemptId, duration: Duration) -> Reply<'a, bool>;
         fn release_detached<'a>(hold: &'a Arc<Holding>) -> Reply<'a, Released>;
