@@ -285,7 +285,8 @@ async fn loss_right_after_the_grant_is_reported() {
     let proxy = start_closing_proxy(server.port());
     let mut grants = 0;
     for round in 0..20 {
-        let locks = locks(options_for_port(proxy.port()).application_name(&name));
+        // Without a scope, a request to the lock table would follow the grant.
+        let locks = locks(options_for_port(proxy.port()).application_name(&name).scope(Scope::Session));
         // If the connection closes before the grant is read, the attempt fails.
         let Ok(Some(guard)) = locks.mutex(format!("{name}{round}")).try_acquire().await else { continue };
         grants += 1;

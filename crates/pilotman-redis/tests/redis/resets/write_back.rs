@@ -8,7 +8,7 @@ use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, Outcome, Rene
 use pilotman_core::{HoldState, LockOptions, Locks, LossReason, Name, Primitive, Release, Target};
 use pilotman_redis::{RedisBackend, RedisNode};
 use pilotman_testkit::proxy::{Flow, Proxy};
-use pilotman_testkit::servers::redis::Node;
+use pilotman_testkit::servers::redis::{Node, Reply};
 
 use super::{assert_blocks_until_dropped, noticed};
 use crate::common::layouts::on_one_server;
@@ -16,18 +16,28 @@ use crate::common::setups::plain;
 use crate::common::*;
 use crate::existing::manager;
 
+/// Asserts that nothing stays but the announcement of the write-back, and that this expires. It is a field in the hash
+/// of the waiters, so it lasts as long as the entry of a rival that had to queue would have.
+async fn assert_only_announcement_stays(node: &Node) {
+    for key in keys(node).iter().filter(|key| key.starts_with("pilotman:waiters:")) {
+        assert_ne!(node.cli(&["PTTL", key]).unwrap(), Reply::Integer(-1), "{key} never expires");
+        node.cli(&["HDEL", key, "written-back"]).unwrap();
+    }
+    nothing_left(node, SHORT_TIMEOUT).await;
+}
+
 #[test]
 fn each_kind_of_lock_stays_blocked_after_a_flush_and_after_a_restart() {
     on_one_server(&[], async |layout, node| {
         let guard = layout.hold(node).await;
         node.cli(&["FLUSHDB"]).unwrap();
         assert_blocks_until_dropped(guard, &layout.rival(node.port())).await;
-        nothing_left(node, SHORT_TIMEOUT).await;
+        assert_only_announcement_stays(node).await;
 
         let guard = layout.hold(node).await;
         node.restart().unwrap();
         assert_blocks_until_dropped(guard, &layout.rival(node.port())).await;
-        nothing_left(node, SHORT_TIMEOUT).await;
+        assert_only_announcement_stays(node).await;
     });
 }
 
