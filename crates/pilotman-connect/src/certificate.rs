@@ -1,9 +1,12 @@
-//! Reads three fields that the TLS library keeps to itself. Other database clients check the common name if there are
-//! no subject alternative names. The public key is needed for version 1 certificates, which the commands in
-//! PostgreSQL's documentation produce. The signature's hash function is needed for channel binding.
+//! Reads what the TLS library keeps to itself, or can't read. Other database clients check the common name if there are
+//! no subject alternative names. They also accept version 1 certificates, which the commands in the manuals of
+//! PostgreSQL and MySQL produce. The signature's hash function is needed for channel binding.
 
-use x509_cert::certificate::{CertificateInner, Raw};
-use x509_cert::der::oid::db::{rfc4519::COMMON_NAME, rfc5280::ID_CE_SUBJECT_ALT_NAME, rfc5912};
+use rustls::CertificateError;
+use rustls::pki_types::{SignatureVerificationAlgorithm, UnixTime};
+use x509_cert::certificate::{CertificateInner, Raw, Version};
+use x509_cert::der::oid::db::rfc5280::{ID_CE_NAME_CONSTRAINTS, ID_CE_SUBJECT_ALT_NAME};
+use x509_cert::der::oid::db::{rfc4519::COMMON_NAME, rfc5912};
 use x509_cert::der::{Any, Decode, Encode, oid::ObjectIdentifier};
 
 /// RFC 3279 defines it, but the library's list lacks it.
@@ -55,13 +58,48 @@ impl Certificate {
         Some((Any::encode_from(&key.algorithm).ok()?.value().to_vec(), key.subject_public_key.as_bytes()?.to_vec()))
     }
 
-    /// Returns whether the common name matches this host. The common name is ignored if there are alternative names.
-    pub(crate) fn matches_host(&self, host: &str) -> bool {
+    pub(crate) fn is_version_1(&self) -> bool {
+        self.0.tbs_certificate().version() == Version::V1
+    }
+
+    /// Returns whether `authority` has signed this certificate, and may sign for any name.
+    pub(crate) fn is_signed_by(&self, authority: &Self, algorithms: &[&dyn SignatureVerificationAlgorithm]) -> bool {
         let fields = self.0.tbs_certificate();
-        if fields.extensions().into_iter().flatten().any(|extension| extension.extn_id == ID_CE_SUBJECT_ALT_NAME) {
+        if fields.issuer() != authority.0.tbs_certificate().subject() || authority.has_extension(ID_CE_NAME_CONSTRAINTS)
+        {
             return false;
         }
-        let mut attributes = fields.subject().iter_rdn().filter_map(|names| names.iter().next());
+        let Some((key_algorithm, key)) = authority.split_key() else { return false };
+        let Ok(signature_algorithm) = Any::encode_from(fields.signature()) else { return false };
+        let (Ok(message), Some(signature)) = (fields.to_der(), self.0.signature().as_bytes()) else { return false };
+        algorithms
+            .iter()
+            .filter(|algorithm| algorithm.public_key_alg_id().as_ref() == key_algorithm.as_slice())
+            .filter(|algorithm| algorithm.signature_alg_id().as_ref() == signature_algorithm.value())
+            .any(|algorithm| algorithm.verify_signature(&key, &message, signature).is_ok())
+    }
+
+    pub(crate) fn check_dates(&self, now: UnixTime) -> Result<(), CertificateError> {
+        let validity = self.0.tbs_certificate().validity();
+        if now.as_secs() < validity.not_before.to_unix_duration().as_secs() {
+            Err(CertificateError::NotValidYet)
+        } else if now.as_secs() > validity.not_after.to_unix_duration().as_secs() {
+            Err(CertificateError::Expired)
+        } else {
+            Ok(())
+        }
+    }
+
+    fn has_extension(&self, id: ObjectIdentifier) -> bool {
+        self.0.tbs_certificate().extensions().into_iter().flatten().any(|extension| extension.extn_id == id)
+    }
+
+    /// Returns whether the common name matches this host. The common name is ignored if there are alternative names.
+    pub(crate) fn matches_host(&self, host: &str) -> bool {
+        if self.has_extension(ID_CE_SUBJECT_ALT_NAME) {
+            return false;
+        }
+        let mut attributes = self.0.tbs_certificate().subject().iter_rdn().filter_map(|names| names.iter().next());
         let name = attributes.find(|attribute| attribute.oid == COMMON_NAME);
         let Some(name) = name.and_then(|name| str::from_utf8(name.value.value()).ok()) else { return false };
         let domain = name.strip_prefix("*.").filter(|domain| domain.contains('.'));

@@ -6,12 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::slice;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 use pilotman_core::backend::within;
 use pilotman_core::clock::{Clock, Time};
 use pilotman_core::{Error, Result};
@@ -24,7 +23,7 @@ use crate::stagger::host_list_error;
 const SILENCE_LIMIT: Duration = Duration::from_secs(1);
 
 /// The advice for several writable servers.
-pub const RIVALS_ADVICE: &str = "stop the old primary or make it read-only, or list only the primary";
+pub const RIVALS_ADVICE: &str = "make all but the primary read-only, also an old primary, or list only the primary";
 
 /// Says that these servers are rivals.
 pub fn describe_rivals(servers: &[String]) -> String {
@@ -126,8 +125,10 @@ where
 {
     let mut running = FuturesUnordered::new();
     for (nth, host) in hosts.iter().enumerate() {
-        let login = connect_any(clock, slice::from_ref(host), timeout, open.clone());
-        running.push(async move { (nth, login.await) });
+        let clock = clock.clone();
+        let host = [host.clone()];
+        let open = open.clone();
+        running.push(async move { (nth, connect_any(&clock, &host, timeout, open).await) });
     }
     let mut logins = BTreeMap::new();
     let mut errors = BTreeMap::new();
@@ -146,8 +147,19 @@ where
             logins.extend(login.map(|login| (nth, login)));
         }
     };
-    within(clock, SILENCE_LIMIT, other_hosts).await;
+    if within(clock, SILENCE_LIMIT, other_hosts).await.is_none() {
+        tokio::spawn(close_late_logins(clock.clone(), running.map(|(_, login)| login)));
+    }
     Ok(logins.into_values().collect())
+}
+
+/// Lets the logins to slow hosts finish. MySQL blocks a machine that has broken off 100 handshakes in a row.
+async fn close_late_logins<L: Login>(clock: Arc<dyn Clock>, mut logins: impl Stream<Item = Result<L>> + Unpin) {
+    while let Some(login) = logins.next().await {
+        if let Ok(login) = login {
+            within(&clock, SILENCE_LIMIT, login.close()).await;
+        }
+    }
 }
 
 /// Returns the error for logins that have reached rivals.

@@ -21,7 +21,7 @@ use crate::{CertificateCheck, Certificates, crypto_provider};
 pub(crate) struct Trust {
     /// `None` if no certificate authority is trusted.
     pub(crate) authorities: Option<Arc<WebPkiServerVerifier>>,
-    /// Pinned server certificates.
+    /// The certificates that the user has named. A server may present one of them as its own.
     pub(crate) pins: Vec<CertificateDer<'static>>,
 }
 
@@ -53,6 +53,27 @@ impl Verifier {
     fn read_legacy(&self, der: &[u8]) -> Option<Certificate> {
         Certificate::read(der).filter(|_| self.accepts_legacy)
     }
+
+    /// Checks a certificate that the TLS library can't read. It follows no chain, so one of `authorities` must have
+    /// signed the certificate itself.
+    fn verify_version_1(
+        &self,
+        certificate: &Certificate,
+        authorities: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, CertificateError> {
+        let algorithms = self.provider.signature_verification_algorithms.all;
+        let mut authorities = authorities.iter().filter_map(|der| Certificate::read(der));
+        if !authorities.any(|authority| certificate.is_signed_by(&authority, algorithms)) {
+            return Err(CertificateError::UnknownIssuer);
+        }
+        certificate.check_dates(now)?;
+        if self.check != CertificateCheck::Authority && !certificate.matches_host(&server_name.to_str()) {
+            return Err(CertificateError::NotValidForName);
+        }
+        Ok(ServerCertVerified::assertion())
+    }
 }
 
 impl ServerCertVerifier for Verifier {
@@ -74,6 +95,9 @@ impl ServerCertVerifier for Verifier {
         }
         if !self.check.needs_authority() || trust.pins.iter().any(|pin| pin == end_entity) {
             return Ok(ServerCertVerified::assertion());
+        }
+        if let Some(certificate) = self.read_legacy(end_entity).filter(Certificate::is_version_1) {
+            return Ok(self.verify_version_1(&certificate, &trust.pins, server_name, now)?);
         }
         let Some(authorities) = &trust.authorities else {
             return Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer));
@@ -137,6 +161,8 @@ impl ServerCertVerifier for Verifier {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
     use rustls::pki_types::PrivateKeyDer;
     use rustls::pki_types::pem::PemObject;
@@ -194,6 +220,35 @@ mod tests {
             assert_eq!(handshake(&client, pinned, other), Err(CertificateError::BadSignature.into()), "{version:?}");
         }
         assert!(handshake(&trusting(pinned).https_config().unwrap(), pinned, pinned).is_err());
+    }
+
+    #[test]
+    fn version_1_certificate_needs_its_authority_its_dates_and_its_name() {
+        let signed = include_bytes!("../tests/version-1-signed.pem");
+        let signer = trusting(include_bytes!("../tests/version-1-authority.pem"));
+        for version in [&TLS13, &TLS12] {
+            let client = signer.config(CertificateCheck::AuthorityAndName, &[version]).unwrap();
+            assert_eq!(handshake(&client, signed, signed), Ok(()), "{version:?}");
+        }
+        assert!(handshake(&signer.https_config().unwrap(), signed, signed).is_err());
+
+        let mut namesake = CertificateParams::default();
+        namesake.distinguished_name.push(DnType::CommonName, "authority");
+        let namesake = trusting(namesake.self_signed(&KeyPair::generate().unwrap()).unwrap().pem());
+        let certificate = CertificateDer::from_pem_slice(signed).unwrap();
+        let [before, during, after] = [2000, 2050, 2150].map(|year| Duration::from_secs((year - 1970) * 365 * 86_400));
+        for (trusted, check, host, time, expected) in [
+            (&signer, CertificateCheck::Authority, "b.db.test", during, None),
+            (&signer, CertificateCheck::AuthorityAndName, "b.db.test", during, Some(CertificateError::NotValidForName)),
+            (&signer, CertificateCheck::Authority, "a.db.test", before, Some(CertificateError::NotValidYet)),
+            (&signer, CertificateCheck::Authority, "a.db.test", after, Some(CertificateError::Expired)),
+            (&namesake, CertificateCheck::Authority, "a.db.test", during, Some(CertificateError::UnknownIssuer)),
+        ] {
+            let verifier = Verifier::new(trusted, check).unwrap();
+            let now = UnixTime::since_unix_epoch(time);
+            let verified = verifier.verify_server_cert(&certificate, &[], &host.try_into().unwrap(), &[], now);
+            assert_eq!(verified.err(), expected.map(rustls::Error::from));
+        }
     }
 
     #[test]

@@ -119,6 +119,8 @@ pub(crate) enum Cause {
     OldPrimary,
     /// The server has become read-only during a wait, so its grant was given back.
     Demoted,
+    /// The server's commits wait for a standby.
+    StuckCommit,
     Silence,
 }
 
@@ -240,6 +242,13 @@ impl Error {
     #[must_use]
     pub fn demoted(self) -> Self {
         self.with_cause(Cause::Demoted)
+    }
+
+    /// Records that no write was sent, because the server's commits wait for a standby.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn stuck_commit(self) -> Self {
+        self.with_cause(Cause::StuckCommit)
     }
 
     /// Returns the same error as a retryable `Unavailable`.

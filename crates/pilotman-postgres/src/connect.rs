@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use pilotman_connect::{Host, Rivals, catch_panic, connect_any};
+use pilotman_core::backend::within;
 use pilotman_core::unstable::{explain_refusal, logs};
 use pilotman_core::{Error, Result};
 use pilotman_session::sql::server_state::Sight;
@@ -31,6 +32,9 @@ use client_name::SoleLock;
 
 /// The maximum number of bytes that the server keeps of `application_name`.
 pub(crate) const MAX_APPLICATION_NAME: usize = 63;
+
+/// How long a refused login may take to log out.
+const LOGOUT_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The state that sessions share.
 pub(crate) struct Connector {
@@ -174,10 +178,17 @@ impl Connector {
         let queued = timer.map_or_else(|| Box::pin(pending()) as _, |start| start());
         let identity = tokio::select! {
             biased;
-            identity = self.set_up_session(&host, &connection, key, address) => identity?,
+            identity = self.set_up_session(&host, &connection, key, address) => identity,
             () = queued => return Err(failure::queued_login(&host)),
         };
-        Ok(Login { host, connection, identity })
+        match identity {
+            Ok(identity) => Ok(Login { host, connection, identity }),
+            Err(error) => {
+                // A standby would log a fatal error for the statements that it is still answering.
+                within(&self.environment.get()?.clock, LOGOUT_TIMEOUT, connection.close()).await;
+                Err(error)
+            }
+        }
     }
 
     /// Connects and logs in.

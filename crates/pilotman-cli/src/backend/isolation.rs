@@ -39,9 +39,8 @@ fn container() -> Option<Isolation> {
     if variable("KUBERNETES_SERVICE_HOST").is_some() {
         return Some(Isolation::Pod);
     }
-    // These run whole systems, which keep their files as a machine does.
-    let is_machine = |manager: &str| manager.starts_with("lxc") || manager == "systemd-nspawn";
-    let has_manager = variable("container").is_some_and(|manager| !is_machine(&manager));
+    // Scripts use this variable too. LXC and systemd-nspawn run whole systems, which keep their files as machines do.
+    let has_manager = matches!(variable("container").as_deref(), Some("crio" | "docker" | "oci" | "podman"));
     let has_mark = ["/.dockerenv", "/run/.containerenv"].iter().any(|file| Path::new(file).exists());
     (has_manager || has_mark).then_some(Isolation::Container)
 }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use super::{Engine, LockQueue};
 use crate::backend::SHORT_OUTAGE;
 use crate::clock::Time;
+use crate::error::Cause;
 use crate::select::within;
 use crate::{Error, logs};
 
@@ -58,8 +59,15 @@ impl Engine {
 
     /// Returns whether a normal failover explains `error`, in an outage that the caller first met at `since`.
     pub(crate) async fn is_failing_over(&self, error: &Error, since: Time) -> bool {
+        if !error.is_outage() {
+            return false;
+        }
+        // The server answers, and only refuses writes. A switchover or a restart of its standby causes that briefly.
+        if matches!(error.known_cause(), Some(Cause::ReadOnly | Cause::StuckCommit)) {
+            return self.clock.now() < since.after(SHORT_OUTAGE);
+        }
         let Some(failover) = self.capabilities.failover else { return false };
-        if !error.is_outage() || self.clock.now() >= since.after(failover) {
+        if self.clock.now() >= since.after(failover) {
             return false;
         }
         // Boxed, because this rare path is a part of every wait's future.

@@ -8,7 +8,7 @@ use pilotman_mysql::MySql;
 use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::mysql::{DATABASE, Flavour, LOCKER, MySql as Server, PASSWORD};
 
-use crate::common::{TIMEOUT, assert_error, locks_in_scope, mariadb, unique};
+use crate::common::{TIMEOUT, assert_error, locks_in_scope, mariadb, unique, until};
 
 const SCOPES: [&str; 2] = ["scope=session", "scope=lease"];
 
@@ -63,6 +63,22 @@ async fn healthy_client_waits_only_a_second_for_a_silent_host_in_real_time() {
         take_and_release(&client).await;
         client.close().await;
         assert!(began.elapsed() < Duration::from_secs(3), "{scope}: {:?}", began.elapsed());
+    }
+}
+
+/// The server blocks a machine after `max_connect_errors` handshakes that were broken off.
+#[tokio::test]
+async fn healthy_replica_that_is_slow_sees_no_broken_handshake() {
+    let replica = Server::start(Flavour::MariaDb, &["--read-only=1"]).unwrap();
+    let broken_handshakes = || replica.sql("SHOW GLOBAL STATUS LIKE 'Aborted_connects'").unwrap();
+    let slow = Proxy::in_front_of(replica.port()).unwrap();
+    slow.delay(Duration::ZERO, Duration::from_millis(1500));
+    let before = broken_handshakes();
+    for scope in SCOPES {
+        let client = open(&[mariadb(), slow.port()], &format!("{scope}&ssl-mode=disabled&connect-timeout=60s"));
+        take_and_release(&client).await;
+        until("the slow login has ended", async || slow.open_connections() == 0).await;
+        assert_eq!(broken_handshakes(), before, "{scope}");
     }
 }
 

@@ -61,7 +61,8 @@ async fn two_writable_hosts_grant_nothing_until_one_is_read_only_in_real_time() 
     new.sql("select pg_promote()").unwrap();
     let clients = SCOPES.map(|scope| open(&[old.port(), new.port()], scope));
     for (client, scope) in clients.iter().zip(SCOPES) {
-        let words = [&*old.port().to_string(), &new.port().to_string(), "accept writes", "stop the old primary"];
+        let words =
+            [&*old.port().to_string(), &new.port().to_string(), "accept writes", "all but the primary read-only"];
         assert_error(&client.mutex("m").try_acquire().await.unwrap_err(), ErrorKind::Unavailable, &words);
         assert_error(&client.mutex("m").acquire().await.unwrap_err(), ErrorKind::Unavailable, &words);
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use pilotman_core::backend::Severity;
 use pilotman_core::{ErrorKind, LockOptions, Locks};
 use pilotman_testkit::servers::postgres::Postgres as Cluster;
+use tokio::time::sleep;
 
 use crate::common::{assert_error, client, eventually, ms};
 use crate::switchover::{SCOPES, open, open_with, take_and_release};
@@ -62,7 +63,13 @@ async fn no_write_follows_a_stuck_commit_in_real_time() {
     for client in &connected[..2] {
         take_and_release(client, "plain").await;
     }
+    // A job that starts shortly before the standby is back waits for it.
+    let late_jobs = SCOPES.map(|scope| tokio::spawn(run_job(impatient(&server, scope), format!("late {scope}"))));
+    sleep(ms(1000)).await;
     set_standby_names(&server, "");
+    for job in late_jobs {
+        job.await.unwrap().unwrap();
+    }
     eventually("the commits end", || async { count_stuck(&server, Duration::ZERO) == "0" }).await;
     for (client, scope) in connected.into_iter().zip(SCOPES) {
         run_job(client, scope.into()).await.unwrap();

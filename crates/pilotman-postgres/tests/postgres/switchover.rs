@@ -6,6 +6,7 @@ use pilotman_postgres::Postgres;
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::postgres::{DATABASE, LOCKER, PASSWORD, PgBouncer, Pooling, Postgres as Cluster};
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::common::{TIMEOUT, assert_error, eventually, locks, ms, options_for_port, session_options, within};
@@ -267,6 +268,25 @@ async fn healthy_holders_outlast_a_read_only_server_that_has_no_successor() {
         assert_eq!(guard.state(), HoldState::Held, "{}", guard.name());
         take_and_release(&client, "other").await;
         guard.finish().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn healthy_waits_and_jobs_may_begin_in_three_seconds_of_read_only_in_real_time() {
+    let server = Cluster::start(&[]).unwrap();
+    set_read_only(&server, "system", true).await;
+    let mut calls = JoinSet::new();
+    for scope in SCOPES {
+        let lock = open(&[server.port()], scope).mutex(format!("lock {scope}"));
+        calls.spawn(async move { lock.acquire().await?.finish().await });
+        let job = open(&[server.port()], scope).mutex(format!("job {scope}")).job().at_least(ms(1));
+        calls.spawn(async move { job.run(async |_| ()).await.map(|run| assert!(!run.is_skipped())) });
+    }
+    sleep(ms(3000)).await;
+    assert!(calls.try_join_next().is_none(), "a call has ended on the read-only server");
+    set_read_only(&server, "system", false).await;
+    for result in calls.join_all().await {
+        result.unwrap();
     }
 }
 

@@ -105,5 +105,5 @@ pub fn is_stuck_commit(message: &str) -> bool {
 
 /// Returns the error for a write that was not sent because of a stuck commit.
 pub fn stuck_commit_error() -> Error {
-    Error::unavailable(STUCK_COMMIT).with_advice(MISSING_STANDBY_ADVICE).no_effect(true)
+    Error::unavailable(STUCK_COMMIT).with_advice(MISSING_STANDBY_ADVICE).stuck_commit().no_effect(true)
 }

@@ -201,7 +201,9 @@ pub(super) fn refusal_error(refusal: Refusal, code: &str, message: &str, create:
     let error = match refusal {
         Refusal::InTransaction => Error::unavailable("the pool returns only connections that are inside a transaction")
             .with_advice("end each transaction before its connection returns, or give the locks a pool of their own"),
-        Refusal::ReadOnly => Error::unavailable(with_cause("the server is read-only")).with_advice(STANDBY_ADVICE),
+        Refusal::ReadOnly => {
+            Error::unavailable(with_cause("the server is read-only")).with_advice(STANDBY_ADVICE).read_only()
+        }
         // MySQL also denies access to a table that doesn't exist, so one advice covers both cases.
         Refusal::Denied => Error::misconfigured(with_cause("the user lacks a permission for the lock table"))
             .with_advice(format!(

@@ -86,7 +86,7 @@ impl Status {
 }
 
 fn read_only_error(server: &str) -> Error {
-    Error::unavailable(format!("{server} is read-only or a replica")).with_advice(STANDBY_ADVICE)
+    Error::unavailable(format!("{server} is read-only or a replica")).with_advice(STANDBY_ADVICE).read_only()
 }
 
 /// Reads a time in microseconds since 1970.

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pilotman::backend::{Finding, Severity};
-use pilotman::{Error, Waiver};
+use pilotman::{Error, ErrorKind, Waiver};
 
 use crate::backend::{credentials, describe};
 use crate::exit::{Code, Failure};
@@ -20,12 +20,13 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// How long closing may wait for a silent server.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The codes of the findings which say that some or all servers are down.
-const OUTAGE_CODES: [&str; 2] = ["answer", "quorum"];
+/// The codes of the problems that only get a warning. Two say that servers are down. The third depends on who holds a
+/// lock at this moment, and may be about another crontab's job.
+const PASSING_CODES: [&str; 3] = ["answer", "quorum", "neighbours"];
 
 /// Fails if a server refuses the login or has a problem. A server that can't be reached only gets a warning.
 pub(super) async fn probe(client: &Client<'_>) -> Result<(), Stop> {
-    let diagnosis = client.main_loop.within(now().after(TIMEOUT), client.locks.diagnose());
+    let diagnosis = client.main_loop.within(now().after(TIMEOUT), diagnose(client));
     let diagnosis = interruptible(client.main_loop, diagnosis).await?;
     client.locks.close_and_report(CLOSE_TIMEOUT).await;
 
@@ -45,13 +46,29 @@ pub(super) async fn probe(client: &Client<'_>) -> Result<(), Stop> {
     Err(Failure::new(Code::Misconfigured, format!("the backend is not fit for these jobs:\n  {refusals}")).into())
 }
 
+/// A diagnosis also fails for a right that only it needs. So its error counts only if the login fails too.
+async fn diagnose(client: &Client<'_>) -> Result<Vec<Finding>, Error> {
+    match client.locks.diagnose().await {
+        Err(error) if error.kind() == ErrorKind::Misconfigured => {
+            client.locks.check().await?;
+            warn_unchecked(&error.into(), client);
+            Ok(Vec::new())
+        }
+        diagnosis => diagnosis,
+    }
+}
+
+fn warn_unchecked(failure: &Failure, client: &Client<'_>) {
+    client.reporter.warn(&format!("the server's setup is not checked: {}", failure.message));
+}
+
 fn refusals_among(findings: &[Finding], client: &Client<'_>) -> Vec<String> {
     let waivers = client.locks.default_options().allow;
     let mut refusals = Vec::new();
     for problem in findings.iter().filter(|finding| finding.severity == Severity::Problem) {
         let node = problem.node.as_ref().map(|node| escape(node) + ": ").unwrap_or_default();
         let text = node + &describe(problem);
-        if OUTAGE_CODES.contains(&problem.about) {
+        if PASSING_CODES.contains(&problem.about) {
             client.reporter.warn(&text);
         } else if !is_waived(problem, &waivers) {
             refusals.push(text);
@@ -74,6 +91,6 @@ fn refusal_in(error: Error, client: &Client<'_>) -> Option<String> {
     if failure.code == Code::Misconfigured && !can_pass && !credentials::are_missing(&failure) {
         return Some(failure.message);
     }
-    client.reporter.warn(&format!("the server's setup is not checked: {}", failure.message));
+    warn_unchecked(&failure, client);
     None
 }

@@ -43,6 +43,18 @@ fn check_passes_on_a_healthy_server_and_stores_nothing() {
     assert!(node.info("db0").is_err(), "the server has keys");
 }
 
+#[cfg(feature = "postgres")]
+#[test]
+fn check_passes_if_only_doctor_lacks_a_right() {
+    use pilotman_testkit::servers::postgres::{DATABASE, Postgres};
+
+    let server = Postgres::start(&[]).unwrap();
+    server.sql("create role app login password 'x';grant all on schema public to app").unwrap();
+    server.sql("revoke select on pg_roles from public").unwrap();
+    let output = check(&format!("postgres://app:x@127.0.0.1:{}/{DATABASE}", server.port()), &[]);
+    assert!(code(&output) == 0 && err(&output).contains("is not checked"), "{output:?}");
+}
+
 #[test]
 fn check_passes_while_servers_are_down() {
     let nodes = [(); 2].map(|()| Node::start(&[]).unwrap());

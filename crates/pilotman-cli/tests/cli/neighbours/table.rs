@@ -41,6 +41,11 @@ fn doctor_fails_only_if_sessions_use_a_name_that_is_held_on_the_table() {
         expect(&sessions, &format!("run --tick 1 {name} -- true"), 0, &[]);
         expect(plain, "doctor", REFUSED, &[&name, WAY_OUT]);
         expect(&sessions, "doctor", 0, &[]);
+
+        // The job may have moved to the table, so the check of another crontab only warns.
+        let scratch = Scratch::new();
+        let crontab = scratch.write("crontab", "CRON_TZ=UTC\n# pilotman: other\n@daily true\n");
+        expect(plain, &format!("cron --check {}", crontab.display()), 0, &[&name, WAY_OUT]);
     });
 }
 

@@ -73,7 +73,7 @@ fn assert_prints(script: &str, expected: &[&str]) {
 
 #[test]
 fn machine_keeps_its_default_backend() {
-    assert_prints("refused; export container=lxc; refused", &[NOTHING; 2]);
+    assert_prints("refused; export container=lxc; refused; container=backups; refused", &[NOTHING; 3]);
 }
 
 #[test]
