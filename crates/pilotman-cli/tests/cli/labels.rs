@@ -43,7 +43,11 @@ fn labels_are_shown_beside_holder() {
             for inspection in [vec!["status", &name], vec!["status", "--json", &name], vec!["list"]] {
                 let inspection =
                     if inspection[0] == "status" { [inspection, kind.clone()].concat() } else { inspection };
-                let shown = out(&run(&url, &inspection));
+                let mut shown = out(&run(&url, &inspection));
+                if inspection == ["list"] {
+                    // Other tests hold locks on the same server.
+                    shown = shown.lines().filter(|row| row.contains(&name)).collect();
+                }
                 assert!(shown.contains("deploy=blue at=a:b|c"), "{url} {inspection:?}: {shown}");
                 assert!(!shown.contains("sleep"), "the command stays secret: {url} {inspection:?}: {shown}");
                 assert!(!shown.contains("perhaps"), "the holder is recognized as a pilotman client: {shown}");
