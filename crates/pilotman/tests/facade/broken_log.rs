@@ -175,8 +175,9 @@ impl Files {
         Self { directory, locks }
     }
 
-    /// Ends all holds, as a cleanup of temporary files does.
+    /// Ends all holds, as a cleanup of temporary files does. Unlike a removal, a rename can't race with a new file.
     fn remove(&self) {
-        fs::remove_dir_all(self.directory.path().join("locks")).unwrap();
+        let path = self.directory.path();
+        fs::rename(path.join("locks"), path.join("removed")).unwrap();
     }
 }

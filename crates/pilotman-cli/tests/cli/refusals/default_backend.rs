@@ -8,13 +8,13 @@ const NEW_ROOT: &str = r#"
     for directory in bin sbin lib lib64 usr etc dev proc; do
         if [ -d /$directory ]; then mkdir new/$directory; mount --rbind /$directory new/$directory; fi
     done
-    mkdir -p new/root new/run new/var/tmp new/work
+    mkdir -p new/root new/run new/var/tmp new/app
     touch new/pilotman; mount --bind "$PILOTMAN" new/pilotman
     export PILOTMAN=/pilotman"#;
 
 /// `refused` prints the kinds of calls that exit with 78. `keep` follows the advice of the last refusal.
 const FUNCTIONS: &str = r#"
-    cd /work
+    cd /app
     printf 'CRON_TZ=UTC\n# pilotman: cron\n* * * * * * * touch ran\n' >crontab
     try() {
         kind=$1 status=0
@@ -106,7 +106,7 @@ fn pod_refuses_a_home_on_an_empty_dir() {
 
 #[test]
 fn pod_may_choose_a_directory() {
-    assert_prints(&format!("{POD} PILOTMAN_BACKEND=file:///work/locks; refused"), &[NOTHING]);
+    assert_prints(&format!("{POD} PILOTMAN_BACKEND=file:///app/locks; refused"), &[NOTHING]);
 }
 
 #[test]
@@ -138,29 +138,29 @@ fn check_creates_no_directory() {
 fn empty_variable_refuses_every_lock() {
     let script = r#"export PILOTMAN_BACKEND=; refused
         $PILOTMAN status x 2>&1 | grep -c 'warning: PILOTMAN_BACKEND is empty'
-        try argument $PILOTMAN --backend file:///work/locks run x true
+        try argument $PILOTMAN --backend file:///app/locks run x true
         PILOTMAN_BACKEND='""'; refused; keep; refused"#;
     assert_prints(script, &[ALL_LOCKS, "1\n", ALL_LOCKS, NOTHING]);
 }
 
 #[test]
 fn empty_variable_in_a_crontab_fails_its_check() {
-    let script = "export PILOTMAN_BACKEND=file:///work/locks; sed -i 1iPILOTMAN_BACKEND= crontab; refused";
+    let script = "export PILOTMAN_BACKEND=file:///app/locks; sed -i 1iPILOTMAN_BACKEND= crontab; refused";
     assert_prints(script, &["check cron \n"]);
 }
 
 #[test]
 fn nested_call_under_the_option_is_refused() {
-    let script = r#"url=file:///work/locks inner="$PILOTMAN run -q inner true"
+    let script = r#"url=file:///app/locks inner="$PILOTMAN run -q inner true"
         try option $PILOTMAN --backend $url run outer $inner
-        try both env PILOTMAN_BACKEND=file:///work/other $PILOTMAN --backend $url run outer $inner
+        try both env PILOTMAN_BACKEND=file:///app/other $PILOTMAN --backend $url run outer $inner
         $PILOTMAN --backend $url run outer env | grep -c $url || true"#;
     assert_prints(script, &["option both 0\n"]);
 }
 
 #[test]
 fn nested_call_with_a_backend_of_its_own_or_none_above_it_is_spared() {
-    let script = r#"url=file:///work/locks inner="$PILOTMAN run -q inner true"
+    let script = r#"url=file:///app/locks inner="$PILOTMAN run -q inner true"
         try default $PILOTMAN run outer $inner
         try variable env PILOTMAN_BACKEND=$url $PILOTMAN run outer $inner
         try unset env PILOTMAN_BACKEND=$url $PILOTMAN run outer env -u PILOTMAN_BACKEND $inner

@@ -45,6 +45,8 @@ fn locks_work_in_a_full_cache_under_allkeys_lru() {
         let node = Node::start_version(version, &cache("allkeys-lru")).unwrap();
         fill(&node, "first", 1000);
         assert_ne!(node.info("evicted_keys").unwrap(), "0");
+        // Redis counts a key's idle time in seconds, so it can't tell a new lock from values that were just written.
+        tokio::time::sleep(ms(3000)).await;
         assert_locks_work(&locks_at(node.port())).await;
     });
 }
