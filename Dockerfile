@@ -1,6 +1,6 @@
 # An image with the command: `docker build --tag pilotman .`
 # To build fewer backends, add for example `--build-arg FEATURES=file,redis`.
-FROM rust:1-bookworm AS build
+FROM rust:1.100-bookworm AS build
 ARG FEATURES=default
 COPY . /source
 RUN cargo install --locked --no-track --path /source/crates/pilotman-cli --root /out \

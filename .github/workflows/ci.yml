@@ -26,7 +26,7 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.95 --profile minimal --component rustfmt,clippy && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal --component rustfmt,clippy && rustup default 1.100
       - uses: Swatinem/rust-cache@v2
       - run: bash .ci/run xtask lint docs portable-check own-stack
 
@@ -39,7 +39,7 @@ jobs:
         with:
           # Cargo clones the checkout for `--git`, which needs its history.
           fetch-depth: 0
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - run: bash .ci/run install
 
   deny:
@@ -61,10 +61,13 @@ jobs:
         with:
           # The examples of the last release come from the history.
           fetch-depth: 0
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - uses: Swatinem/rust-cache@v2
       # The cache prunes files that aren't cargo's, which leaves the installed servers incomplete.
       - run: rm -rf target/conda target/npm
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       # For Kubernetes, MinIO, MongoDB and mdBook.
       - uses: mamba-org/setup-micromamba@v2
         with:
@@ -85,7 +88,7 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - uses: Swatinem/rust-cache@v2
       - run: bash .ci/run network
 
@@ -100,12 +103,15 @@ jobs:
         backend: [azure, etcd, kubernetes, mongodb, mssql, mysql, oracle, s3, zookeeper]
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - uses: Swatinem/rust-cache@v2
       - run: rm -rf target/conda target/npm
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       # Some of the command's tests start servers of other backends.
       - run: cargo xtask servers install
       - run: cargo xtask test --install --require-servers --backend ${{ matrix.backend }}
@@ -123,7 +129,7 @@ jobs:
         shell: bash
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - uses: Swatinem/rust-cache@v2
       - run: cargo xtask test --install --all-backends
 
@@ -147,7 +153,7 @@ jobs:
       PILOTMAN_TEST_MSSQL_URL: mssql://sa:Only-4-this-container@127.0.0.1:1433/master
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - uses: Swatinem/rust-cache@v2
       # This comes first, so that its writers also race to create the table.
       - name: Racing writes of records
@@ -173,7 +179,7 @@ jobs:
         options: --name oracle --health-cmd healthcheck.sh --health-interval 10s --health-timeout 5s --health-retries 30
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - uses: Swatinem/rust-cache@v2
       - name: Allow as many sessions as the cases open
         run: docker exec -i oracle sqlplus -s -l / as sysdba < crates/pilotman-oracle/tests/real/processes.sql
@@ -184,24 +190,18 @@ jobs:
         env:
           PILOTMAN_TEST_ORACLE_URL: oracle://PILOTMAN:pilotman@127.0.0.1:1521/FREEPDB1
 
-  oldest-compiler:
-    name: Rust 1.89
-    runs-on: ubuntu-24.04
-    timeout-minutes: 60
-    steps:
-      - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.89 1.94 --profile minimal
-      - run: bash .ci/run oldest-compiler
-
   bench:
     name: Benchmark
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:
       - uses: actions/checkout@v4
-      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal && rustup default 1.100
       - uses: Swatinem/rust-cache@v2
       - run: rm -rf target/conda target/npm
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: cargo xtask servers install
       # Without `--check`, because shared runners are too noisy for the budgets. `.ci/run bench` enforces them.
       - run: cargo xtask bench --short

@@ -21,6 +21,9 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup toolchain install stable --profile minimal && rustup default stable
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       # For Kubernetes, MinIO and MongoDB.
       - uses: mamba-org/setup-micromamba@v2
         with:

@@ -28,7 +28,7 @@ jobs:
       - name: The tag is the version
         if: github.event_name == 'push'
         run: grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      - run: rustup toolchain install 1.95 --profile minimal --no-self-update && rustup default 1.95
+      - run: rustup toolchain install 1.100 --profile minimal --no-self-update && rustup default 1.100
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-deny@0.19.0

@@ -21,7 +21,7 @@ pub(crate) const LONGEST_LEASE: Duration = Duration::from_secs(60);
 pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(30);
 
 pub(crate) const UNVERIFIED: &str = "Azure itself, including soft delete, immutability policies, failovers and Entra \
-                                     ID tokens. Tested only with Azurite 3.35.";
+                                     ID tokens. Tested only with Azurite 3.38.";
 
 /// The emulator's well-known account name.
 const EMULATOR_ACCOUNT: &str = "devstoreaccount1";

@@ -197,7 +197,7 @@ pub(crate) struct WaitOptions {
 }
 
 /// Parses one name of a comma-separated list. Trims the name, so that `a, b` means `a,b`.
-fn parse_listed_name(name: &str) -> Result<String, std::convert::Infallible> {
+fn parse_listed_name(name: &str) -> Result<String, !> {
     Ok(name.trim().to_owned())
 }
 

@@ -1,6 +1,5 @@
 //! Keeps DNS lookups out of the operation timeout, which applies while a pool opens a further connection.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,11 +26,11 @@ impl PoolLookups {
     }
 
     /// Keeps the current call from timing out while a lookup is pending.
-    pub async fn extend_call(&self, clock: &Arc<dyn Clock>) -> Infallible {
+    pub async fn extend_call(&self, clock: &Arc<dyn Clock>) -> ! {
         self.while_pending(clock, || Budget::current().restart()).await
     }
 
-    pub(crate) async fn while_pending(&self, clock: &Arc<dyn Clock>, restart: impl Fn()) -> Infallible {
+    pub(crate) async fn while_pending(&self, clock: &Arc<dyn Clock>, restart: impl Fn()) -> ! {
         loop {
             self.until(|count| *count > 0).await;
             while within(clock, RESTART_INTERVAL, self.until(|count| *count == 0)).await.is_none() {

@@ -127,7 +127,8 @@ async fn exchange_prelogin(
 /// Returns the offset of the encryption option's value. Each entry of the option table has five bytes: the token, a
 /// two-byte offset and a two-byte length.
 fn encryption_offset(body: &[u8]) -> Option<usize> {
-    let entry = body.chunks_exact(5).take_while(|entry| entry[0] != END).find(|entry| entry[0] == ENCRYPTION)?;
+    let (entries, _) = body.as_chunks::<5>();
+    let entry = entries.iter().take_while(|entry| entry[0] != END).find(|entry| entry[0] == ENCRYPTION)?;
     let offset = usize::from(u16::from_be_bytes([entry[1], entry[2]]));
     (offset < body.len()).then_some(offset)
 }

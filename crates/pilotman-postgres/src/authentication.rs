@@ -3,7 +3,6 @@
 //!
 //! The workarounds here are for `tokio-postgres` 0.7.19, which answers any request for a password.
 
-use std::convert::Infallible;
 use std::error::Error as _;
 use std::future::{Ready, ready};
 use std::net::SocketAddr;
@@ -36,8 +35,8 @@ impl SettledTls {
 
 impl TlsConnect<KeyRecorder> for SettledTls {
     type Stream = KeyRecorder;
-    type Error = Infallible;
-    type Future = Ready<Result<KeyRecorder, Infallible>>;
+    type Error = !;
+    type Future = Ready<Result<KeyRecorder, !>>;
 
     fn connect(self, stream: KeyRecorder) -> Self::Future {
         ready(Ok(stream))

@@ -231,7 +231,7 @@ impl Live {
     /// Returns whether the caller should check the server in full.
     fn claim_full_check(&self, now: Time) -> bool {
         let postpone = |last| (now >= Time::from_nanos(last).after(CHECK_INTERVAL)).then_some(now.as_nanos());
-        self.last_check.fetch_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok()
+        self.last_check.try_update(Ordering::Relaxed, Ordering::Relaxed, postpone).is_ok()
     }
 
     fn expected_server(&self) -> Option<&str> {

@@ -166,7 +166,7 @@ impl Journal {
             Report::Closed(took) => Event::Closed(took),
         };
         // An inspection doesn't show which worker holds a lock.
-        let process = Some(process).filter(|_| !matches!(event, Event::Found(_)));
+        let process = (!matches!(event, Event::Found(_))).then_some(process);
         self.entries.push(Entry { at, process, event });
         Ok(())
     }

@@ -109,7 +109,7 @@ pub const NODE_REDLOCK: Program =
     Program { command: "redlock/package.json", package: Package::Npm("redlock@5.0.0-beta.2"), also_in: &[] };
 
 const IOREDIS: Program =
-    Program { command: "ioredis/package.json", package: Package::Npm("ioredis@5.4.1"), also_in: &[] };
+    Program { command: "ioredis/package.json", package: Package::Npm("ioredis@6.2.0"), also_in: &[] };
 
 const REDIS_PY: Program = Program {
     command: "redis/lock.py",

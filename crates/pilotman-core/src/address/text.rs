@@ -5,17 +5,13 @@ const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('�
 
 /// Decodes a text file. `Err` describes the problem.
 pub(super) fn decode(bytes: &[u8]) -> Result<String, &'static str> {
-    let utf16 = |bytes: &[u8], read: fn([u8; 2]) -> u16| {
-        let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| read([pair[0], pair[1]])).collect();
-        String::from_utf16(&units).ok().filter(|_| bytes.len().is_multiple_of(2))
-    };
     let text = match bytes {
         [0xEF, 0xBB, 0xBF, text @ ..] => String::from_utf8(text.to_vec()).ok(),
-        [0xFF, 0xFE, text @ ..] => utf16(text, u16::from_le_bytes),
-        [0xFE, 0xFF, text @ ..] => utf16(text, u16::from_be_bytes),
+        [0xFF, 0xFE, text @ ..] => String::from_utf16le(text).ok(),
+        [0xFE, 0xFF, text @ ..] => String::from_utf16be(text).ok(),
         // Without a byte-order mark, a zero in one of the first two bytes indicates ASCII text encoded as UTF-16.
-        [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes),
-        [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes),
+        [first, 0, ..] if *first != 0 => String::from_utf16le(bytes).ok(),
+        [0, second, ..] if *second != 0 => String::from_utf16be(bytes).ok(),
         _ => String::from_utf8(bytes.to_vec()).ok(),
     };
     match text {

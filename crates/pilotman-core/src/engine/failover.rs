@@ -3,7 +3,6 @@
 //! Requests fail in the same way in both cases. But a failover ends by itself, and all clients meet it together, so
 //! giving up would fail every waiter and leave a job's tick to nobody.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use super::{Engine, LockQueue};
@@ -39,7 +38,7 @@ impl LockQueue {
 impl Engine {
     /// Calls `report` for each [`LockQueue::report_demotion`]. The command needs that, because it shows no traces.
     #[allow(clippy::future_not_send, reason = "the command's futures are not Send")]
-    pub(crate) async fn watch_demotions(&self, report: impl Fn(&Error)) -> Infallible {
+    pub(crate) async fn watch_demotions(&self, report: impl Fn(&Error)) -> ! {
         let mut demotions = self.last_demotion.subscribe();
         loop {
             // This can't fail, because `self` has the sender.

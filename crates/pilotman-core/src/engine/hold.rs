@@ -261,7 +261,7 @@ impl Hold {
     /// Removes up to this many guards from the gauge. After a loss, none is left there.
     fn remove_from_gauge(&self, guards: u32) {
         let lower = |count: u32| (count > 0).then(|| count.saturating_sub(guards));
-        if let Ok(count) = self.guards_in_gauge.fetch_update(Ordering::AcqRel, Ordering::Acquire, lower) {
+        if let Ok(count) = self.guards_in_gauge.try_update(Ordering::AcqRel, Ordering::Acquire, lower) {
             self.lock_queue.metrics.holds(-f64::from(count.min(guards)));
         }
     }

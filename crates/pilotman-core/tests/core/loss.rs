@@ -226,6 +226,7 @@ async fn panicking_alarm_does_not_suppress_other_alarms() {
 /// A waker that reads the state of the hold when it is dropped.
 struct ReadStateOnDrop(Held);
 
+#[expect(clippy::manual_noop_waker, reason = "its drop is what the test needs")]
 impl Wake for ReadStateOnDrop {
     fn wake(self: Arc<Self>) {}
 }

@@ -45,7 +45,7 @@ impl HeldPermitCounter {
             // The time lies in the future if the clock was set back. Each scan wakes the waiters, including this one.
             let distance = mtime.elapsed().unwrap_or_else(|ahead| ahead.duration());
             self.files = open_permit_files(permits, trust, count)?;
-            self.mtime = Some(mtime).filter(|_| distance > MTIME_RESOLUTION);
+            self.mtime = (distance > MTIME_RESOLUTION).then_some(mtime);
         }
         let mut held = 0;
         for (index, file) in &self.files {

@@ -128,7 +128,7 @@ fn relay(database: &Database) -> Relay {
     let new_hook = move || {
         let ((countdown, closed), mut was_replaced) = (counters.clone(), false);
         let is_due =
-            move || countdown.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)) == Ok(1);
+            move || countdown.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)) == Ok(1);
         move |traffic: Traffic<'_>, _: Client<'_>| match traffic {
             Traffic::Reply(response) if is_due() => (*response, was_replaced) = (vec![0, 0, 0, 5, 0], true),
             Traffic::EndOfRequests if was_replaced => _ = closed.fetch_add(1, Ordering::SeqCst),

@@ -106,8 +106,8 @@ impl Member {
         let mut bytes = [0; LABEL_BYTES];
         let length = labels.len().min(LABEL_BYTES);
         bytes[..length].copy_from_slice(&labels.as_bytes()[..length]);
-        for (word, bytes) in self.labels.iter().zip(bytes.chunks_exact(4)) {
-            word.store(bytes.iter().rev().fold(0, |word, byte| word << 8 | u32::from(*byte)), Ordering::Relaxed);
+        for (word, bytes) in self.labels.iter().zip(bytes.as_chunks().0) {
+            word.store(u32::from_le_bytes(*bytes), Ordering::Relaxed);
         }
         self.labels_generation.store(self.generation.load(Ordering::SeqCst), Ordering::Release);
     }

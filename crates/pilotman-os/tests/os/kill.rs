@@ -360,7 +360,7 @@ fn lock_passes_on_only_after_all_threads_have_stopped() {
             for thread_index in 0..THREADS {
                 let board = Board::open(&directory);
                 scope.spawn(move || {
-                    for count in 1.. {
+                    for count in 1..u64::MAX {
                         board.set(thread_index, count);
                     }
                 });

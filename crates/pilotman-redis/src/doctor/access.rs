@@ -39,7 +39,7 @@ fn is_open(user: &Value) -> Option<bool> {
         let is_field = |key: &Value| text(key).as_deref() == Some(name);
         match user {
             Value::Map(fields) => fields.iter().find(|(key, _)| is_field(key)).map(|(_, value)| value),
-            Value::Array(flat) => flat.chunks_exact(2).find(|pair| is_field(&pair[0])).map(|pair| &pair[1]),
+            Value::Array(flat) => flat.as_chunks().0.iter().find(|[key, _]| is_field(key)).map(|[_, value]| value),
             _ => None,
         }
     };

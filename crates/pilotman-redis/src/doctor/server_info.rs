@@ -68,7 +68,7 @@ pub(super) fn pairs(value: &Value) -> HashMap<String, String> {
     let pair = |key: &Value, value: &Value| Some((text(key)?, text(value)?));
     match value {
         Value::Map(pairs) => pairs.iter().filter_map(|(key, value)| pair(key, value)).collect(),
-        Value::Array(flat) => flat.chunks_exact(2).filter_map(|two| pair(&two[0], &two[1])).collect(),
+        Value::Array(flat) => flat.as_chunks().0.iter().filter_map(|[key, value]| pair(key, value)).collect(),
         _ => HashMap::new(),
     }
 }

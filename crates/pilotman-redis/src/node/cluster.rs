@@ -4,7 +4,6 @@
 //! `redis` 1.8.4 replaced with a synchronous one.
 
 use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -175,7 +174,7 @@ impl Node {
                     _ => node.pushes.handle(&push),
                 }
             }
-            Ok::<_, Infallible>(())
+            Ok::<_, !>(())
         };
         // The command connections have no subscriptions, so every push message on them reports a disconnection.
         let (disconnected, disconnections) = watch::channel(());

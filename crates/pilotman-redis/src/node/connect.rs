@@ -1,6 +1,5 @@
 //! Finds the primary and makes a connection to it.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -356,7 +355,7 @@ async fn identify_session(connection: &MultiplexedConnection) -> Option<(i64, Op
 }
 
 /// Handles a push message from a single server.
-fn deliver(node: &Weak<Node>, server: &str, generation: u64, push: &PushInfo) -> Result<(), Infallible> {
+fn deliver(node: &Weak<Node>, server: &str, generation: u64, push: &PushInfo) -> Result<(), !> {
     if let Some(node) = node.upgrade() {
         match push.kind {
             PushKind::Disconnection => {

@@ -23,7 +23,7 @@ impl Node {
     pub(super) fn sweep_if_due(self: &Arc<Self>, slot: u16, now: Time) {
         let interval = if self.spec.is_clustered() { SHORT_INTERVAL } else { INTERVAL };
         let postpone = |next| (now.as_nanos() >= next).then(|| now.after(interval).as_nanos());
-        if !self.takes_notes() || self.next_sweep.fetch_update(Ordering::AcqRel, Ordering::Acquire, postpone).is_err() {
+        if !self.takes_notes() || self.next_sweep.try_update(Ordering::AcqRel, Ordering::Acquire, postpone).is_err() {
             return;
         }
         let node = self.clone();

@@ -61,7 +61,7 @@ pub(super) async fn write_back(node: &Arc<Node>, hold: &Holding) -> Result<()> {
     }
     let _writing = state.writing.lock().await;
     let unless_releasing = |flags| (flags & RELEASING == 0).then_some(MAY_HAVE_BLOCK);
-    if state.ending.fetch_update(Ordering::AcqRel, Ordering::Acquire, unless_releasing).is_err() {
+    if state.ending.try_update(Ordering::AcqRel, Ordering::Acquire, unless_releasing).is_err() {
         return Ok(());
     }
     let block = Attempt { id: block_id(hold.attempt.id), ..hold.attempt.clone() };

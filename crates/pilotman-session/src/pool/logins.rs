@@ -1,6 +1,5 @@
 //! Opens sessions, as far as `max_sessions` and the server allow.
 
-use std::convert::Infallible;
 use std::error::Error as _;
 use std::fmt;
 use std::sync::atomic::Ordering;
@@ -190,8 +189,8 @@ impl<D: Driver> Pool<D> {
     }
 
     /// Gives the caller time for the DNS lookup and the round trips of a login, which the drivers don't report.
-    pub(crate) async fn allow_for_login(&self) -> Infallible {
-        let Ok(environment) = self.environment.get() else { return std::future::pending().await };
+    pub(crate) async fn allow_for_login(&self) -> ! {
+        let Ok(environment) = self.environment.get() else { std::future::pending::<!>().await };
         tokio::select! {
             biased;
             never = self.allow_for_round_trips() => never,
@@ -199,7 +198,7 @@ impl<D: Driver> Pool<D> {
         }
     }
 
-    async fn allow_for_round_trips(&self) -> Infallible {
+    async fn allow_for_round_trips(&self) -> ! {
         let round_trip = Duration::from_nanos(self.round_trip.load(Ordering::Relaxed));
         for _ in 0..LOGIN_ROUND_TRIPS {
             if let Ok(pause) = self.environment.sleep(round_trip) {

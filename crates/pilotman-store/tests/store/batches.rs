@@ -228,7 +228,7 @@ fn take_new_names(locks: &Locks, tasks: usize) {
     for task in 0..tasks {
         let locks = locks.clone();
         tokio::spawn(async move {
-            for turn in 0.. {
+            for turn in 0..u64::MAX {
                 drop(locks.mutex(format!("new{task}:{turn}")).acquire().await);
             }
         });

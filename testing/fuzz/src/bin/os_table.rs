@@ -50,7 +50,7 @@ fuzz_target!(|input: &[u8]| {
     let table = File::create_new(&path).unwrap();
     table.set_permissions(metadata.permissions()).and_then(|()| table.set_len(metadata.len())).unwrap();
     blocks.iter().try_for_each(|(offset, block)| table.write_all_at(block, *offset)).unwrap();
-    for change in input.chunks_exact(6) {
+    for change in input.as_chunks::<6>().0 {
         let offset = blocks[usize::from(change[0]) % blocks.len()].0 + u64::from(change[1] % 64) * 4;
         table.write_all_at(&change[2..], offset.min(metadata.len() - 4)).unwrap();
     }

@@ -182,10 +182,10 @@ impl Model for Quarantine {
         let needs_enrolling =
             |node: &state::Node| node.record.is_none_or(|record| record.stale || record.nonce.is_some());
         let any_needs_enrolling = state.nodes.iter().any(needs_enrolling);
-        for client in 0..CLIENTS {
+        for (client, phase) in state.enrolling.iter().enumerate() {
             let may_enroll = any_needs_enrolling && client < self.setup.enrolling;
-            add(may_enroll && state.enrolling[client] == EnrollPhase::Idle, client, 0, Act::Enroll);
-            add(state.enrolling[client] != EnrollPhase::Idle, client, 0, Act::Stop);
+            add(may_enroll && *phase == EnrollPhase::Idle, client, 0, Act::Enroll);
+            add(*phase != EnrollPhase::Idle, client, 0, Act::Stop);
         }
     }
 

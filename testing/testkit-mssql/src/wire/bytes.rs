@@ -67,11 +67,7 @@ impl<'a> Bytes<'a> {
 }
 
 pub(crate) fn utf16(bytes: &[u8]) -> io::Result<String> {
-    if !bytes.len().is_multiple_of(2) {
-        return Err(malformed("a UTF-16 string has an odd number of bytes"));
-    }
-    let units: Vec<u16> = bytes.chunks_exact(2).map(|pair| u16::from_le_bytes([pair[0], pair[1]])).collect();
-    String::from_utf16(&units).map_err(|_| malformed("a string isn't UTF-16"))
+    String::from_utf16le(bytes).map_err(|_| malformed("a string isn't UTF-16"))
 }
 
 /// A Unicode noncharacter that stands for a lone high surrogate, because a Rust string can't contain a surrogate.

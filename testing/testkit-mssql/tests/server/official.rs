@@ -5,7 +5,7 @@ use std::process::Command;
 
 use pilotman_testkit_mssql::StandIn;
 
-const TEDIOUS: &str = "tedious@19.2.2";
+const TEDIOUS: &str = "tedious@20.6.0";
 
 /// Installs the driver into the build directory, and returns the path of its modules.
 fn tedious() -> PathBuf {

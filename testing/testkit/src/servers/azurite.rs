@@ -27,11 +27,11 @@ pub const CONTAINER: &str = "locks";
 /// The startup timeout. Azurite is a large Node.js program and starts slowly.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
 
-const PROGRAM: Program = Program { command: "azurite-blob", package: Package::Npm("azurite@3.35.0"), also_in: &[] };
+const PROGRAM: Program = Program { command: "azurite-blob", package: Package::Npm("azurite@3.38.0"), also_in: &[] };
 
 pub(super) const DEFAULT: ServerKind = ServerKind {
     name: "azurite",
-    about: "Azurite 3.35, an emulator of Azure Blob Storage",
+    about: "Azurite 3.38, an emulator of Azure Blob Storage",
     programs: &[NODE, PROGRAM],
     start: |scratch: &Scratch| {
         let programs = [scratch.program(&NODE)?, scratch.program(&PROGRAM)?];

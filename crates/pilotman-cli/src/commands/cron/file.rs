@@ -2,7 +2,6 @@
 //!
 //! A file system can hang, so other threads do the reading.
 
-use std::convert::Infallible;
 use std::env;
 use std::future::{pending, poll_fn};
 use std::path::{Path, PathBuf};
@@ -63,7 +62,7 @@ impl LoadedFile {
     }
 
     /// Poll this in each turn of the main loop, after the signals.
-    pub(super) async fn follow(mut self, daemon: &Daemon<'_>) -> Infallible {
+    pub(super) async fn follow(mut self, daemon: &Daemon<'_>) -> ! {
         let host = &daemon.client.main_loop.host;
         loop {
             let hangup = poll_fn(|_| if host.take_reload() { Poll::Ready(()) } else { Poll::Pending });
@@ -90,9 +89,9 @@ impl LoadedFile {
         Ok(())
     }
 
-    async fn warn_of_edits(&mut self, daemon: &Daemon<'_>) -> Infallible {
+    async fn warn_of_edits(&mut self, daemon: &Daemon<'_>) -> ! {
         if !self.is_regular {
-            return pending().await;
+            pending::<!>().await
         }
         let mut has_differed = false;
         loop {

@@ -1,6 +1,5 @@
 //! Warns of a run that has cost a due time. The scheduler reports that only after the run, which may never end.
 
-use std::convert::Infallible;
 use std::future::pending;
 
 use super::{ScheduledRun, Scheduler};
@@ -37,7 +36,7 @@ impl Scheduler {
 impl OverrunWarning {
     /// Warns at the deadline, if the job then still `has_schedule` of that run.
     #[allow(clippy::future_not_send, reason = "the command's check is not Send")]
-    pub async fn watch(self, has_schedule: impl FnOnce() -> bool) -> Infallible {
+    pub async fn watch(self, has_schedule: impl FnOnce() -> bool) -> ! {
         Sleep::until(self.job.mutex.engine().clock.clone(), self.deadline).await;
         if has_schedule() {
             self.warn();

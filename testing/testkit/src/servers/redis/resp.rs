@@ -45,7 +45,7 @@ impl Reply {
 
     /// Returns the value of this key in a flat list of keys and values.
     pub fn field(&self, key: &str) -> Option<&Reply> {
-        self.items().chunks_exact(2).find(|pair| pair[0].text() == Some(key)).map(|pair| &pair[1])
+        self.items().as_chunks().0.iter().find(|[name, _]| name.text() == Some(key)).map(|[_, value]| value)
     }
 }
 

@@ -43,9 +43,9 @@ async fn tokens_increase_across_restarts_without_persistence() {
     quorum.initialize_with(redlock.clone()).await;
     let locks = quorum_locks(redlock.clone());
     let mut last = [0; 3];
-    for nth in 0..3 {
+    for node in &mut quorum.0[..3] {
         assert_tokens_increase(&locks, &mut last).await;
-        quorum.0[nth].restart().unwrap();
+        node.restart().unwrap();
         assert_tokens_increase(&locks, &mut last).await;
         assert_tokens_increase(&quorum_locks(redlock.clone()), &mut last).await;
     }

@@ -27,8 +27,7 @@ async fn order_is_kept(count: usize, missing: usize, should_hang: bool) {
         }
         others.push(locks);
     }
-    for nth in 0..missing {
-        let node = &mut quorum.0[nth];
+    for node in &mut quorum.0[..missing] {
         if should_hang {
             node.freeze().unwrap();
         } else {
