@@ -1,9 +1,11 @@
 //! Waiters that take turns on a database leave its log alone, need few logins, and outlast refused ones.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use pilotman::{Guard, Locks, Result};
-use pilotman_testkit::proxy::{Flow, Proxy};
+use pilotman_testkit::proxy::{Client, Flow, Proxy, Traffic, unframed};
 use pilotman_testkit::wait::{until, with_timeout};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -259,19 +261,34 @@ async fn timeouts_leave_the_log_alone_in_real_time(database: &Database) {
     activity.assert_quiet(10);
 }
 
+/// Starts a proxy that counts the attempts in PostgreSQL's transactions.
+fn count_attempts(database: &Database, attempts: Arc<AtomicUsize>) -> Proxy {
+    let new_hook = move || {
+        let attempts = attempts.clone();
+        move |traffic: Traffic<'_>, _: Client<'_>| {
+            if let Traffic::Request(bytes) = traffic {
+                let count = String::from_utf8_lossy(bytes).matches("pg_try_advisory_xact_lock(").count();
+                attempts.fetch_add(count, Ordering::Relaxed);
+            }
+        }
+    };
+    Proxy::rewriting(database.port(), unframed, new_hook).unwrap()
+}
+
 async fn transactions_poll_as_rarely_as_retry_says_in_real_time(database: &Database) {
     let _held = hold(database, 20).await;
-    let (replica, proxy) = behind_a_proxy(database, "?scope=transaction&retry=10s");
-    replica.check().await.unwrap();
-    let before = proxy.request_bytes();
+    let polls = Arc::new(AtomicUsize::new(0));
+    let proxy = count_attempts(database, polls.clone());
+    let url = database.url().replace(&format!(":{}/", database.port()), &format!(":{}/", proxy.port()));
+    let replica = Locks::open(&format!("{url}?scope=transaction&retry=10s")).unwrap();
     assert!(replica.mutex("name-0").try_acquire().await.unwrap().is_none());
-    let bytes_per_poll = proxy.request_bytes() - before;
+    assert_eq!(polls.load(Ordering::Relaxed), 1);
 
     let mut waits = wait_for(&replica, 20);
     sleep(5 * SECOND).await;
-    let before = proxy.request_bytes();
+    polls.store(0, Ordering::Relaxed);
     sleep(5 * SECOND).await;
-    let polls_per_second = (proxy.request_bytes() - before) / bytes_per_poll / 5;
+    let polls_per_second = polls.load(Ordering::Relaxed) / 5;
     println!("{polls_per_second} polls a second");
     assert_all_wait(&mut waits);
     // With pauses of at most 500 ms, there would be over 100.
