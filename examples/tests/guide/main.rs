@@ -111,11 +111,11 @@ fn write_script(path: &Path, commands: &str) {
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// Returns a `PATH` that includes `pilotman`. `cargo xtask guide` puts it in the parent of this binary's directory.
+/// Returns a `PATH` that includes `pilotman`. `cargo xtask guide` puts it in a directory above this binary.
 fn path_with_pilotman() -> std::ffi::OsString {
     let program = env::current_exe().unwrap();
-    let directory = program.ancestors().nth(2).unwrap().to_owned();
-    assert!(directory.join("pilotman").exists(), "build the command first: cargo build -p pilotman-cli");
+    let directory = program.ancestors().find(|directory| directory.join("pilotman").is_file());
+    let directory = directory.expect("build the command first: cargo build -p pilotman-cli").to_owned();
     let path = env::var_os("PATH").unwrap_or_default();
     env::join_paths(std::iter::once(directory).chain(env::split_paths(&path))).unwrap()
 }

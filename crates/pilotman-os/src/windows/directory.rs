@@ -58,8 +58,8 @@ pub(crate) fn mutexes(path: &str) -> Result<Vec<String>> {
                 buffer.as_mut_ptr().cast(),
                 (BUFFER_WORDS * 8) as u32,
                 // Wine supports only one object at a time.
-                true,
-                number == 0,
+                u8::from(true),
+                u8::from(number == 0),
                 &raw mut context,
                 ptr::null_mut(),
             )

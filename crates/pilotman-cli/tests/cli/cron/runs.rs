@@ -4,7 +4,7 @@ use std::process::Stdio;
 
 use nix::sys::signal::Signal;
 use pilotman_testkit::wait::eventually;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{Instance, cron, is_running, last_run, with_job, written_pid};
 use crate::common::*;
@@ -112,7 +112,7 @@ fn due_time_stays_open_if_its_command_cannot_start() {
         instance.events("started").windows(2).any(|pair| pair[0]["tick"] == pair[1]["tick"])
     });
     instance.stop();
-    assert_eq!(last_run(&scratch), Value::Null);
+    assert_eq!(last_run(&scratch), json!(null));
 }
 
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
