@@ -54,6 +54,25 @@ async fn connection_outside_the_pools_database_fails_the_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn write_leaves_another_databases_table_alone() {
+    let pool = pool(DATABASE);
+    let locks = with_backend(table_backend(pool.clone()));
+    let guard = take(&locks, &unique("tenant")).await;
+    // A release writes without a read, whose reply would show the database. The copy has a row for it to change.
+    use_new_database(&pool).await;
+    // At this level, the copy locks no row of the other tests.
+    pool.execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED").await.unwrap();
+    let copy = format!("CREATE TABLE pilotman_lock (PRIMARY KEY (id)) SELECT * FROM {DATABASE}.pilotman_lock");
+    pool.execute(AssertSqlSafe(copy)).await.unwrap();
+    let versions =
+        || sqlx::query_scalar::<_, Vec<u8>>("SELECT version FROM pilotman_lock ORDER BY id").fetch_all(&pool);
+    let before = versions().await.unwrap();
+
+    assert_error(&guard.release().await.unwrap_err(), ErrorKind::Misconfigured, "has left the database");
+    assert_eq!(versions().await.unwrap(), before);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn pool_without_a_database_must_stay_in_its_first_one() {
     let pool = pool("");
     let (first, locks) = (use_new_database(&pool).await, with_backend(table_backend(pool.clone())));
