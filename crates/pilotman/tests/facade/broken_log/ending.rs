@@ -94,7 +94,13 @@ fn losses_share_one_thread_for_their_lines() {
         files.remove();
         holders.assert_all_stop();
         log.assert_failed();
-        assert_eq!(log_threads(), 1);
+        // The holders' threads are ending, and meanwhile the kernel can leave another thread out of its list.
+        let mut threads = 0;
+        eventually("the line's thread should be listed", || {
+            threads = log_threads();
+            threads > 0
+        });
+        assert_eq!(threads, 1);
     });
 }
 
