@@ -16,31 +16,50 @@ pub(crate) fn read_proc(pid: u32, file: &str) -> Option<Vec<u8>> {
     fs::read(format!("/proc/{pid}/{file}")).ok().filter(|_| own_pid == std::process::id())
 }
 
-/// Returns a process's start time in clock ticks, or `None` if the process doesn't exist or is hidden.
-pub(crate) fn start_time_of(pid: u32) -> Option<u64> {
-    parse_start(&read_proc(pid, "stat")?)
+/// The fields that we need from a process's file `stat`.
+#[derive(Debug, PartialEq, Eq)]
+struct Stat {
+    threads: usize,
+    /// The start time, in clock ticks.
+    start: u64,
 }
 
-fn parse_start(stat: &[u8]) -> Option<u64> {
-    // The command name may contain anything, even half a character where the kernel truncated it. No later field
-    // contains a parenthesis.
-    let stat = String::from_utf8_lossy(stat);
-    let (_, fields) = stat.rsplit_once(')')?;
-    // The start time is field 22 of the file, and `fields` begins with field 3.
-    fields.split_ascii_whitespace().nth(19)?.parse().ok()
+impl Stat {
+    /// Returns `None` if the process doesn't exist or is hidden.
+    fn of(pid: u32) -> Option<Self> {
+        Self::parse(&read_proc(pid, "stat")?)
+    }
+
+    fn parse(stat: &[u8]) -> Option<Self> {
+        // The command name may contain anything, even half a character where the kernel truncated it. No later field
+        // contains a parenthesis.
+        let stat = String::from_utf8_lossy(stat);
+        let (_, fields) = stat.rsplit_once(')')?;
+        // The numbers are those of proc_pid_stat(5), and `fields` begins with field 3.
+        let field = |number: usize| fields.split_ascii_whitespace().nth(number - 3);
+        Some(Self { threads: field(20)?.parse().ok()?, start: field(22)?.parse().ok()? })
+    }
+}
+
+/// Returns a process's start time in clock ticks, or `None` if the process doesn't exist or is hidden.
+pub(crate) fn start_time_of(pid: u32) -> Option<u64> {
+    Stat::of(pid).map(|stat| stat.start)
 }
 
 /// Returns whether all threads of the process have stopped running. A process that called `exec`, or that `/proc`
 /// doesn't show, counts as stopped. `start` is the start time that the process recorded when it joined the lock table,
 /// or zero if that time was unknown.
 pub(crate) fn has_stopped(pid: u32, start: u64) -> bool {
-    match start_time_of(pid) {
-        Some(actual_start) if start == 0 || actual_start == start => {}
-        _ => return true,
-    }
+    let Some(stat) = Stat::of(pid).filter(|stat| start == 0 || stat.start == start) else { return true };
     let Ok(tasks) = fs::read_dir(format!("/proc/{pid}/task")) else { return true };
+    let tasks: Vec<_> = tasks.flatten().collect();
+    // If a thread ends during the listing, the kernel can also leave out one that still runs. A dying process gains no
+    // threads, so the list is whole if it has as many as there were before.
+    if tasks.len() < stat.threads {
+        return false;
+    }
     !tasks
-        .flatten()
+        .iter()
         .filter_map(|task| fs::read(task.path().join("status")).ok())
         .any(|status| may_still_act(&String::from_utf8_lossy(&status)))
 }
@@ -79,12 +98,13 @@ mod tests {
     }
 
     #[test]
-    fn start_time_is_parsed_whatever_the_command_name() {
+    fn stat_is_parsed_whatever_the_command_name() {
         let rest = b") S 1 7 7 0 -1 4194304 0 0 0 0 0 0 0 0 20 0 1 0 4711 0 0";
         for name in [&b"plain"[..], b"a) b", &"\u{43f}\u{440}".as_bytes()[..3]] {
-            assert_eq!(parse_start(&[b"7 (", name, rest].concat()), Some(4711), "{name:?}");
+            let stat = Stat::parse(&[b"7 (", name, rest].concat());
+            assert_eq!(stat, Some(Stat { threads: 1, start: 4711 }), "{name:?}");
         }
-        assert_eq!(parse_start(b"7 (x"), None);
+        assert_eq!(Stat::parse(b"7 (x"), None);
     }
 
     #[test]
