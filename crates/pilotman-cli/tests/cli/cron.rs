@@ -29,6 +29,7 @@ mod reloads;
 mod runs;
 #[cfg(target_os = "linux")]
 mod scripts;
+mod starts;
 mod warnings;
 
 const EVERY_SECOND: &str = "* * * * * * *";

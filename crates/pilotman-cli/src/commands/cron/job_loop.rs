@@ -11,7 +11,7 @@ use pilotman::unstable::{NoRun, RunEnd, Scheduler, SchedulerStep, WorkEnd};
 use pilotman::{Error, Guard, JobRun, LossReason, Release, ScheduledRun};
 
 use super::daemon::Daemon;
-use super::link::{Assignment, HoldReport, ReportSender};
+use super::link::{self, Assignment, HoldReport, ReportSender};
 use super::prepare::PreparedJob;
 use super::runner;
 use super::slots::Change;
@@ -101,8 +101,8 @@ impl JobLoop<'_> {
         self.await_full_lease(&hold).await;
         self.report(&Event::Cron(CronEvent::Started { tick, token: hold.token() }));
         self.daemon.client.reporter.flush_briefly();
-        let (runner, reports) = match self.start_runner(&hold, tick, acquired) {
-            Ok(started) => started,
+        let status = match self.run_command(&mut hold, due, acquired).await {
+            Ok(status) => status,
             Err(failure) => {
                 let message = format!("'{}' will try again: {}", printable(self.name()), failure.message);
                 self.report(&Event::Failed(&Failure { message, ..failure }));
@@ -112,12 +112,6 @@ impl JobLoop<'_> {
             }
         };
 
-        let status = {
-            let ended = pin!(self.accompany(runner, reports, &mut hold, acquired));
-            let overrun = pin!(self.scheduler.overrun_warning(due).watch(|| self.has_same_schedule()));
-            let Either::Left((status, _)) = select(ended, overrun).await;
-            status
-        };
         let duration = now().since(acquired);
         let (status, end) = self.record_end_and_release(run, hold, status, duration).await;
         self.report(&Event::Cron(CronEvent::Ended { tick, status, duration }));
@@ -127,6 +121,15 @@ impl JobLoop<'_> {
         self.follow_change()?;
         self.scheduler.conclude(end);
         Ok(())
+    }
+
+    /// Returns the exit status, which is that of `run`. Fails only if the command has not started.
+    async fn run_command(&self, hold: &mut Hold, due: &ScheduledRun, acquired: Time) -> Result<u32, Failure> {
+        let (runner, reports) = self.start_runner(hold, &due.tick(), acquired)?;
+        let ended = pin!(self.accompany(runner, reports, hold, acquired));
+        let overrun = pin!(self.scheduler.overrun_warning(due).watch(|| self.has_same_schedule()));
+        let Either::Left((status, _)) = select(ended, overrun).await;
+        status
     }
 
     /// Returns `false` if a reload during the run has removed or rescheduled the job.
@@ -173,16 +176,23 @@ impl JobLoop<'_> {
         Ok((runner, reports))
     }
 
-    /// Tells the runner about the hold until the job has ended. Returns the exit status, which is that of `run`.
-    async fn accompany(&self, runner: Runner, reports: ReportSender, hold: &mut Hold, acquired: Time) -> u32 {
+    /// Tells the runner about the hold until the job has ended, or has failed to start.
+    async fn accompany(
+        &self,
+        runner: Runner,
+        reports: ReportSender,
+        hold: &mut Hold,
+        acquired: Time,
+    ) -> Result<u32, Failure> {
         let ended = async {
             let status = runner.status().await;
             // If the wrapper was killed, the guardian is still killing the job. A release now would let the next run
             // start beside it.
-            while !reports.is_closed() {
+            let mut answer = Vec::new();
+            while !reports.read_until_closed(&mut answer) {
                 sleep(POLL_INTERVAL).await;
             }
-            status
+            link::parse_start_failure(&answer).map_or(Ok(status), Err)
         };
         match select(pin!(ended), pin!(self.report_hold(&reports, hold, acquired))).await {
             Either::Left((status, _)) => status,

@@ -1,5 +1,7 @@
 //! The socket on which the daemon talks to a runner: one line of JSON with the [`Assignment`], and then one for each
 //! [`HoldReport`]. Times are those of the machine's monotonic clock, so a report that arrives late is still true.
+//!
+//! A runner answers only if its command has not started. Without that answer, the command may have run.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;
@@ -12,6 +14,7 @@ use serde_json::{Value, json};
 
 use crate::args::Verbosity;
 use crate::args::on_lost::OnLost;
+use crate::exit::{Code, Failure};
 use crate::platform::now;
 use crate::supervision::client::Client;
 use crate::supervision::hold::Hold;
@@ -119,6 +122,19 @@ fn parse_loss(text: &str) -> LossReason {
     named.unwrap_or_else(|| Other(text.to_owned().into()))
 }
 
+/// Tells the daemon why the command has not started.
+pub(super) fn send_start_failure(mut link: impl Write, failure: &Failure) -> io::Result<()> {
+    link.write_all(json!({ "code": failure.code as u8, "message": failure.message }).to_string().as_bytes())
+}
+
+/// Returns why the command has not started, if the runner's `answer` says so.
+pub(super) fn parse_start_failure(answer: &[u8]) -> Option<Failure> {
+    let fields: Value = serde_json::from_slice(answer).ok()?;
+    let codes = [Code::Usage, Code::Unavailable, Code::Lost, Code::NotExecutable, Code::NotFound];
+    let code = codes.into_iter().find(|code| fields["code"] == *code as u8).unwrap_or(Code::Internal);
+    Some(Failure::new(code, fields["message"].as_str()?))
+}
+
 /// The daemon's end of the socket. It never blocks.
 pub(super) struct ReportSender(UnixStream);
 
@@ -136,9 +152,9 @@ impl ReportSender {
         let _ = (&self.0).write_all(format!("{}\n", report.to_json()).as_bytes());
     }
 
-    /// Returns whether both processes of the runner have exited.
-    pub(super) fn is_closed(&self) -> bool {
-        !(&self.0).read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    /// Adds what the runner has sent to `answer`. Returns whether both processes of the runner have exited.
+    pub(super) fn read_until_closed(&self, answer: &mut Vec<u8>) -> bool {
+        !(&self.0).read_to_end(answer).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
     }
 }
 

@@ -6,13 +6,14 @@ use std::io::{BufRead, BufReader};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::time::Duration;
 
 use pilotman::LossReason;
 use pilotman::clock::Time;
 
-use super::link::{Assignment, HoldReport};
+use super::link::{self, Assignment, HoldReport};
 use crate::exit::{Code, Ending, Failure};
 use crate::output::events::{Event, Reporter};
 use crate::panics;
@@ -21,7 +22,7 @@ use crate::supervision::limits::Limits;
 use crate::supervision::loss::Watchdog;
 use crate::supervision::main_loop::{MainLoop, spawn};
 use crate::supervision::program;
-use crate::supervision::supervise::{Rules, Supervisor};
+use crate::supervision::supervise::{Outcome, Rules, Supervisor};
 use crate::supervision::watch::{HoldWatch, Observation};
 
 /// The first argument of a runner. The job's shell and its arguments follow. Only the daemon may use it.
@@ -44,6 +45,16 @@ pub(crate) fn run(arguments: &[OsString]) -> Result<Ending, Failure> {
     let command = [arguments, &[line]].concat();
 
     let link = take_link().map_err(|error| Failure::system("can't take over the standard input", error))?;
+    let link = Arc::new(link);
+    supervise(&command, link.clone()).or_else(|failure| match link::send_start_failure(&*link, &failure) {
+        // The daemon reports the failure, and withdraws the start.
+        Ok(()) => Ok(failure.code.into()),
+        Err(_) => Err(failure),
+    })
+}
+
+/// Fails only if the command has not started.
+fn supervise(command: &[OsString], link: Arc<File>) -> Result<Ending, Failure> {
     let mut host = match Host::for_jobs()? {
         ControlFlow::Continue(host) => host,
         ControlFlow::Break(ending) => return Ok(ending),
@@ -56,11 +67,13 @@ pub(crate) fn run(arguments: &[OsString]) -> Result<Ending, Failure> {
 
     let main_loop = MainLoop::new(host);
     let reporter = Reporter::new(assignment.name.clone(), assignment.verbosity, None);
-    let result = panics::catch(|| {
-        let hold = ReportedHold::new(lines.filter_map(|line| HoldReport::parse(&line)))?;
-        main_loop.run(supervise(&command, &assignment, hold, &main_loop, &reporter))
-    });
-    let ending = result.flatten().unwrap_or_else(|failure| {
+    let mut hold = ReportedHold::new(lines.filter_map(|line| HoldReport::parse(&line)))?;
+    main_loop.host.track_descendants(|warning| reporter.warn(warning));
+    let job = start(command, &assignment, &mut hold, &main_loop.host)?;
+
+    let supervisor = Supervisor::new(&main_loop, &reporter, job, &mut hold, rules(&assignment));
+    let outcome = panics::catch(|| main_loop.run(supervisor.run())).flatten();
+    let ending = outcome.map(Outcome::final_ending).unwrap_or_else(|failure| {
         reporter.report(&Event::Failed(&failure));
         failure.code.into()
     });
@@ -80,30 +93,28 @@ fn not_from_cron() -> Failure {
     Failure::usage(format!("{ARGUMENT} is internal to `pilotman cron`; restart that if you have updated pilotman"))
 }
 
-async fn supervise(
+fn start<'a>(
     command: &[OsString],
     assignment: &Assignment,
-    mut hold: ReportedHold,
-    main_loop: &MainLoop,
-    reporter: &Reporter,
-) -> Result<Ending, Failure> {
-    let Assignment { on_lost, acquired, limits: Limits { grace, at_most, url_limit, .. }, .. } = *assignment;
+    hold: &mut ReportedHold,
+    host: &'a Host,
+) -> Result<ProcessTree<'a>, Failure> {
     let shell = command.first().ok_or_else(not_from_cron)?;
     let file = program::resolve(shell)?;
-    main_loop.host.track_descendants(|warning| reporter.warn(warning));
-
     if let Some(reason) = hold.loss() {
         return Err(Failure::new(Code::Lost, format!("the command was not started: {reason}")));
     }
-    let deadline = acquired.after(at_most.unwrap_or(Duration::MAX));
+
+    let deadline = assignment.acquired.after(assignment.limits.at_most.unwrap_or(Duration::MAX));
     let variables = &[(LINE_VARIABLE, None)];
     let launch = Launch { file: &file, command, variables, inherited: &[], deadline, may_restart: false };
-    let job = ProcessTree::start(&main_loop.host, &launch).map_err(|error| program::start_failure(shell, error))?;
+    ProcessTree::start(host, &launch).map_err(|error| program::start_failure(shell, error))
+}
 
+fn rules(assignment: &Assignment) -> Rules {
+    let Assignment { on_lost, acquired, limits: Limits { grace, at_most, url_limit, .. }, .. } = *assignment;
     let watchdog = Watchdog::new(on_lost, grace, at_most).with_url_limit_after(url_limit.map(|_| Duration::ZERO));
-    let rules = Rules { watchdog, on_lost, grace, allows_daemons: true, acquired };
-    let outcome = Supervisor::new(main_loop, reporter, job, &mut hold, rules).run().await?;
-    Ok(outcome.final_ending())
+    Rules { watchdog, on_lost, grace, allows_daemons: true, acquired }
 }
 
 /// What the daemon has said about its hold.
