@@ -23,10 +23,7 @@ impl Limits {
     /// Fails if the backend can't serve the options.
     pub(crate) fn new(plan: &Plan, client: &Client<'_>) -> Result<Self, Failure> {
         let url_limit = client.locks.default_options().hold_at_most;
-        // A conflict with the URL's hold limit is only a warning, because an error would break existing scripts.
-        if let Err(conflict) = plan.check_hold_limit(url_limit, "the URL's hold-at-most") {
-            client.reporter.warn(&conflict);
-        }
+        plan.check_hold_limit(url_limit, "the URL's hold-at-most")?;
         if plan.args.lease.is_some() && client.capabilities.lease.is_none() {
             let error = Error::unsupported("this backend's locks don't expire, so a lease can't be set")
                 .with_advice("remove --lease; `run --at-most` limits how long a job may take");

@@ -123,20 +123,24 @@ impl Plan {
         if grace.is_some() && on_lost == OnLost::Ignore {
             return Err(Failure::usage("--grace can't be used with --on-lost ignore, which sends no signal"));
         }
-        self.check_hold_limit(hold_at_most, "--hold-at-most").map_err(Failure::usage)?;
+        self.check_hold_limit(hold_at_most, "--hold-at-most")?;
         // Check the leader's value now, or a standby would fail only when it has to take over.
         let value = self.leader_value.as_deref().map_or(Ok(()), Election::check_value);
         Ok(value.map_err(|error| error.with_advice("give --value a text such as the leader's address"))?)
     }
 
     /// Checks that the other options fit within the hold limit. `source` names the option that sets it.
-    pub(super) fn check_hold_limit(&self, limit: Option<Duration>, source: &str) -> Result<(), String> {
+    pub(super) fn check_hold_limit(&self, limit: Option<Duration>, source: &str) -> Result<(), Failure> {
         let Some(limit) = limit else { return Ok(()) };
+        let refuse = |conflict: &str| {
+            let limit = format_duration(limit);
+            Err(Failure::usage(format!("{conflict} {source}, which is {limit}; shorten it, or raise that limit")))
+        };
         if self.args.hold_at_least.is_some_and(|least| least > limit) {
-            return Err(format!("--hold-at-least is longer than {source}"));
+            return refuse("--hold-at-least is longer than");
         }
         if self.args.grace.is_some_and(|grace| grace >= limit) {
-            return Err(format!("--grace must be shorter than {source}"));
+            return refuse("--grace must be shorter than");
         }
         Ok(())
     }

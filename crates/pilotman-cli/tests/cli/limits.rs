@@ -338,14 +338,17 @@ fn suspended_wrapper_exits_when_job_reaches_its_hold_limit() {
 }
 
 #[test]
-fn options_that_exceed_hold_limit_in_url_cause_a_warning() {
+fn options_that_exceed_hold_limit_in_url_are_refused() {
     let scratch = Scratch::new();
-    let url = with_option(&scratch.url(), "hold-at-most=500ms");
+    let url = with_option(&scratch.url(), "hold-at-most=1m");
     for option in ["--hold-at-least", "--grace"] {
-        let output = scratch.run(&["--backend", &url, "run", option, "600ms", "x", "true"]);
-        // With such a long grace period, the job may be terminated before it exits.
-        assert!([0, 76].contains(&code(&output)), "{output:?}");
+        let run = |time| scratch.run(&["--backend", &url, "run", option, time, "x", "echo", "ran"]);
+        let output = run("61s");
+        assert_eq!((code(&output), out(&output).as_str()), (64, ""), "{output:?}");
         assert!(err(&output).contains(option) && err(&output).contains("the URL's hold-at-most"), "{output:?}");
+
+        let output = run("100ms");
+        assert_eq!((code(&output), out(&output).as_str(), err(&output).as_str()), (0, "ran\n", ""));
     }
 }
 

@@ -21,6 +21,7 @@ fn check_fails_in_the_words_of_a_start() {
         ("redis://127.0.0.1:1?lease=1ms", ""),
         ("rediss://127.0.0.1:1?ca-file=crontab", ""),
         ("redis://127.0.0.1:1?lease=10s", "--grace 6s"),
+        ("redis://127.0.0.1:1?hold-at-most=5s", "--grace 6s"),
         (&Scratch::new().url(), "--lease 1m"),
     ] {
         let scratch = with_crontab(&format!("PILOTMAN_BACKEND={url}\n# pilotman: a {options}\n@daily true"));
