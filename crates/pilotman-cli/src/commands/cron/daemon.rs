@@ -20,12 +20,15 @@ use super::prepare::{PreparedJob, open_backend};
 use super::slots::Slots;
 use crate::exit::{Ending, Failure};
 use crate::output::events::{CronEvent, Event, Reporter};
-use crate::platform::{Runners, Suspend};
+use crate::platform::{Runners, Signal, Suspend};
 use crate::supervision::client::Client;
 use crate::supervision::main_loop::MainLoop;
 
 /// How long the exit waits for a silent server. All runs have recorded their ends by then.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The signals with which supervisors and terminals stop a process. The images of nginx and PHP use `QUIT`.
+const STOP_SIGNALS: [Signal; 3] = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGQUIT];
 
 /// What the loops of all jobs share.
 pub(super) struct Daemon<'a> {
@@ -35,7 +38,7 @@ pub(super) struct Daemon<'a> {
     /// Takes what the schedulers have to say, with the name of the job.
     pub(super) notices: Sender<(String, JobNotice)>,
     is_stopping: watch::Sender<bool>,
-    has_got_signal: Cell<bool>,
+    first_signal: Cell<Option<i32>>,
     has_got_second_signal: watch::Sender<bool>,
 }
 
@@ -65,7 +68,7 @@ pub(super) async fn run(
         runners: Runners::new(&main_loop.host),
         notices: sender,
         is_stopping: watch::Sender::new(false),
-        has_got_signal: Cell::new(false),
+        first_signal: Cell::new(None),
         has_got_second_signal: watch::Sender::new(false),
     };
     let result = daemon.run_loops(file, &notices).await;
@@ -75,7 +78,14 @@ pub(super) async fn run(
     if let Some(warning) = daemon.client.stranded_locks_warning() {
         reporter.warn(&warning);
     }
-    result.map(|()| Ending::Success)
+    result.map(|()| ending_after(daemon.first_signal.get()))
+}
+
+/// Only a request to stop is a success. After another signal, such as a `HUP` that was meant as a reload, a supervisor
+/// must restart the daemon. That needs an exit status, because systemd takes a death by `HUP` for a clean stop.
+fn ending_after(signal: Option<i32>) -> Ending {
+    let unplanned = signal.filter(|signal| !STOP_SIGNALS.iter().any(|stop| *stop as i32 == *signal));
+    unplanned.map_or(Ending::Success, |signal| Ending::Own(128 + signal as u8))
 }
 
 impl Daemon<'_> {
@@ -156,10 +166,11 @@ impl Daemon<'_> {
         let main_loop = self.client.main_loop;
         while let Some(notice) = main_loop.take_notice() {
             let Some(signal) = main_loop.host.interruption(notice, Suspend::Everything)? else { continue };
-            if self.has_got_signal.replace(true) {
+            if self.first_signal.get().is_some() {
                 self.runners.signal_all(signal);
                 self.has_got_second_signal.send_replace(true);
             } else {
+                self.first_signal.set(Some(signal));
                 self.stop();
             }
         }

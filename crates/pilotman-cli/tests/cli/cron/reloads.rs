@@ -202,7 +202,7 @@ fn second_hangup_reaches_the_jobs_of_an_instance_without_the_option() {
     written_pid(&scratch);
     hang_up(&instance, "stopping");
     assert_eq!(hang_up(&instance, "ended")["code"], 129);
-    instance.expect_exit(0);
+    instance.expect_exit(129);
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn hangup_reloads_under_nohup_and_stops_an_instance_without_the_option() {
 
     let mut instance = Instance::start(&scratch, &scratch.url());
     hang_up(&instance, "stopping");
-    instance.expect_exit(0);
+    instance.expect_exit(129);
 }
 
 #[test]

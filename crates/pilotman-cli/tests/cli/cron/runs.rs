@@ -45,6 +45,22 @@ fn first_signal_lets_the_job_finish_even_if_it_is_for_the_whole_group() {
 }
 
 #[test]
+fn only_a_request_to_stop_exits_with_0() {
+    let scratch = super::with_crontab("");
+    for (sent, status) in [
+        (Signal::SIGTERM, 0),
+        (Signal::SIGINT, 0),
+        (Signal::SIGQUIT, 0),
+        (Signal::SIGHUP, 129),
+        (Signal::SIGUSR1, 128 + Signal::SIGUSR1 as i32),
+    ] {
+        let mut instance = Instance::start(&scratch, &scratch.url());
+        instance.signal(sent);
+        instance.expect_exit(status);
+    }
+}
+
+#[test]
 fn second_signal_is_passed_on() {
     let scratch = with_job("", "echo $$ >>pid; exec sleep 100");
     let mut instance = Instance::start(&scratch, &scratch.url());

@@ -145,7 +145,8 @@ fn second_signal_is_passed_on() {
 
     signal("TERM", daemon.id());
     assert_eq!(cron_event(&daemon, "ended")["code"], 143);
-    daemon.wait().expect(0);
+    // Since 0.2.0, a stop by HUP is no success.
+    daemon.wait().expect(129);
 }
 
 #[test]
