@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{Either, FutureExt, select};
 use pilotman::clock::{Sleep, SystemClock, Time};
@@ -25,6 +25,8 @@ use crate::text::printable;
 
 /// The pause between two checks for something that takes only a moment, and that nothing announces.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A healthy log takes its line at once, and the job's start waits for that.
+const LOG_INTERVAL: Duration = Duration::from_millis(1);
 /// The runner must hear of a renewal before the grace period begins, which can be a sixth of the lease later.
 const REPORTS_PER_LEASE: u32 = 20;
 
@@ -100,7 +102,7 @@ impl JobLoop<'_> {
         let mut hold = Hold::One(guard);
         self.await_full_lease(&hold).await;
         self.report(&Event::Cron(CronEvent::Started { tick, token: hold.token() }));
-        self.daemon.client.reporter.flush_briefly();
+        self.await_log().await;
         let status = match self.run_command(&mut hold, due, acquired).await {
             Ok(status) => status,
             Err(failure) => {
@@ -142,6 +144,14 @@ impl JobLoop<'_> {
         let Some(needed) = self.job.limits.lease_needed_to_start() else { return };
         while hold.needs_first_renewal(needed, needed) && hold.loss().is_none() {
             sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Lets the log's lines precede the job's output. Blocking would keep the renewals from all running jobs.
+    async fn await_log(&self) {
+        let start = Instant::now();
+        while self.daemon.client.reporter.is_flushing(start) {
+            sleep(LOG_INTERVAL).await;
         }
     }
 

@@ -106,6 +106,12 @@ impl Reporter {
         self.flush(FLUSH_BEFORE_JOB_TIMEOUT);
     }
 
+    /// Returns whether a [`Self::flush_briefly`] that began at `start` would still wait. It never blocks.
+    #[cfg(unix)]
+    pub(crate) fn is_flushing(&self, start: Instant) -> bool {
+        self.status.iter().chain([&self.stderr_sink]).any(|sink| sink.is_flushing(start, FLUSH_BEFORE_JOB_TIMEOUT))
+    }
+
     /// Reports how the process ends, and waits for the last lines. Drops them if the reader stalls.
     pub(crate) fn finish(self, result: Result<Ending, Failure>) -> Ending {
         let ending = result.unwrap_or_else(|failure| {

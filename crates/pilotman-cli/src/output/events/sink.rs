@@ -84,13 +84,23 @@ impl Sink {
         let start = Instant::now();
         let mut state = self.queue.lock();
         while state.bytes > 0 && !state.closed {
-            let waited = start.elapsed();
-            if waited >= limit && (waited >= SLOW_WRITER_TIMEOUT || !self.queue.target.is_ready()) {
+            if self.is_overdue(start, limit) {
                 return false;
             }
             state = self.queue.changed.wait_timeout(state, RECHECK_INTERVAL).unwrap_or_else(PoisonError::into_inner).0;
         }
         true
+    }
+
+    /// Returns whether a [`Self::flush`] that began at `start` would still wait.
+    #[cfg(unix)]
+    pub(crate) fn is_flushing(&self, start: Instant, limit: Duration) -> bool {
+        self.queue.lock().bytes > 0 && !self.is_overdue(start, limit)
+    }
+
+    fn is_overdue(&self, start: Instant, limit: Duration) -> bool {
+        let waited = start.elapsed();
+        waited >= limit && (waited >= SLOW_WRITER_TIMEOUT || !self.queue.target.is_ready())
     }
 
     /// Returns whether the reader is gone.

@@ -8,13 +8,14 @@
 
 use std::fs::{self, File};
 use std::io::{self, PipeWriter};
-use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use nix::libc::{O_NONBLOCK, TIOCOUTQ, c_int, ioctl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::{Pid, dup2_stdin};
 use rustix::io::{Errno, retry_on_intr};
@@ -26,8 +27,10 @@ use crate::platform::common::Output;
 /// The only argument of a relay.
 pub(crate) const ARGUMENT: &str = "--cron-relay";
 
-/// How long the exit waits for the relays. One stays longer if the log is stalled, or a job has left a process behind.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the exit waits for a relay whose job has left a process behind. That process may write for ever.
+const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the exit waits for a log that reads nothing. Progress shows only once the log has read a whole write.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// An ordinary user's pipes share 64 MiB. Beyond that, all new pipes of that user are tiny.
@@ -57,8 +60,22 @@ struct Relay {
 
 impl Relay {
     fn is_lingering(&self) -> bool {
-        let input = fs::read_link(format!("/proc/{}/fd/0", self.process.id()));
-        input.is_ok_and(|input| input.as_os_str() == NO_INPUT)
+        fs::read_link(self.input()).is_ok_and(|input| input.as_os_str() == NO_INPUT)
+    }
+
+    /// Returns whether a process may still write to the relay's pipe.
+    fn has_writer(&self) -> bool {
+        let input = File::options().read(true).custom_flags(O_NONBLOCK).open(self.input());
+        let is_closed = |pipe: File| {
+            let mut polled = [PollFd::new(pipe.as_fd(), PollFlags::empty())];
+            // Only a hangup is reported without asking for it.
+            poll(&mut polled, PollTimeout::ZERO) == Ok(1)
+        };
+        !input.is_ok_and(is_closed) && !self.is_lingering()
+    }
+
+    fn input(&self) -> String {
+        format!("/proc/{}/fd/0", self.process.id())
     }
 }
 
@@ -130,12 +147,50 @@ impl Relays {
 impl Drop for Relays {
     /// Lets the relays pass on the jobs' last words, because systemd kills them as soon as this process exits.
     fn drop(&mut self) {
-        let deadline = Instant::now() + EXIT_TIMEOUT;
+        let start = Instant::now();
+        let mut progress = LogProgress::new();
         for relay in &mut self.0 {
-            while matches!(relay.process.try_wait(), Ok(None)) && Instant::now() < deadline {
+            while matches!(relay.process.try_wait(), Ok(None)) {
+                if progress.is_stalled() || start.elapsed() >= LEFTOVER_TIMEOUT && relay.has_writer() {
+                    break;
+                }
                 thread::sleep(RECHECK_INTERVAL);
             }
         }
+    }
+}
+
+/// Watches the log read. A relay's own progress would show too late: Linux wakes a blocked writer only when three
+/// quarters of the socket's buffer are free.
+struct LogProgress {
+    unread: [c_int; 2],
+    changed: Instant,
+}
+
+impl LogProgress {
+    fn new() -> Self {
+        Self { unread: Self::count_unread(), changed: Instant::now() }
+    }
+
+    fn is_stalled(&mut self) -> bool {
+        let unread = Self::count_unread();
+        if std::mem::replace(&mut self.unread, unread) != unread {
+            self.changed = Instant::now();
+        }
+        self.changed.elapsed() >= STALL_TIMEOUT
+    }
+
+    /// Returns how much is waiting in each output. The call leaves the count at zero if an output has no such queue.
+    fn count_unread() -> [c_int; 2] {
+        [io::stdout().as_raw_fd(), io::stderr().as_raw_fd()].map(|output| {
+            let mut count: c_int = 0;
+            #[expect(unsafe_code, reason = "a system call without a safe wrapper")]
+            // SAFETY: this request writes one `int`.
+            unsafe {
+                ioctl(output, TIOCOUTQ, &raw mut count)
+            };
+            count
+        })
     }
 }
 

@@ -159,6 +159,62 @@ fn leftover_loses_no_output_to_a_stalled_log_or_the_exit() {
     assert!(service.lines().eq((1..=200_000).map(|number| number.to_string())));
 }
 
+#[test]
+fn stop_waits_for_a_slow_log_in_real_time() {
+    let scratch = with_job("", "[ -e pid ] || { cat report; echo $$ >pid; }");
+    let line = "x".repeat(999);
+    scratch.write("report", &format!("{line}\n").repeat(1_000));
+    let mut service = Service::start(&scratch);
+    written_pid(&scratch);
+    let relays = service.relays();
+    signal(service.process.id().cast_signed(), Signal::SIGTERM);
+
+    let mut count = 0;
+    while service.process.try_wait().unwrap().is_none() && service.lines().next().is_some() {
+        count += 1;
+        sleep(Duration::from_millis(8));
+    }
+    // systemd kills what is left of the service.
+    for relay in relays.into_iter().filter(|relay| super::is_running(&relay.to_string())) {
+        signal(relay, Signal::SIGKILL);
+    }
+    assert_eq!(count + service.lines().count(), 1_000);
+}
+
+#[test]
+fn stop_does_not_wait_for_a_leftover_that_keeps_writing() {
+    let scratch = with_job("", "[ -e pid ] || { while echo line; do sleep 0.01; done & echo $! >pid; }");
+    let mut service = Service::start(&scratch);
+    written_pid(&scratch);
+    signal(service.process.id().cast_signed(), Signal::SIGTERM);
+    eventually("the exit", || service.lines().next().is_some() && service.process.try_wait().unwrap().is_some());
+}
+
+/// If each start blocked for the log, the running job would hear of no renewal for longer than its lease.
+#[cfg(feature = "memory")]
+#[test]
+fn starts_beside_a_stalled_log_end_no_running_job_under_load_in_real_time() {
+    let mut crontab = format!("CRON_TZ=UTC\n# pilotman: long --lease 3s\n{EVERY_SECOND} {UNTIL_END}\n");
+    for index in 0..100 {
+        crontab += &format!("# pilotman: job-{index}\n*/4 * * * * * * echo >>runs\n");
+    }
+    let scratch = with_crontab(&crontab);
+    let (_journal, mut log) = UnixStream::pair().unwrap();
+    log.set_nonblocking(true).unwrap();
+    while log.write(&[b'\n'; 4096]).is_ok() {}
+
+    let mut command = cron(&scratch, &[]);
+    command.env("PILOTMAN_BACKEND", "memory://").stdout(std::process::Stdio::null()).stderr(OwnedFd::from(log));
+    let mut daemon = command.spawn().unwrap();
+    let pid = written_pid(&scratch);
+    let before = scratch.read("runs").len();
+    eventually("two rounds of starts", || scratch.read("runs").len() >= before + 200);
+    let has_survived = super::is_running(&pid);
+    daemon.kill().unwrap();
+    daemon.wait().unwrap();
+    assert!(has_survived);
+}
+
 /// Returns a directory with a crontab whose jobs are due each second.
 fn with_jobs(commands: &[&str]) -> Scratch {
     let mut crontab = "CRON_TZ=UTC\n".to_owned();
