@@ -121,6 +121,8 @@ pub(crate) enum Cause {
     Demoted,
     /// The server's commits wait for a standby.
     StuckCommit,
+    /// The server answers, but the call has run out of time behind other calls of its process.
+    OwnRequests,
     Silence,
 }
 
@@ -261,8 +263,16 @@ impl Error {
         self.0.cause
     }
 
-    fn with_cause(mut self, cause: Cause) -> Self {
+    pub(crate) fn with_cause(mut self, cause: Cause) -> Self {
         self.inner_mut().cause = Some(cause);
+        self
+    }
+
+    /// Takes the message and the advice of `other`, and keeps the rest.
+    pub(crate) fn reworded(mut self, other: &Self) -> Self {
+        let inner = self.inner_mut();
+        inner.message.clone_from(&other.0.message);
+        inner.advice.clone_from(&other.0.advice);
         self
     }
 

@@ -31,11 +31,7 @@ impl HoldState {
 /// The result of a release.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Release {
-    /// The lock is released, and no loss of it is known.
-    ///
-    /// That doesn't prove that it was held until now. A hand-off to a waiter of this process asks no server, so it
-    /// can't reveal that a session has ended or a key is gone. Only a [fencing token](crate::Guard::token) protects
-    /// writes against such a loss.
+    /// The lock was held until the release, as far as its server can say.
     Released,
     /// The lock had been lost before the release. Others may have held it since.
     AlreadyLost(LossReason),

@@ -15,13 +15,14 @@ use std::time::{Duration, Instant};
 use common::{Flag, TIMEOUT};
 use pilotman_core::backend::{Attempt, Backend, BoxFuture, DirectBackend, Grant, Holding, Outcome, Prepared, Released};
 use pilotman_core::clock::{Clock, SystemClock};
-use pilotman_core::{Capabilities, ErrorKind, LockOptions, Locks, Primitive, Result, Target};
+use pilotman_core::{Capabilities, ErrorKind, HoldState, LockOptions, Locks, Primitive, Result, Target};
 use pollster::block_on;
 
 /// This must be the only test in the binary: forking during another test could copy a locked mutex.
 #[test]
 fn forked_child_is_independent_of_its_parent_under_load_in_real_time() {
     a_child_can_make_locks_of_its_own();
+    a_child_does_not_hold_the_locks_of_its_parent();
     a_child_does_not_set_the_timer_of_its_parent();
     a_child_gets_a_timer_while_its_parent_is_busy();
     a_child_does_not_cancel_requests_of_its_parent();
@@ -114,6 +115,18 @@ impl DirectBackend for SilentBackend {
     fn release<'a>(&'a self, _: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {
         Box::pin(pending())
     }
+}
+
+fn a_child_does_not_hold_the_locks_of_its_parent() {
+    let mut guard = Some(block_on(Locks::memory().mutex("a").acquire()).unwrap());
+    let child = Child::fork(|| {
+        let guard = guard.take().unwrap();
+        let is_told = std::pin::pin!(guard.lost()).poll(&mut Context::from_waker(Waker::noop())).is_ready();
+        let is_lost = guard.state() == HoldState::Lost && guard.remaining() == Some(Duration::ZERO);
+        is_told && is_lost && block_on(guard.finish()).is_err_and(|error| error.kind() == ErrorKind::Lost)
+    });
+    assert_eq!(child.join(), Some(0), "the parent can release the lock at any time");
+    block_on(guard.unwrap().finish()).unwrap();
 }
 
 fn a_child_does_not_cancel_requests_of_its_parent() {

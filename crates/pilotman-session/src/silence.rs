@@ -7,6 +7,8 @@ use std::time::Duration;
 const MAX_EXTENDED_SILENCE: Duration = Duration::from_millis(9750);
 /// What a holder gets to stop its work, after it has learned of its loss.
 const TIME_TO_STOP: Duration = Duration::from_secs(10);
+/// A busy machine can stop a thread for a while, however short the heartbeat is.
+const MIN_STALL_LIMIT: Duration = Duration::from_secs(10);
 /// The shortest TCP timeout, and the one that the manual advises for poolers.
 const USUAL_TCP_TIMEOUT: Duration = Duration::from_secs(25);
 /// The longest keepalive time or interval that Linux accepts.
@@ -61,6 +63,11 @@ impl SilenceTimes {
     /// Returns the silence within which a holder learns of its loss.
     pub fn loss_reported(self) -> Duration {
         self.heartbeat.saturating_mul(2)
+    }
+
+    /// Returns the silence after which the timer thread gives a session up, because its task no longer runs.
+    pub(crate) fn stall_limit(self) -> Duration {
+        self.loss_reported().max(MIN_STALL_LIMIT)
     }
 
     /// Returns the silence before which no server or proxy may free the locks.
@@ -143,6 +150,7 @@ mod tests {
             let times = SilenceTimes::new(Duration::from_secs_f64(heartbeat));
             let gives_up = times.ping_limit().max(times.ping_interval() + times.heartbeat + times.time_to_read());
             assert!(gives_up <= times.loss_reported(), "{heartbeat}");
+            assert!(gives_up <= times.stall_limit() && times.stall_limit() + TIME_TO_STOP <= times.server_timeout());
             assert!(gives_up + TIME_TO_STOP <= times.server_timeout(), "{heartbeat}");
         }
     }

@@ -2,11 +2,12 @@
 
 use std::future::{pending, ready};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::task::{Context, Waker};
 use std::time::Duration;
 
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Prepared};
-use pilotman_core::clock::ManualClock;
+use pilotman_core::clock::{Alarm, Clock, ManualClock, Time};
 use pilotman_core::{
     Capabilities, Error, ErrorKind, Guard, HoldState, Lock, LockOptions, Locks, Result, Target, Waiting,
 };
@@ -181,6 +182,12 @@ fn simulate() -> (Locks, Arc<Database>, Arc<ManualClock>) {
 }
 
 fn simulate_with_heartbeat(heartbeat: Duration) -> (Locks, Arc<Database>, Arc<ManualClock>) {
+    let clock = ManualClock::new();
+    let (locks, database) = simulate_on(clock.clone(), heartbeat);
+    (locks, database, clock)
+}
+
+fn simulate_on(clock: Arc<dyn Clock>, heartbeat: Duration) -> (Locks, Arc<Database>) {
     let database = Database {
         logins: 0.into(),
         hung_statements: 0.into(),
@@ -191,11 +198,11 @@ fn simulate_with_heartbeat(heartbeat: Duration) -> (Locks, Arc<Database>, Arc<Ma
         ping_answers: Semaphore::new(1000),
         closings: Semaphore::new(0),
     };
-    let (database, clock) = (Arc::new(database), ManualClock::new());
+    let database = Arc::new(database);
     let mut options = SessionOptions::default();
     options.heartbeat = heartbeat;
     let backend = Simulated { sessions: Sessions::new(Client(database.clone()), options).unwrap() };
-    (Locks::builder(backend).clock(clock.clone()).runtime(tokio::runtime::Handle::current()).build(), database, clock)
+    (Locks::builder(backend).clock(clock).runtime(tokio::runtime::Handle::current()).build(), database)
 }
 
 /// Lets the tasks of the test's runtime run.
@@ -518,4 +525,61 @@ async fn check_of_a_shared_hold_asks_the_server_and_goes_before_attempts() {
     settle().await;
     assert!(release.is_finished(), "the check waits behind an attempt");
     release.await.unwrap().unwrap();
+}
+
+/// The test's runtime runs no task while the clock advances, as if a driver's line had met a blocked log.
+#[tokio::test]
+async fn holder_is_told_if_the_task_of_its_session_no_longer_runs() {
+    for (heartbeat, lost_after) in [(1, 10), (5, 10), (15, 30)] {
+        let (locks, database, clock) = simulate_with_heartbeat(Duration::from_secs(heartbeat));
+        let guard = locks.mutex("held").acquire().await.unwrap();
+        let mut lost = std::pin::pin!(guard.lost());
+        let mut context = Context::from_waker(Waker::noop());
+        let mut seconds = 0;
+        while lost.as_mut().poll(&mut context).is_pending() && seconds < 60 {
+            clock.advance(Duration::from_secs(1));
+            seconds += 1;
+        }
+        assert_eq!(seconds, lost_after, "with a heartbeat of {heartbeat} s");
+
+        // The session must end too, or the server would keep its lock.
+        let sessions = Arc::strong_count(&database);
+        settle().await;
+        assert!(Arc::strong_count(&database) < sessions);
+    }
+}
+
+/// A clock whose alarms can fire late, as they do when a suspended process resumes.
+#[derive(Debug)]
+struct Suspendable {
+    inner: Arc<ManualClock>,
+    resumed_at: AtomicU64,
+}
+
+impl Clock for Suspendable {
+    fn now(&self) -> Time {
+        self.inner.now().max(Time::from_nanos(self.resumed_at.load(Ordering::SeqCst)))
+    }
+
+    fn arm(&self, at: Time, waker: Waker) -> Alarm {
+        self.inner.arm(at, waker)
+    }
+
+    fn disarm(&self, alarm: Alarm) {
+        self.inner.disarm(alarm);
+    }
+}
+
+#[tokio::test]
+async fn suspended_process_keeps_a_session_that_still_answers() {
+    let clock = Arc::new(Suspendable { inner: ManualClock::new(), resumed_at: 0.into() });
+    let (locks, _) = simulate_on(clock.clone(), Duration::from_secs(5));
+    let guard = locks.mutex("held").acquire().await.unwrap();
+    for suspensions in [&[9][..], &[10], &[600], &[5, 600]] {
+        for suspension in suspensions.iter().copied().map(Duration::from_secs) {
+            clock.resumed_at.store(clock.now().after(suspension).as_nanos(), Ordering::SeqCst);
+            clock.inner.advance(suspension);
+        }
+        assert_eq!(millis_until_lost(&guard, &clock.inner, drop).await, 60_000, "after {suspensions:?} s");
+    }
 }

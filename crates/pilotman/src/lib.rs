@@ -18,7 +18,7 @@
 //!     // Or keep a guard, and skip the work if somebody else has the lock.
 //!     if let Some(guard) = locks.mutex("send-invoice:43").try_acquire().await? {
 //!         println!("sending invoice 43");
-//!         guard.finish().await?; // releases the lock; fails if it was lost, or if the server doesn't answer
+//!         guard.finish().await?; // releases the lock; fails if it was lost
 //!     }
 //!     Ok(())
 //! }

@@ -66,6 +66,17 @@ impl Hold {
         first_loss(self.guards().iter().map(Guard::ensure_held))
     }
 
+    /// Asks the server whether it still has all locks. Returns `None` if it doesn't say.
+    pub(super) async fn confirm(&self) -> Option<bool> {
+        for guard in self.guards() {
+            match guard.confirm().await {
+                Ok(()) => {}
+                Err(error) => return error.loss().map(|_| false),
+            }
+        }
+        Some(true)
+    }
+
     /// Returns a function that blocks until a lock is lost or released.
     pub(super) fn watcher(&self) -> impl FnOnce() -> LossReason + Send + use<> {
         struct Unpark(thread::Thread);

@@ -30,7 +30,6 @@ use crate::args::slips::{name_warnings, tick_warning};
 use crate::backend::{Backend, Purpose};
 use crate::exit::{Code, Ending, Failure};
 use crate::output::events::{Event, Reporter};
-use crate::output::holder::holders_of_lock;
 use crate::platform::{self, Launch, ProcessTree, Suspend, now};
 
 /// The minimum time allowed for recording the start, even if the wait or hold limit ends sooner. Giving up early is
@@ -176,7 +175,7 @@ struct Round<'a> {
     crash: Option<JobNotice>,
     record: Record,
     has_started: bool,
-    /// Whether the server still listed the hold when the job ended. Only `--hold-at-least` asks.
+    /// Whether the server still had the hold when the job ended. Only `--hold-at-least` asks.
     was_held_at_exit: Option<bool>,
     /// Whether a loss has been reported, after which a successful release is not.
     is_loss_reported: bool,
@@ -436,9 +435,10 @@ impl<'a> Round<'a> {
             // A lock on a server may be lost long before a renewal or the release detects the loss. Query the server
             // now, to learn whether such a loss happened before or after the command exited.
             if !client.capabilities.local {
-                self.was_held_at_exit = self.cleanup.step(is_listed(self.setup, &self.hold)).await.flatten();
+                self.was_held_at_exit = self.cleanup.step(self.hold.confirm()).await.flatten();
             }
-            let rest = client.main_loop.sleep(until);
+            // A lost lock keeps nobody out, so there is nothing to wait for.
+            let rest = client.main_loop.sleep(if self.was_held_at_exit == Some(false) { now() } else { until });
             if let Err(signal) = client.main_loop.unless_interrupted(Suspend::Wrapper, rest).await? {
                 outcome.ending = Ending::Signal(signal);
                 self.cleanup.hurry();
@@ -558,20 +558,4 @@ fn skip(setup: &Setup<'_>, wait: WaitPlan, run: &LastRun) -> Stop {
 
 fn not_started(code: Code, why: &str) -> Failure {
     Failure::new(code, format!("the command was not started: {why}"))
-}
-
-/// Asks the server whether it lists the hold among the holders. Returns `None` if that can't be determined.
-async fn is_listed(setup: &Setup<'_>, hold: &Hold) -> Option<bool> {
-    let primitive = setup.plan.request.primitive;
-    for guard in hold.guards() {
-        let holders = holders_of_lock(primitive, setup.client.inspect(guard.name(), primitive).await.ok()?.holders);
-        let id = Some(guard.owner_id());
-        let token = guard.token();
-        if !holders.iter().any(|holder| holder.owner_id == id || token.is_some() && holder.token == token) {
-            // Not all backends show owner ids. So report the hold as missing only if nobody is listed, or if it has a
-            // token and every listed holder has a different one.
-            return holders.iter().all(|holder| token.is_some() && holder.token.is_some()).then_some(false);
-        }
-    }
-    Some(true)
 }

@@ -1,9 +1,11 @@
 //! Tests session locks on real PostgreSQL and MariaDB servers.
 
 use std::process::{Command, Output, Stdio};
+use std::time::Duration;
 
 use crate::common::*;
 use pilotman_testkit::Process;
+use pilotman_testkit::proxy::{Flow, Proxy};
 use pilotman_testkit::servers::mysql::{Flavour, MySql};
 use pilotman_testkit::servers::{Shared, shared};
 use serde_json::Value;
@@ -322,5 +324,49 @@ fn early_skip_shows_that_an_account_cannot_write() {
         assert_eq!(out(&command_for(&url, &job).output().unwrap()), "ran\n");
         let fallback = command_for(&url.replace("locker", "fallback"), &job).output().unwrap();
         assert!(code(&fallback) == 78 && err(&fallback).contains("UPDATE"), "{fallback:?}");
+    }
+}
+
+/// The job breaks its own lock just before it ends. On MariaDB, a holder takes up to a second to notice that.
+#[test]
+fn hold_at_least_fails_a_job_whose_session_was_lost_but_not_one_that_had_ended() {
+    for server in Server::all("hold-at-least") {
+        let name = server.name.as_str();
+        let release = format!(
+            "PILOTMAN_BACKEND='{}' '{}' release --force --yes {name}",
+            server.url(),
+            env!("CARGO_BIN_EXE_pilotman")
+        );
+        let lost = server.run(&["run", "--hold-at-least", "20s", name, "--", "sh", "-c", &release]);
+        assert_eq!(lost.status.code(), Some(76), "{lost:?}");
+
+        let afterwards = format!("(sleep 1; {release}) > /dev/null 2>&1 &");
+        let ended = server.run(&["run", "--hold-at-least", "3s", name, "--", "sh", "-c", &afterwards]);
+        assert_eq!(ended.status.code(), Some(0), "{ended:?}");
+        assert!(err(&ended).contains("session ended"), "{ended:?}");
+    }
+}
+
+#[test]
+fn wait_that_ends_in_silence_skips_nothing_but_a_distant_holder_is_reported_in_real_time() {
+    for server in Server::all("silence") {
+        let _holder = server.start_holder();
+        let port = server.shared.ports()[0];
+        let waiters = [("", true), ("", false), ("max-sessions=1", false)].map(|(option, falls_silent)| {
+            let proxy = Proxy::in_front_of(port).unwrap();
+            let url = server.url().replace(&format!(":{port}"), &format!(":{}", proxy.port()));
+            let url = if option.is_empty() { url } else { with_option(&url, option) };
+            proxy.delay(Duration::from_millis(50), Duration::from_millis(50));
+            let mut command = command_for(&url, &["run", "-w", "8s", &server.name, "--", "true"]);
+            (command.stderr(Stdio::piped()).spawn().unwrap(), proxy, falls_silent)
+        });
+        std::thread::sleep(Duration::from_secs(4));
+        for (_, proxy, _) in waiters.iter().filter(|(.., falls_silent)| *falls_silent) {
+            proxy.replies(Flow::Hold);
+        }
+        for (waiter, _proxy, falls_silent) in waiters {
+            let output = waiter.wait_with_output().unwrap();
+            assert_eq!(output.status.code(), Some(if falls_silent { 69 } else { 75 }), "{output:?}");
+        }
     }
 }

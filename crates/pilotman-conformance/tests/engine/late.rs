@@ -18,6 +18,8 @@ use crate::world::{LEASE, MILLI, SECOND, World, world_with_backend};
 const TIMEOUT: Duration = Duration::from_secs(2);
 const DELAYS: [Duration; 2] = [Duration::from_millis(150), Duration::from_secs(3)];
 const LIMITS: [Duration; 3] = [Duration::ZERO, Duration::from_millis(100), TIMEOUT];
+/// The limits of `try_acquire` and `acquire`.
+const WITHOUT_TIMEOUT: [Duration; 2] = [Duration::ZERO, Duration::MAX];
 
 /// Returns worlds whose server is this far away. In the first, callers send their own requests.
 fn worlds(round_trip: Duration) -> [World; 3] {
@@ -78,9 +80,9 @@ fn spawn_late<T: Send + 'static>(
     })
 }
 
-/// Starts a wait of a second for the lock `a`, which is polled again only after 10 s.
+/// Starts a wait of a second for the lock `a`, which is polled until its first probe, and then only after 10 s.
 fn parked_wait(world: &World) -> JoinHandle<Result<Option<Guard>>> {
-    let (parked, resumed) = (world.clock.now().after(100 * MILLI), world.clock.now().after(10 * SECOND));
+    let (parked, resumed) = (world.clock.now().after(300 * MILLI), world.clock.now().after(10 * SECOND));
     spawn_late(world, move |now| if now < parked { now } else { resumed }, attempt(world, "a", SECOND))
 }
 
@@ -103,9 +105,18 @@ fn assert_all_granted(answers: &[Result<bool>]) {
     assert!(failed.is_empty(), "{} of {} have failed, the first with {:?}", failed.len(), answers.len(), failed[0]);
 }
 
+/// Checks the answers of timed waits for free locks, which late polls may have left no time.
+#[track_caller]
+fn assert_granted_or_late(answers: &[Result<bool>]) {
+    for answer in answers.iter().filter(|answer| !matches!(answer, Ok(true))) {
+        let error = answer.as_ref().expect_err("the lock is free");
+        assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("polled late"), "{error}");
+    }
+}
+
 #[test]
 fn slow_loop_over_a_buffered_stream_gets_all_locks() {
-    for limit in LIMITS {
+    for limit in WITHOUT_TIMEOUT {
         for world in worlds(2 * MILLI) {
             let clock = world.clock.clone();
             let answers = stream::iter(attempts(&world, 200, limit)).buffer_unordered(100);
@@ -115,40 +126,41 @@ fn slow_loop_over_a_buffered_stream_gets_all_locks() {
     }
 }
 
-/// A slow loop polls in waves, and is punctual for a moment between two of them.
 #[test]
-fn late_caller_that_is_punctual_at_its_deadline_gets_its_lock() {
-    for limit in [Duration::ZERO, TIMEOUT] {
-        let [world, ..] = worlds(2 * MILLI);
-        let paused = stream::iter(attempts(&world, 20_000, Duration::MAX)).buffer_unordered(20_000);
-        let paused = spawn_late(&world, |now| if now == Time::ZERO { now } else { Time::NEVER }, paused.count());
-        world.settle();
-        let punctual = world.spawn(attempt(&world, "a", limit));
-        let wave_ends = world.clock.now().after(TIMEOUT - 50 * MILLI);
-        let late = spawn_late(&world, move |now| now.max(wave_ends), attempt(&world, "b", limit));
-
-        let error = result_within(&world, TIMEOUT + 50 * MILLI, punctual).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::Unavailable);
-        paused.abort();
-        assert!(result_within(&world, SECOND, late).unwrap().is_some());
+fn waits_in_a_slow_loop_name_their_late_polls() {
+    for limit in [100 * MILLI, TIMEOUT] {
+        for world in worlds(2 * MILLI) {
+            let clock = world.clock.clone();
+            let answers = stream::iter(attempts(&world, 200, limit)).buffer_unordered(100);
+            let answers = answers.then(move |answer| Sleep::new(clock.clone(), 30 * MILLI).map(|()| answer));
+            assert_granted_or_late(&result_within(&world, 7 * SECOND, world.spawn(answers.collect::<Vec<_>>())));
+        }
     }
 }
 
 #[test]
-fn expired_wait_reports_only_a_recent_holder_if_its_last_attempt_fails() {
-    for (delay, expected) in [(400 * MILLI, Ok(false)), (600 * MILLI, Err(ErrorKind::Unavailable))] {
-        for world in worlds(2 * MILLI) {
-            let holder = rival(&world, LEASE);
-            let (parked, resumed) = (world.clock.now().after(100 * MILLI), world.clock.now().after(SECOND + delay));
-            let next_poll = move |now: Time| if now < parked { now } else { now.max(resumed) };
-            let wait = spawn_late(&world, next_poll, attempt(&world, "a", SECOND));
-            world.advance(SECOND + 300 * MILLI);
-            drop(holder);
-            hang(&world);
-            let answer = result_within(&world, TIMEOUT, wait);
-            assert_eq!(answer.map(|guard| guard.is_some()).map_err(|error| error.kind()), expected);
-        }
+fn answer_that_has_arrived_in_time_counts_after_the_timeout() {
+    for world in worlds(2 * MILLI) {
+        let wait = spawn_late(&world, |now| now.after(SECOND), attempt(&world, "a", 100 * MILLI));
+        assert!(result_within(&world, SECOND + 2 * MILLI, wait).unwrap().is_some());
     }
+}
+
+/// A slow loop polls in waves, and is punctual for a moment between two of them.
+#[test]
+fn late_caller_that_is_punctual_at_its_deadline_gets_its_lock() {
+    let [world, ..] = worlds(2 * MILLI);
+    let paused = stream::iter(attempts(&world, 20_000, Duration::MAX)).buffer_unordered(20_000);
+    let paused = spawn_late(&world, |now| if now == Time::ZERO { now } else { Time::NEVER }, paused.count());
+    world.settle();
+    let punctual = world.spawn(attempt(&world, "a", Duration::ZERO));
+    let wave_ends = world.clock.now().after(TIMEOUT - 50 * MILLI);
+    let late = spawn_late(&world, move |now| now.max(wave_ends), attempt(&world, "b", Duration::ZERO));
+
+    let error = result_within(&world, TIMEOUT + 50 * MILLI, punctual).unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable);
+    paused.abort();
+    assert!(result_within(&world, SECOND, late).unwrap().is_some());
 }
 
 #[test]
@@ -165,13 +177,14 @@ fn overloaded_server_sheds_waits_although_the_runtime_has_hiccups() {
 }
 
 #[test]
-fn runtime_that_is_always_late_sheds_a_long_line() {
-    let [_, world, _] = worlds(900 * MILLI);
-    let late = |call| spawn_late(&world, |now| now.after(600 * MILLI), call);
-    let waits = Vec::from_iter(attempts(&world, 3000, SECOND).into_iter().map(late));
-    world.advance(8 * SECOND);
-    let left = waits.iter().filter(|wait| !wait.is_finished()).count();
-    assert!(left < 1000, "{left} calls are left");
+fn waits_on_a_runtime_that_is_always_late_end_with_the_first_poll_after_their_timeout() {
+    let delay = 600 * MILLI;
+    for world in worlds(300 * MILLI) {
+        let late = |call| spawn_late(&world, move |now| now.after(delay), call);
+        let waits = attempts(&world, 3000, SECOND).into_iter().map(late);
+        let answers = results_within(&world, SECOND + delay + 50 * MILLI, waits);
+        assert!(answers.iter().any(Result::is_ok) && answers.iter().any(Result::is_err));
+    }
 }
 
 #[test]
@@ -190,14 +203,15 @@ fn attempt_inside_a_loop_over_a_large_stream_gets_its_lock() {
 }
 
 #[test]
-fn waits_outlast_a_worker_that_blocks_twice() {
+fn attempts_outlast_a_worker_that_blocks_twice() {
     let at = |millis| Time::ZERO.after(millis * MILLI);
     let blocks = [(at(10), at(3010)), (at(3020), at(6020))];
     let next_poll =
         move |now| blocks.iter().find(|(from, to)| (*from..*to).contains(&now)).map_or(now, |block| block.1);
     for count in [50, 300] {
         for world in worlds(25 * MILLI) {
-            let tasks = attempts(&world, count, TIMEOUT).into_iter().map(|call| spawn_late(&world, next_poll, call));
+            let tasks =
+                attempts(&world, count, Duration::ZERO).into_iter().map(|call| spawn_late(&world, next_poll, call));
             assert_all_granted(&results_within(&world, 7 * SECOND, tasks));
         }
     }
@@ -205,7 +219,7 @@ fn waits_outlast_a_worker_that_blocks_twice() {
 
 #[test]
 fn callers_that_are_always_late_get_their_locks() {
-    for (delay, limit) in DELAYS.into_iter().flat_map(|delay| LIMITS.map(|limit| (delay, limit))) {
+    for (delay, limit) in DELAYS.into_iter().flat_map(|delay| WITHOUT_TIMEOUT.map(|limit| (delay, limit))) {
         for world in worlds(2 * MILLI) {
             let spawn = |call| spawn_late(&world, move |now| now.after(delay), call);
             assert_all_granted(&results_within(
@@ -248,10 +262,11 @@ fn unanswered_request_is_not_repeated_for_a_late_caller() {
 fn extensions_end_sixteen_timeouts_after_the_first_late_poll() {
     let [world, ..] = worlds(SECOND / 2);
     let delay = 3 * SECOND;
-    let tasks =
-        attempts(&world, 1000, SECOND).into_iter().map(|call| spawn_late(&world, move |now| now.after(delay), call));
+    let tasks = attempts(&world, 1000, Duration::ZERO)
+        .into_iter()
+        .map(|call| spawn_late(&world, move |now| now.after(delay), call));
     // The first late poll follows the timeout at the latest. After the last extension, one more poll is late.
-    let answers = results_within(&world, 16 * TIMEOUT + 2 * (SECOND + delay), tasks);
+    let answers = results_within(&world, 16 * TIMEOUT + 2 * (TIMEOUT + delay), tasks);
     let errors: Vec<_> = answers.into_iter().filter_map(Result::err).collect();
     assert!((1..1000).contains(&errors.len()), "{} have failed", errors.len());
     for error in errors {
@@ -260,7 +275,7 @@ fn extensions_end_sixteen_timeouts_after_the_first_late_poll() {
 }
 
 #[test]
-fn expired_wait_keeps_no_lock_and_asks_once_more() {
+fn expired_wait_keeps_no_lock_and_asks_no_more() {
     for lease in [LEASE, 2 * LEASE] {
         for world in worlds(MILLI) {
             let holder = rival(&world, lease);
@@ -269,7 +284,10 @@ fn expired_wait_keeps_no_lock_and_asks_once_more() {
             drop(holder);
             world.advance(SECOND);
             world.assert_no_locks_left();
-            assert!(result_within(&world, 6 * SECOND + MILLI, wait).unwrap().is_some());
+            world.faults.clear_log();
+            let answer = result_within(&world, 6 * SECOND + MILLI, wait).map(|guard| guard.is_some());
+            assert!(matches!(answer, Ok(false)), "the lock was held until the timeout: {answer:?}");
+            assert_eq!(world.calls(Operation::TryAcquire) + world.calls(Operation::Enqueue), 0);
         }
     }
 }
@@ -280,17 +298,6 @@ fn expired_wait_gets_no_more_time_for_a_holder() {
         let _holder = rival(&world, 2 * LEASE);
         assert!(result_within(&world, 10 * SECOND + MILLI, parked_wait(&world)).unwrap().is_none());
     }
-}
-
-#[test]
-fn last_request_takes_at_most_the_timeout() {
-    let [world, ..] = worlds(MILLI);
-    let holder = rival(&world, 2 * LEASE);
-    let wait = parked_wait(&world);
-    world.advance(9 * SECOND);
-    drop(holder);
-    hang(&world);
-    assert_eq!(result_within(&world, 2 * SECOND + 20 * MILLI, wait).unwrap_err().kind(), ErrorKind::Unavailable);
 }
 
 #[test]
@@ -322,12 +329,16 @@ fn call_behind_a_paused_stream_names_that_cause() {
 }
 
 #[test]
-fn late_caller_gets_several_locks() {
-    for world in worlds(25 * MILLI) {
-        let locks = world.locks.clone();
-        let all = async move { locks.try_acquire_all_for(["a", "b", "c"], SECOND).await };
-        let all = spawn_late(&world, |now| now.after(3 * SECOND), all);
-        assert!(result_within(&world, 13 * SECOND, all).unwrap().is_some());
+fn late_caller_gets_several_locks_or_names_its_late_polls() {
+    for (limit, polls) in [(Duration::ZERO, 4), (SECOND, 2)] {
+        for world in worlds(25 * MILLI) {
+            let locks = world.locks.clone();
+            let all = async move { locks.try_acquire_all_for(["a", "b", "c"], limit).await };
+            let all = spawn_late(&world, |now| now.after(3 * SECOND), all);
+            let answer = result_within(&world, polls * 3 * SECOND + SECOND, all).map(|all| all.is_some());
+            assert_eq!(answer.is_ok(), limit.is_zero(), "{answer:?}");
+            assert_granted_or_late(&[answer]);
+        }
     }
 }
 
@@ -348,8 +359,7 @@ fn expired_upgrade_keeps_no_reader_out() {
 fn slow_loop_over_the_permits_of_one_semaphore_gets_no_error() {
     let [world, ..] = worlds(2 * MILLI);
     let (clock, semaphore) = (world.clock.clone(), world.locks.semaphore("s", 10));
-    let attempts =
-        stream::repeat(semaphore).take(40).map(|semaphore| async move { semaphore.try_acquire_for(SECOND).await });
+    let attempts = stream::repeat(semaphore).take(40).map(|semaphore| async move { semaphore.try_acquire().await });
     let answers =
         attempts.buffer_unordered(20).then(move |answer| Sleep::new(clock.clone(), SECOND).map(|()| answer.err()));
     let errors = result_within(&world, 60 * SECOND, world.spawn(answers.collect::<Vec<_>>()));

@@ -87,7 +87,7 @@ fn hand_off_to_a_waiter_who_has_left_is_no_rival() {
 }
 
 #[test]
-fn overlapping_refusals_cost_one_request_each() {
+fn overlapping_refusals_are_shared_and_not_repeated() {
     let (world, _guard) = world_with_rival("overlap");
     world.faults.delay_replies(Operation::TryAcquire, 10 * MILLI);
     let start_later = |_| {
@@ -97,7 +97,7 @@ fn overlapping_refusals_cost_one_request_each() {
     for call in [(); 8].map(start_later) {
         assert_eq!(result(&world, call), Ok(false));
     }
-    assert_eq!(world.calls(Operation::TryAcquire), 8);
+    assert_eq!(world.calls(Operation::TryAcquire), 4);
 }
 
 #[test]

@@ -64,7 +64,7 @@ pub use neighbours::{Neighbour, Neighbours};
 pub use records::{ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
 pub use routes::{DirectBackend, LocalBackend};
 #[doc(hidden)]
-pub use shared_reads::SharedReads;
+pub use shared_reads::{SharedReads, confirm_by_renewal};
 pub use text::printable;
 pub(crate) use timing::operation_timeout;
 pub use timing::{OPERATION_LIMIT, SHORT_OUTAGE, before_timeout, drift, next_pause, operation_limit};

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use super::{BoxFuture, Holding};
-use crate::{Error, Result};
+use super::{Backend, BoxFuture, Holding, Renewal};
+use crate::{Error, LossReason, Result};
 
 /// The requests for a read hold that several guards share. Without them, each reader gets a hold of its own.
 pub trait SharedReads: Sync {
@@ -24,5 +24,19 @@ pub trait SharedReads: Sync {
     fn mint_several<'a>(&'a self, hold: &'a Holding, count: usize) -> BoxFuture<'a, Result<Vec<u64>>> {
         let _ = (hold, count);
         Box::pin(async { Err(Error::unsupported("this backend creates its fencing tokens one by one")) })
+    }
+}
+
+/// Implements [`SharedReads::confirm`] for a backend whose renewal finds each loss. The engine doesn't learn of the
+/// longer lease, so its deadline stays safe.
+///
+/// # Errors
+///
+/// `Lost` if the hold is gone, or the error of the renewal.
+pub async fn confirm_by_renewal(backend: &dyn Backend, hold: &Arc<Holding>) -> Result<()> {
+    let renewal = backend.renew(std::slice::from_ref(hold)).await.pop();
+    match renewal.unwrap_or(Ok(Renewal::Gone(LossReason::Gone)))? {
+        Renewal::Renewed { .. } => Ok(()),
+        Renewal::Gone(reason) => Err(Error::lost(reason)),
     }
 }

@@ -20,6 +20,7 @@ use queueing::{Progress, Waits};
 
 use super::admission::AttemptSlot;
 use crate::clock::{Clock, Time};
+use crate::error::Cause;
 use crate::select::{until, within};
 use crate::{Error, Result};
 
@@ -145,6 +146,7 @@ pub(crate) fn no_answer(limit: Duration) -> Error {
 pub(crate) fn behind_own_requests() -> Error {
     Error::unavailable("the call ran out of time behind this process's own lock requests")
         .with_advice("the server is answering; wait longer, or ask for fewer locks at once")
+        .with_cause(Cause::OwnRequests)
 }
 
 /// Guards can be released while a thread's local values are being destroyed. Those calls have no current budget.
@@ -320,6 +322,11 @@ impl Call {
         self.ends.min(self.began.after(self.timeout.saturating_mul(MAX_TIMEOUTS)).after(self.time_in_line()))
     }
 
+    /// Returns whether the caller's own deadline has passed.
+    pub(crate) fn is_past_its_end(&self) -> bool {
+        self.ends != Time::NEVER && self.pace.clock.now() >= self.ends
+    }
+
     /// Returns the error for running out of time now.
     fn timeout_error(&self) -> Error {
         // An earlier request of the call may have been sent.
@@ -334,6 +341,11 @@ impl Call {
     /// Returns when to drop a call that doesn't use [`Self::run`].
     pub(crate) fn expiry(&self) -> Time {
         self.silence_end().after(self.grace()).min(self.latest_end())
+    }
+
+    /// Like [`Self::expiry`], for a call whose answer may have arrived in time, and only waits to be read.
+    pub(crate) fn expiry_if_unread(&self) -> Time {
+        self.expiry().max(self.began.after(self.timeout))
     }
 
     /// Updates the engine's round trip. Call it when the server has answered; only the first time counts.

@@ -117,7 +117,7 @@ impl TimerThread {
     }
 
     fn run(&self) -> ! {
-        logs::set_thread_kind(logs::ThreadKind::Watcher);
+        logs::mark_library_thread();
         loop {
             self.timer.wait();
             let due = {

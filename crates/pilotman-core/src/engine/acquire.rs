@@ -11,6 +11,7 @@ use tokio::sync::oneshot;
 use super::lock_queue::Waiter;
 use super::{LockQueue, Ownership};
 use crate::calls::admission::AttemptSlot;
+use crate::calls::lateness::is_late;
 use crate::clock::Time;
 use crate::engine::route::adapter::{Route, catch_panic};
 use crate::select::within;
@@ -19,7 +20,7 @@ use attempt::AttemptGuard;
 use early_admission::EarlyAdmission;
 use extension::Extension;
 use first_attempt::{FirstAttempt, UNDECIDED};
-use queued_wait::{QueuedWait, WaitEnd};
+use queued_wait::QueuedWait;
 use single_attempt::SingleAttempt;
 use time_limit::{Evidence, TimeLimit, no_answer_in_wait};
 
@@ -27,10 +28,11 @@ pub(super) mod admit;
 pub(super) mod attempt;
 mod call_deadline;
 pub(super) mod early_admission;
-pub(super) mod extension;
+mod extension;
 mod first_attempt;
-mod last_attempt;
+mod late_polls;
 mod queued_wait;
+mod shared_refusal;
 pub(super) mod single_attempt;
 pub(super) mod task;
 pub(super) mod time_limit;
@@ -44,6 +46,12 @@ pub(crate) enum Wait {
     For(Duration),
     /// No time limit.
     Forever,
+}
+
+impl Wait {
+    pub(crate) fn limit(self) -> Option<Duration> {
+        if let Self::For(limit) = self { Some(limit) } else { None }
+    }
 }
 
 impl From<Duration> for Wait {
@@ -100,7 +108,6 @@ async fn acquire(
     let admitted = match early {
         Some(early) => {
             caller.started = early.since;
-            caller.extension = early.extension;
             caller.leave_line(early.admitted)
         }
         None if caller.try_admit()? => Ok(()),
@@ -228,16 +235,10 @@ impl<'a> Caller<'a> {
     fn leave_line(&mut self, admitted: Result<Option<AttemptSlot>>) -> Result<()> {
         self.slot = admitted?;
         let (Some(slot), Wait::For(limit)) = (&self.slot, self.wait) else { return Ok(()) };
-        let since = self.resumed();
-        let limit = self.extension.end_of_wait(self.started, limit).since(since);
-        if let Some(cause) = self.lock_queue.admission().check_time_left(slot, since, limit)? {
+        if let Some(cause) = self.lock_queue.admission().check_time_left(slot, self.started, limit)? {
             self.lock_queue.contention().note_failure(cause);
         }
         Ok(())
-    }
-
-    fn note_late_poll(&mut self, polled: Time) {
-        self.extension.note_late_poll(polled, self.started, self.wait, self.lock_queue.spec.operation_timeout());
     }
 
     /// Returns when the call began, or went on after a late poll.
@@ -245,11 +246,13 @@ impl<'a> Caller<'a> {
         self.started.max(self.extension.begins)
     }
 
-    /// Returns whether a wait has reached its timeout, and the lock was taken in that time.
+    /// Returns whether a wait has reached its timeout, and the lock was taken shortly before.
     fn is_timed_out_by_rival(&self) -> bool {
+        let Wait::For(limit) = self.wait else { return false };
+        let ends = self.started.after(limit);
         let contention = self.lock_queue.contention();
-        matches!(self.wait, Wait::For(limit) if self.lock_queue.engine.clock.now() >= self.started.after(limit))
-            && (contention.is_at_hold_limit() || contention.was_contended_since(self.started))
+        self.lock_queue.engine.clock.now() >= ends
+            && (contention.is_at_hold_limit() || self.lock_queue.has_recent_rival(self.started, ends))
     }
 
     /// Returns whether to join the lock queue after an error, so that the acquire task decides how long to tolerate it.
@@ -321,19 +324,15 @@ impl<'a> Caller<'a> {
     }
 
     async fn wait_in_queue(&mut self, reserved_ticket: Option<u64>, evidence: Evidence) -> Result<Option<Ownership>> {
-        if evidence == Evidence::Nothing && self.has_only_extension_left() {
-            return Box::pin(self.attempt_once_more()).await;
+        // A caller that is polled long after its timeout must not add to the load that has delayed it.
+        if let Wait::For(limit) = self.wait
+            && is_late(self.started.after(limit), self.lock_queue.engine.clock.now())
+        {
+            let failure = || self.lock_queue.contention().failure_since(self.started);
+            let error = || self.lock_queue.add_context(failure().unwrap_or_else(|| no_answer_in_wait(limit)));
+            return if self.is_timed_out_by_rival() { Ok(None) } else { Err(error()) };
         }
-        let timeout_result = match self.join_queue(reserved_ticket, evidence)?.await {
-            WaitEnd::Answered(answer) => return answer.map(Some),
-            WaitEnd::TimedOut(Ok(())) => return Ok(None),
-            WaitEnd::TimedOut(result) => result,
-            WaitEnd::Expired(result) => {
-                self.note_late_poll(self.lock_queue.engine.clock.now());
-                result
-            }
-        };
-        Box::pin(self.end_after_timeout(timeout_result)).await
+        self.join_queue(reserved_ticket, evidence)?.await
     }
 
     fn join_queue(&mut self, reserved_ticket: Option<u64>, evidence: Evidence) -> Result<QueuedWait> {
@@ -357,22 +356,14 @@ impl<'a> Caller<'a> {
             return Ok(None);
         } else {
             // Another task is acquiring right now. That doesn't prove contention: the backend may be down.
-            SingleAttempt::Ask(AttemptGuard::new(self.lock_queue, false))
+            SingleAttempt::Follow
         };
         let (answer, receiver) = oneshot::channel();
         let lock_queue = self.lock_queue.clone();
         let mut waiter = Waiter { is_brief: self.arrival.is_brief, ..Waiter::new(answer, self.resumed()) };
-        if self.wait != Wait::No {
-            waiter = waiter.ending_at(self.extension.ends, lock_queue.engine.clock.now());
-        }
         self.lock_queue.engine.spawn(async move {
             let answer = lock_queue.conclude(step, Some(&mut waiter), slot).await;
-            if lock_queue.engine.clock.now() < waiter.expires {
-                waiter.send(answer);
-            } else {
-                let limit = waiter.ends.since(waiter.since);
-                waiter.send(Err(lock_queue.add_context(no_answer_in_wait(limit))));
-            }
+            waiter.send(answer);
         })?;
         receiver.await.unwrap_or_else(|_| Err(self.lock_queue.add_context(runtime_ended())))
     }

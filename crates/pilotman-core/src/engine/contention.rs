@@ -121,6 +121,25 @@ impl<'a> Contention<'a> {
         self.with_state(LockState::end_probe);
     }
 
+    /// Returns whether a rival has kept out a single attempt that was sent after `since`.
+    pub(super) fn is_refused_since(self, since: Time) -> bool {
+        self.with_state(|lock| lock.is_refused_since(since))
+    }
+
+    /// Returns `false` if another single attempt already leads.
+    pub(super) fn begin_lead(self) -> bool {
+        self.with_state(|lock| lock.begin_lead(self.now()))
+    }
+
+    pub(super) fn end_lead(self) {
+        self.lock_queue.name_state.record(|state| state.lock(self.lock_queue.place).end_lead());
+    }
+
+    /// Returns whether a lead has begun after `since`, and has ended.
+    pub(super) fn has_whole_lead_passed_since(self, since: Time) -> bool {
+        self.with_state(|lock| lock.has_whole_lead_passed_since(since))
+    }
+
     /// Records that `hold` is on its way to the waiter with this ticket.
     pub(super) fn begin_hand_off(self, ticket: u64, hold: &Arc<Hold>) {
         self.with_state(|lock| lock.begin_hand_off(ticket, hold));

@@ -1,5 +1,6 @@
 //! A hold: what the backend granted, the state of its lease, and its current owner.
 
+use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
 use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll};
@@ -14,6 +15,7 @@ use crate::{HoldState, LossReason, logs};
 use lease_state::{LeaseState, Status};
 use unlogged::UnloggedLoss;
 
+mod checks;
 pub(super) mod detach;
 pub(super) mod grant;
 pub(super) mod lease_state;
@@ -21,6 +23,9 @@ pub(super) mod ownership;
 pub(super) mod renewer;
 pub(super) mod sharing;
 pub(super) mod unlogged;
+
+/// Only the parent renews and releases a hold, so its child would never learn of the end.
+const FORKED: LossReason = LossReason::Other(Cow::Borrowed("it belongs to the parent of this forked process"));
 
 /// A hold of this process. Each local hand-off passes it to a new *owner*: the next task that acquires the lock.
 /// Readers can also [share](sharing) a hold.
@@ -132,6 +137,9 @@ impl Hold {
 
     /// Returns the state as seen by the owner with this `epoch`.
     pub(crate) fn state(self: &Arc<Self>, epoch: u32) -> (HoldState, Option<LossReason>) {
+        if self.engine().is_forked() {
+            return (HoldState::Lost, Some(FORKED));
+        }
         self.expire_if_due();
         {
             let status = self.lease.status();
@@ -214,6 +222,9 @@ impl Hold {
         id: &mut Option<u64>,
         cx: &mut Context<'_>,
     ) -> Poll<LossReason> {
+        if self.engine().is_forked() {
+            return Poll::Ready(FORKED);
+        }
         let is_held = |status: MutexGuard<'_, Status>| status.is_live() && !self.is_released_by(&status, epoch);
 
         // The first poll asks the backend to report a loss.
@@ -244,6 +255,10 @@ impl Hold {
 
     /// Removes a waker that `poll_lost` registered.
     pub(crate) fn forget_waker(&self, id: u64) {
+        // A thread of the parent may have held the mutex at the fork.
+        if self.engine().is_forked() {
+            return;
+        }
         let waker = self.lease.status().wakers.remove(id);
         drop(waker);
     }

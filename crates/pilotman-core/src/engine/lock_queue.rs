@@ -133,11 +133,13 @@ impl LockQueue {
     }
 
     pub(super) fn log_waiting(&self) {
+        // Among the fields, the queue would stay locked while the log blocks.
+        let length = self.queue().len();
         logs::debug!(
             lock.name = self.spec.target.name.as_str(),
             lock.backend = self.engine.kind,
             lock.primitive = self.spec.target.primitive.as_str(),
-            lock.queue = self.queue().len(),
+            lock.queue = length,
             "waiting"
         );
     }

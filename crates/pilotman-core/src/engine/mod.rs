@@ -29,15 +29,15 @@
 //! 3. The task passes a grant to the waiter that is first at that moment (`AcquireTask::deliver`). A long line of
 //!    readers [shares](hold::sharing) it.
 //! 4. At the timeout, [`acquire::time_limit::TimeLimit`] ends the wait. It reports [contention] only if the
-//!    lock was known to be taken: the backend said so, or this process held it. Otherwise it reports an outage.
-//! 5. If the caller isn't polled then, an alarm takes it out of the queue. Its next poll gets an [`Extension`], in
-//!    which it asks once more.
+//!    lock was recently known to be taken: the backend said so, or this process held it. Otherwise it reports an outage.
+//! 5. If the caller isn't polled then, an alarm takes it out of the queue.
 //!
 //! # A hand-off
 //!
 //! 1. [`Ownership::end`] finds a waiter in the queue, and checks that the hold is still valid.
 //! 2. [`queue::Queue::hand_off`] returns that waiter, unless the limit on consecutive local hand-offs is reached.
 //! 3. [`Engine::next_token`] creates a fencing token, and the waiter gets a new ownership of the same hold.
+//! 4. An owner that awaits its release learns from that token, or from a check, whether it was held until then.
 //!
 //! # A release
 //!
@@ -88,7 +88,6 @@ mod release;
 mod route;
 mod spec_key;
 
-pub(crate) use acquire::extension::Extension;
 pub(crate) use acquire::time_limit::GRACE;
 pub(crate) use acquire::{Arrival, Wait};
 pub(crate) use hold::Hold;
@@ -97,6 +96,7 @@ use hold::renewer;
 pub use hold::sharing::SHORT_LINE;
 pub(crate) use lock_queue::LockQueue;
 use release::exit::ExitDelay;
+pub(crate) use release::exit::install_handler as install_exit_handler;
 use release::releaser;
 pub(crate) use release::releaser::Gathering;
 use route::{adapter, io};

@@ -136,7 +136,7 @@ pub(crate) enum ReleaseProgress {
     Done(Result<Release>),
     /// The release still needs a request. Dropping this value sends it in the background.
     Pending(DeferredRelease),
-    /// A background task sends the result, because several readers [share](super::hold::sharing) the hold.
+    /// A background task sends the result, because the hold has had several owners.
     Shared(oneshot::Receiver<Result<Release>>),
 }
 

@@ -9,7 +9,6 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::future::poll_fn;
-use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -17,9 +16,8 @@ use std::time::Duration;
 use super::all::MultiGuard;
 use super::guard::Guard;
 use super::lock::Lock;
-use crate::calls::lateness::is_late;
 use crate::clock::{Sleep, Time};
-use crate::engine::{Arrival, Engine, Extension, Ownership, Wait};
+use crate::engine::{Arrival, Engine, Ownership, Wait};
 use crate::select::{until, within};
 use crate::{Error, ErrorKind, Locks, Primitive, Release, Result, logs};
 
@@ -51,17 +49,22 @@ where
     I::Item: AsRef<str>,
 {
     let names: BTreeSet<String> = names.into_iter().map(|name| name.as_ref().to_owned()).collect();
+    let acquire = acquire_names(locks, names, primitive, wait);
+    match wait.limit() {
+        Some(limit) => Box::pin(locks.engine().naming_late_polls(limit, acquire)).await,
+        None => acquire.await,
+    }
+}
+
+async fn acquire_names(
+    locks: &Locks,
+    names: BTreeSet<String>,
+    primitive: Primitive,
+    wait: Wait,
+) -> Result<Option<MultiGuard>> {
     let engine = locks.engine().clone();
     let started = engine.clock.now();
-    let mut call = AcquireAll {
-        engine,
-        wait,
-        started,
-        extension: Extension::none(),
-        locks: Vec::new(),
-        guards: Vec::new(),
-        is_contended: false,
-    };
+    let mut call = AcquireAll { engine, wait, started, locks: Vec::new(), guards: Vec::new(), contended_at: None };
     let may_have_aliases = call.prepare(locks, names, primitive)?;
     let acquired = if may_have_aliases { call.acquire_with_rollback().await } else { call.acquire_in_order().await };
     let held = call.take_guards(0);
@@ -79,13 +82,12 @@ struct AcquireAll {
     engine: Arc<Engine>,
     wait: Wait,
     started: Time,
-    extension: Extension,
     /// In name order.
     locks: Vec<Lock>,
     /// One for each lock.
     guards: Vec<Option<Guard>>,
-    /// Whether a timeout would be due to contention, as opposed to an outage.
-    is_contended: bool,
+    /// When a rival has last held the call up, unless that has cost it little time.
+    contended_at: Option<Time>,
 }
 
 /// The first lock of a group that was not granted.
@@ -236,17 +238,7 @@ impl AcquireAll {
             None => self.wait,
         };
         self.forget_early_contention();
-        // The later locks share the time that a late poll leaves this one, instead of getting it anew.
-        let mut extension = self.extension;
-        let answer = {
-            let mut acquire = pin!(self.locks[index].acquire_ownership(wait));
-            poll_fn(|cx| {
-                extension = self.extended_if_late(extension, self.timeout_ends().max(extension.ends));
-                acquire.as_mut().poll(cx)
-            })
-            .await
-        };
-        self.extension = extension;
+        let answer = self.locks[index].acquire_ownership(wait).await;
         self.note_contention(index, Some(&answer));
         self.store(index, Some(answer))
     }
@@ -255,7 +247,7 @@ impl AcquireAll {
     async fn try_together(&mut self, group: &[usize]) -> Option<Miss> {
         self.forget_early_contention();
         let mut answers: Vec<_> = group.iter().map(|_| None).collect();
-        self.extension = {
+        {
             let arrival = Arrival { is_brief: self.wait == Wait::No, follows_another_lock: true };
             let attempt = async |lock: &Lock| lock.lock_queue()?.acquire(Wait::No, arrival, None).await;
             let mut attempts: Vec<_> = group.iter().map(|index| Box::pin(attempt(&self.locks[*index]))).collect();
@@ -267,8 +259,9 @@ impl AcquireAll {
                 }
                 if answers.iter().all(Option::is_some) { Poll::Ready(()) } else { Poll::Pending }
             });
-            self.await_attempts(all).await
-        };
+            let deadline = self.wait.limit().map_or(Time::NEVER, |limit| self.started.after(limit).after(GRACE));
+            until(&self.engine.clock, || deadline, all).await;
+        }
         let has_failures = answers.iter().any(|answer| !matches!(answer, Some(Ok(_))));
         for (index, answer) in group.iter().zip(&answers) {
             self.note_contention(*index, answer.as_ref());
@@ -283,36 +276,6 @@ impl AcquireAll {
         first_miss
     }
 
-    /// Runs attempts until the call's timeout, or for the time of one request after a late poll. Returns the call's
-    /// new extension.
-    async fn await_attempts(&self, attempts: impl Future<Output = ()>) -> Extension {
-        let clock = &self.engine.clock;
-        let mut attempts = pin!(attempts);
-        let mut extension = self.extension;
-        loop {
-            let deadline = self.timeout_ends().max(extension.ends).after(GRACE);
-            if until(clock, || deadline, attempts.as_mut()).await.is_some() {
-                return extension;
-            }
-            extension = self.extended_if_late(extension, deadline);
-            if !extension.lasts_at(clock.now()) {
-                return extension;
-            }
-        }
-    }
-
-    fn extended_if_late(&self, mut extension: Extension, wakeup: Time) -> Extension {
-        let now = self.engine.clock.now();
-        if is_late(wakeup, now) {
-            extension.note_late_poll(now, self.started, self.wait, self.locks[0].operation_timeout());
-        }
-        extension
-    }
-
-    fn timeout_ends(&self) -> Time {
-        if let Wait::For(limit) = self.wait { self.started.after(limit) } else { Time::NEVER }
-    }
-
     /// Runs `work` until the call's timeout, if it has one.
     async fn until_timeout<F: Future>(&self, work: F) -> Option<F::Output> {
         match self.remaining() {
@@ -324,12 +287,27 @@ impl AcquireAll {
     /// If more than half the time is left, waiting for the earlier locks is not the main cause of a later timeout.
     fn forget_early_contention(&mut self) {
         if matches!(self.wait, Wait::For(limit) if self.remaining() > Some(limit / 2)) {
-            self.is_contended = false;
+            self.contended_at = None;
         }
     }
 
     fn note_contention(&mut self, index: usize, answer: Option<&Result<Option<Ownership>>>) {
-        self.is_contended |= matches!(answer, Some(Ok(None))) || self.locks[index].was_contended_since(self.started);
+        let lock = &self.locks[index];
+        let now = self.engine.clock.now();
+        let has_met_rival = match answer {
+            Some(Ok(None)) => true,
+            Some(Ok(Some(_))) => lock.was_contended_since(self.started),
+            Some(Err(_)) | None => lock.lock_queue().is_ok_and(|queue| queue.has_recent_rival(self.started, now)),
+        };
+        if has_met_rival {
+            self.contended_at = Some(now);
+        }
+    }
+
+    /// Returns whether a timeout would be due to contention, as opposed to an outage.
+    fn is_contended(&self) -> bool {
+        let lifetime = self.locks[0].lock_queue().map_or(Duration::ZERO, |queue| queue.evidence_lifetime());
+        self.contended_at.is_some_and(|time| self.engine.clock.now().since(time) <= lifetime)
     }
 
     /// Keeps a grant, and returns whether there is one. `None` means that the timeout came before the answer.
@@ -341,7 +319,7 @@ impl AcquireAll {
             }
             // There was no time left for a reply. If contention used up the time, don't report an outage.
             Some(Err(error)) if error.kind() == ErrorKind::Unavailable && self.remaining() == Some(Duration::ZERO) => {
-                if self.is_contended && self.engine.adapter.has_outages {
+                if self.is_contended() && self.engine.adapter.has_outages {
                     Ok(false)
                 } else {
                     Err(error)
@@ -353,7 +331,7 @@ impl AcquireAll {
     }
 
     fn timeout_result(&self) -> Result<bool> {
-        if self.is_contended {
+        if self.is_contended() {
             return Ok(false);
         }
         Err(Error::unavailable("the backend did not grant all the locks before the timeout")
@@ -390,7 +368,7 @@ impl AcquireAll {
             }
         };
         self.until_timeout(confirmed).await.unwrap_or_else(|| match &miss.error {
-            Some(error) if !self.is_contended => Err(error.clone()),
+            Some(error) if !self.is_contended() => Err(error.clone()),
             _ => self.timeout_result(),
         })
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::guard::Guard;
 use crate::engine::Gathering;
-use crate::{ErrorKind, HoldState, LossReason, Release, Result, logs};
+use crate::{HoldState, LossReason, Release, Result, logs};
 
 /// With more guards than this, the releases go out in batches.
 const MAX_SINGLE_RELEASES: usize = 16;
@@ -96,10 +96,9 @@ impl MultiGuard {
     ///
     /// # Errors
     ///
-    /// `Lost` if any lock was lost. Otherwise, any error from [`release`](Self::release).
+    /// Only [`ErrorKind::Lost`](crate::ErrorKind::Lost).
     pub async fn finish(self) -> Result<()> {
-        let is_loss = |result: &Result<()>| result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Lost);
-        loss_or_error(self.end_all(Guard::finish).await, is_loss).unwrap_or(Ok(()))
+        self.end_all(Guard::finish).await.into_iter().collect()
     }
 
     /// Releases all locks. The releases start in reverse order, and none waits for another. Returns
@@ -118,8 +117,7 @@ impl MultiGuard {
     ///
     /// One [`Guard::release`] per lock, concurrently.
     pub async fn release(self) -> Result<Release> {
-        let is_loss = |result: &Result<Release>| matches!(result, Ok(Release::AlreadyLost(_)));
-        loss_or_error(self.end_all(Guard::release).await, is_loss).unwrap_or(Ok(Release::Released))
+        loss_or_error(self.end_all(Guard::release).await).unwrap_or(Ok(Release::Released))
     }
 
     /// Runs `end` on all guards concurrently, so that neither round trips nor timeouts add up. Returns the results in
@@ -152,7 +150,8 @@ impl MultiGuard {
 }
 
 /// Returns the first loss, or else the first error. Logs the errors that a loss hides.
-fn loss_or_error<T>(results: Vec<Result<T>>, is_loss: impl Fn(&Result<T>) -> bool) -> Option<Result<T>> {
+fn loss_or_error(results: Vec<Result<Release>>) -> Option<Result<Release>> {
+    let is_loss = |result: &Result<Release>| matches!(result, Ok(Release::AlreadyLost(_)));
     let (losses, others): (Vec<_>, Vec<_>) = results.into_iter().partition(is_loss);
     let mut errors = others.into_iter().filter_map(Result::err);
     let Some(loss) = losses.into_iter().next() else { return errors.next().map(Err) };

@@ -8,14 +8,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use crate::engine::{Hold, Ownership};
-use crate::{Error, Fence, HoldState, LossReason, Release, Result, Votes};
+use crate::{Error, Fence, HoldState, LossReason, Release, Result, Votes, logs};
 
 /// A held lock. Dropping the guard releases the lock in the background, and a normal exit of the process waits for
-/// that. [`finish`](Self::finish) waits for the release. It fails if the lock was lost while the guard lived, or if
-/// the release fails. [`release`](Self::release) reports such a loss in its result instead.
+/// that. [`finish`](Self::finish) waits for the release, and fails if the lock was lost while the guard lived.
+/// [`release`](Self::release) reports such a loss in its result instead, and fails if the release isn't confirmed.
 ///
 /// A guard is also a proof: a function that must run under a lock can take a `&Guard`. Guards are `Send` and belong to
-/// no thread. In a child process made by `fork`, they protect nothing, although they go on saying `Held`.
+/// no thread. In a child process made by `fork`, they protect nothing, and say that the lock is lost.
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -131,20 +131,29 @@ impl Guard {
         hold.engine().backend.descriptor(hold.holding())
     }
 
-    /// Releases the lock. Fails if it is known to have been lost, because another holder may then have run
-    /// concurrently. A loss can [go unnoticed](Release::Released).
+    /// Releases the lock. Succeeds if it was held until now, as far as its server can say. Otherwise another holder may
+    /// have run concurrently.
+    ///
+    /// A release that fails is no error here, because your work is done, and the release continues in the background.
+    /// If you need proof that the lock is free, call [`release`](Self::release).
     ///
     /// # Errors
     ///
-    /// `Lost`, or any error from [`release`](Self::release).
+    /// Only [`ErrorKind::Lost`](crate::ErrorKind::Lost).
     pub async fn finish(self) -> Result<()> {
         let held = self.held();
         let backend = self.backend_kind();
-        self.release().await?.finished(held.name(), backend)
+        match self.release().await {
+            Ok(release) => release.finished(held.name(), backend),
+            Err(_) if held.state() == HoldState::Lost => held.ensure_held(),
+            Err(error) => {
+                logs::debug!(%error, "the release after the work failed; retrying in the background");
+                Ok(())
+            }
+        }
     }
 
-    /// Releases the lock, and returns whether it is known to have been lost. A loss can
-    /// [go unnoticed](Release::Released).
+    /// Releases the lock, and returns whether it was held until now.
     ///
     /// # Errors
     ///
@@ -158,10 +167,22 @@ impl Guard {
     ///
     /// # Cost
     ///
-    /// One round trip. Nothing is sent if a waiter of this process gets the lock, or if the backend is local. A
-    /// reader that shares its hold with others may first wait for the request of one of them.
+    /// One round trip, and none if the backend is local. If other tasks of this process get or share the hold, it can
+    /// take up to four, but those tasks don't wait for that.
     pub async fn release(self) -> Result<Release> {
         self.0.end().answer().await
+    }
+
+    /// Like [`ensure_held`](Self::ensure_held), but asks the server. Fails with another error than `Lost` if the server
+    /// doesn't say.
+    #[doc(hidden)]
+    pub async fn confirm(&self) -> Result<()> {
+        self.ensure_held()?;
+        let hold = self.hold().clone();
+        if hold.engine().adapter.has_outages {
+            self.hold().engine().on_io(async move { hold.confirm().await }).await?;
+        }
+        Ok(())
     }
 }
 

@@ -250,7 +250,13 @@ impl Lock {
     ///
     /// The same as [`Self::acquire`]. The call returns at most 50 ms after `limit`, even if the server hangs.
     pub async fn try_acquire_for(&self, limit: Duration) -> Result<Option<Guard>> {
-        Ok(self.acquire_ownership(limit.into()).await?.map(Guard))
+        let wait = Wait::from(limit);
+        let acquired = if wait.limit().is_some() && self.engine.adapter.has_outages {
+            Box::pin(self.engine.naming_late_polls(limit, self.acquire_ownership(wait))).await
+        } else {
+            self.acquire_ownership(wait).await
+        };
+        Ok(acquired?.map(Guard))
     }
 
     /// Waits for the lock, without a limit.

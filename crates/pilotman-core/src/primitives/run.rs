@@ -6,7 +6,7 @@ use std::pin::pin;
 use super::guard::{Guard, Held};
 use crate::clock::Sleep;
 use crate::select::{Either, either};
-use crate::{Error, ErrorKind, HoldState, LossReason, Result, logs};
+use crate::{Error, HoldState, LossReason, Result};
 
 pub(super) async fn run<F, Fut, T>(guard: Guard, work: F) -> Result<T>
 where
@@ -29,17 +29,11 @@ where
 }
 
 impl Guard {
-    /// Releases the lock, and fails only if the lock was lost. Other errors are just logged, because the engine retries
-    /// a release that fails.
+    /// Like [`Self::finish`], after a look at the hold. To save a system call, a release on *os* doesn't look for a
+    /// removed lock table.
     pub(crate) async fn release_after_work(self) -> Result<()> {
         self.ensure_held()?;
-        match self.finish().await {
-            Err(error) if error.kind() != ErrorKind::Lost => {
-                logs::debug!(%error, "the release after the work failed; retrying in the background");
-                Ok(())
-            }
-            result => result,
-        }
+        self.finish().await
     }
 
     pub(crate) fn backend_kind(&self) -> &'static str {

@@ -1,11 +1,11 @@
 //! The only way from pilotman's crates to the program's `tracing` subscriber or `log` logger.
 //!
 //! Those are the program's code, and they can fail: the usual subscriber panics on a full disk, and blocks on a full
-//! pipe. Neither may keep a holder from learning of its loss.
+//! pipe. Neither may stop a renewal, or keep a holder from learning of its loss.
 //!
 //! - **A panic** ends in [`shield`], through which each event, span and metric goes.
-//! - **A block** is harmless while lines are [held back](hold_back), as they are from finding a loss to waking its
-//!   last holder.
+//! - **A block** never reaches [the library's threads](mark_library_thread), whose lines another thread writes. The
+//!   program's threads [hold their lines back](hold_back) from finding a loss to waking its last holder.
 //!
 //! Use the macros like those of `tracing`. `cargo xtask lint` rejects a direct use of that crate.
 
@@ -20,7 +20,8 @@ use tracing::level_filters::LevelFilter;
 pub use crate::{
     __logs_debug as debug, __logs_error as error, __logs_info as info, __logs_trace as trace, __logs_warn as warn,
 };
-pub use held_back::{HeldBack, ThreadKind, hold_back, is_held_back, set_thread_kind, write_later};
+pub(crate) use backlog::{has_backlog, written};
+pub use held_back::{HeldBack, hold_back, is_held_back, mark_library_thread, write_later};
 pub(crate) use span::{Span, debug_span};
 #[doc(hidden)]
 pub use tracing;

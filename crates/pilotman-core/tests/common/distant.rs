@@ -76,6 +76,11 @@ impl Server {
 #[derive(Debug)]
 pub(crate) struct Distant(pub(crate) Arc<Server>);
 
+/// Removes a token that the caller has declined, so that a hand-off needs none.
+fn as_requested(grant: Grant, attempt: &Attempt) -> Grant {
+    Grant { token: grant.token.filter(|_| !attempt.spec.options.declines_token()), ..grant }
+}
+
 impl Backend for Distant {
     fn kind(&self) -> &'static str {
         "distant"
@@ -117,12 +122,17 @@ impl Backend for Distant {
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
         self.0.attempts.lock().unwrap().push(attempt.clone());
-        Box::pin(self.0.exchange(Backend::try_acquire(&self.0.inner, attempt)))
+        Box::pin(async {
+            Ok(match self.0.exchange(Backend::try_acquire(&self.0.inner, attempt)).await? {
+                Outcome::Granted(grant) => Outcome::Granted(as_requested(grant, attempt)),
+                refused @ Outcome::Contended { .. } => refused,
+            })
+        })
     }
 
     fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
         self.0.attempts.lock().unwrap().push(attempt.clone());
-        Box::pin(self.0.exchange(self.0.inner.enqueue(attempt)))
+        Box::pin(async { Ok(as_requested(self.0.exchange(self.0.inner.enqueue(attempt)).await?, attempt)) })
     }
 
     fn abandon<'a>(&'a self, attempts: &'a [Attempt]) -> BoxFuture<'a, Vec<Result<()>>> {

@@ -164,7 +164,8 @@ async fn timeouts_of_several_releases_do_not_add_up() {
     let (first, second) = (acquire("a").await, acquire("b").await);
     script.delay_releases(TIMEOUT);
     let (released, finished) = tokio::join!(with_timeout(first.release()), with_timeout(second.finish()));
-    assert_eq!([released.unwrap_err().kind(), finished.unwrap_err().kind()], [ErrorKind::Unavailable; 2]);
+    assert_eq!(released.unwrap_err().kind(), ErrorKind::Unavailable);
+    finished.expect("the work is done, so a release that fails is no reason to repeat it");
 }
 
 #[tokio::test]

@@ -23,7 +23,7 @@ const LONG_LINE: usize = 9;
 
 type Waiting = JoinHandle<Result<Guard>>;
 
-fn open(server: Server) -> (Locks, Arc<Server>) {
+pub(crate) fn open(server: Server) -> (Locks, Arc<Server>) {
     let server = Arc::new(server);
     let builder = Locks::builder(Distant(server.clone()));
     (builder.clock(Arc::new(PausedClock(Instant::now()))).runtime(Handle::current()).build(), server)

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::common::{Scripted, poll_once};
 use pilotman_core::memory::MemoryBackend;
-use pilotman_core::unstable::logs::{self, ThreadKind};
+use pilotman_core::unstable::logs;
 use pilotman_core::{Locks, Primitive};
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
@@ -204,7 +204,7 @@ fn each_of_several_losses_at_different_times_is_logged() {
     for loss in 0..3 {
         let sender = sender.clone();
         std::thread::spawn(move || {
-            logs::set_thread_kind(ThreadKind::Watcher);
+            logs::mark_library_thread();
             logs::write_later(move || sender.send(loss).unwrap());
         });
         assert_eq!(written.recv_timeout(Duration::from_secs(30)), Ok(loss));

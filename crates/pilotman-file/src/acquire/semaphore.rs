@@ -213,7 +213,7 @@ impl Permits {
     }
 
     pub(crate) fn release(&self, shared: &Shared, hold: &OpenFileHold) -> Result<Released> {
-        let lost = if hold.file.is_path_check_due(shared.now()) { hold.verify() } else { None };
+        let lost = hold.verify();
         if !hold.end() {
             return Ok(Released::Gone(LossReason::Gone));
         }

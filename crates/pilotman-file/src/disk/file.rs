@@ -18,8 +18,8 @@ pub(crate) struct FileId {
     pub(crate) inode: u64,
 }
 
-/// How often the path of an open file is checked. In between, only the file's link count is checked, which costs a
-/// third as much.
+/// How often an attempt checks the path of an open file. In between, it only checks the file's link count, which costs
+/// a third as much. A release always checks the path.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When a check last succeeded.

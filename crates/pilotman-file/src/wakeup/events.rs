@@ -200,7 +200,7 @@ impl Watcher {
 
     /// Runs until there has been no subscription for a while.
     fn run(&self) {
-        logs::set_thread_kind(logs::ThreadKind::Watcher);
+        logs::mark_library_thread();
         let mut last_check = Instant::now();
         loop {
             let until_check = CHECK_INTERVAL.saturating_sub(last_check.elapsed());

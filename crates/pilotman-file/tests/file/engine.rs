@@ -160,3 +160,16 @@ fn tokens_increase_whichever_directory_is_ahead() {
     });
     assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
 }
+
+#[cfg(unix)]
+#[test]
+fn finish_reports_a_loss_however_short_the_hold_was() {
+    for kind in KINDS {
+        let directory = tempfile::tempdir().unwrap();
+        let locks = locks(directory.path());
+        let guard = block_on(acquire(&locks, kind()));
+        assert_eq!(block_on(locks.force_release("a", kind())).unwrap().len(), 1);
+        let error = block_on(guard.finish()).expect_err("a rival may have run beside this holder");
+        assert_eq!(error.loss(), Some(&LossReason::Replaced), "{}", kind());
+    }
+}

@@ -71,7 +71,7 @@ fn start(table: Arc<Table>, removed: RemovedTables) -> Result<Arc<Process>> {
     let thread_cell = process_cell.clone();
     let fail = |errno| failed("can't join the lock table", &table.location.path, errno);
     let spawned = std::thread::Builder::new().name("pilotman-os".into()).stack_size(256 * 1024).spawn(move || {
-        logs::set_thread_kind(logs::ThreadKind::Watcher);
+        logs::mark_library_thread();
         let tid = rustix::thread::gettid().as_raw_nonzero().get().unsigned_abs();
         let claimed = robust.register().and_then(|()| claim(&thread_table, robust, tid));
         let index = claimed.ok().flatten();

@@ -8,6 +8,5 @@ pub(crate) mod listing;
 pub(crate) mod pacing;
 pub(crate) mod prune;
 pub(crate) mod records;
-pub(crate) mod renewal;
 pub(crate) mod scan;
 pub(crate) mod timeout;

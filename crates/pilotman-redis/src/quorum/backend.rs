@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::{join_all, try_join_all};
 use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, DirectBackend, Environment, Finding, FreeTurns, Grant, Holder, Holding, Inspection,
-    Leftover, Outcome, Prepared, RecordStore, Released, Renewal, SharedReads, Spec,
+    Leftover, Outcome, Prepared, RecordStore, Released, Renewal, SharedReads, Spec, confirm_by_renewal,
 };
 use pilotman_core::unstable::logs;
 use pilotman_core::{
@@ -22,7 +22,6 @@ use super::status::QuorumStatus;
 use super::{acquire, inspect, release, renew, tokens};
 use crate::common::free_turns::LockTurns;
 use crate::common::kind::Kind;
-use crate::common::renewal::confirm_by_renewal;
 use crate::lease::{DEFAULT_LEASE, SHORTEST_LEASE};
 
 /// Locks on a quorum of independent Redis nodes.

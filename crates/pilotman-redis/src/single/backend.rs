@@ -9,6 +9,7 @@ use futures_util::future::{join_all, try_join_all};
 use pilotman_core::backend::{
     Attempt, AttemptId, Backend, BoxFuture, Budget, DirectBackend, Environment, Finding, FreeTurns, Grant, Holder,
     Holding, Inspection, Leftover, Outcome, Prepared, RecordStore, Released, Renewal, SharedReads, Spec,
+    confirm_by_renewal,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 
@@ -17,7 +18,6 @@ use super::{hold, inspect, waiting};
 use crate::common::free_turns::LockTurns;
 use crate::common::kind::Kind;
 use crate::common::records;
-use crate::common::renewal::confirm_by_renewal;
 use crate::common::timeout::{with_admin_timeout, within};
 use crate::failure::not_released;
 use crate::node::{Node, Notice, Use};

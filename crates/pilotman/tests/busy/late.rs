@@ -43,7 +43,7 @@ pub(crate) async fn slow_loop_gets_all_locks_in_real_time(server: &Server) {
 
 pub(crate) async fn waits_outlast_a_blocked_worker_in_real_time(server: &Server) {
     let (locks, _proxies) = connect(server, 20 * MILLI).await;
-    let wait = |mutex: Mutex| tokio::spawn(async move { mutex.acquire_timeout(2 * SECOND).await.map(drop) });
+    let wait = |mutex: Mutex| tokio::spawn(async move { mutex.acquire().await.map(drop) });
     let waits: Vec<_> = free_mutexes(&locks, 50).map(wait).collect();
     for _ in 0..2 {
         sleep(5 * MILLI).await;
@@ -65,7 +65,7 @@ pub(crate) async fn expired_wait_keeps_no_lock_in_real_time(server: &Server) {
     sleep(SECOND).await;
 
     elsewhere.try_acquire().await.unwrap().expect("nobody has the lock").finish().await.unwrap();
-    assert!(wait.await.unwrap().is_some());
+    assert!(wait.await.unwrap().is_none(), "the lock was held until the timeout");
 }
 
 pub(crate) async fn paused_stream_is_named_as_the_cause_under_load_in_real_time(server: &Server) {

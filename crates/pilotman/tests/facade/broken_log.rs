@@ -80,12 +80,16 @@ impl Log {
     }
 
     fn stalling(filter: &str) -> Self {
+        Self::stalling_with_span_events(filter, FmtSpan::NONE)
+    }
+
+    fn stalling_with_span_events(filter: &str, span_events: FmtSpan) -> Self {
         let (socket, _unread) = &*Box::leak(Box::new(UnixStream::pair().unwrap()));
         let writer = move || {
             FAILED_LINES.fetch_add(1, Ordering::SeqCst);
             socket
         };
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).init();
+        tracing_subscriber::fmt().with_env_filter(filter).with_span_events(span_events).with_writer(writer).init();
         Self::Unread(socket)
     }
 

@@ -1,9 +1,12 @@
 //! The checkers for what must happen in the end. Each returns one message for each violation.
 
+use std::ops::Range;
 use std::time::Duration;
 
+use pilotman_core::backend::OPERATION_LIMIT;
+
 use super::calls::{Call, Calls};
-use super::safety::drift;
+use super::safety::{LATE, drift};
 use super::ticks::{SESSION_RETRY_PERIOD, SHORTEST_RETRY_PERIOD};
 use super::{Answer, Event, Fault, Guarantees, Mode};
 
@@ -105,8 +108,17 @@ fn may_fail(calls: &Calls<'_>, call: &Call<'_>, error: &str) -> bool {
         || events(call.begun).any(|event| matches!(event, Event::WaitRejected(message) if error.contains(message)))
         || calls.faults_during(call.process, affected_from, call.answered).next().is_some()
         || is_behind_own_calls(calls, call, error)
+        || has_lost_its_time(call, error)
         || is_kept_in_doubt(calls, call, error)
         || is_behind_stalled_holder(calls, call, error)
+}
+
+/// A wait may fail if a late poll has left it no time for a request, and its error says so.
+fn has_lost_its_time(call: &Call<'_>, error: &str) -> bool {
+    let Some(limit) = call.limit.filter(|limit| !limit.is_zero()) else { return false };
+    let last_request = (call.begun + limit - drift(limit)).saturating_sub(limit.min(OPERATION_LIMIT));
+    let is_late = |span: &Range<Duration>| span.end - span.start > LATE - drift(LATE) && span.end > last_request;
+    error.contains("polled late") && call.unpolled.iter().any(is_late)
 }
 
 /// A tick is missed after its whole wait, if another process had the lock at the end, and a fault during the wait.

@@ -3,15 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use pilotman_core::backend::operation_limit;
-
 use super::calls::{Call, Calls};
 use super::{Answer, Event, Fault, Mode};
 
 /// How long after its timeout an acquire may return.
 const TIMEOUT_MARGIN: Duration = Duration::from_millis(50);
 /// A poll is late if it follows its wakeup by more than this.
-const LATE: Duration = Duration::from_millis(100);
+pub(super) const LATE: Duration = Duration::from_millis(100);
 /// The longest time that `close` may take, apart from a heartbeat on sessions.
 const CLOSE_LIMIT: Duration = Duration::from_secs(4);
 
@@ -98,8 +96,8 @@ pub(super) fn fence(calls: &Calls<'_>) -> Vec<String> {
     found
 }
 
-/// Returns when a wait must end, given its late polls and pauses that began before `until`. Each of those leaves it the
-/// time for one request.
+/// Returns when a wait must end, given its late polls and pauses that began before `until`. It can't end during one of
+/// those, but gets no more time afterwards.
 fn wait_deadline(calls: &Calls<'_>, call: &Call<'_>, limit: Duration, until: Duration) -> Duration {
     let pauses = calls.faults_during(call.process, call.begun, until).filter(|fault| fault.kind == Fault::Paused);
     let unpolled = call.unpolled.iter().filter(|span| span.start < until).cloned();
@@ -107,12 +105,9 @@ fn wait_deadline(calls: &Calls<'_>, call: &Call<'_>, limit: Duration, until: Dur
     spans.sort_by_key(|span| span.start);
 
     let mut deadline = call.begun + limit + drift(limit) + TIMEOUT_MARGIN;
-    let request = limit.min(operation_limit(call.lease));
     for span in spans {
         if span.start <= deadline {
-            let is_late = span.end - span.start > LATE - drift(LATE);
-            let extension = if is_late { request + drift(request) } else { Duration::ZERO };
-            deadline = deadline.max(span.end + extension + TIMEOUT_MARGIN);
+            deadline = deadline.max(span.end + TIMEOUT_MARGIN);
         }
     }
     deadline

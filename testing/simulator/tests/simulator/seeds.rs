@@ -37,11 +37,8 @@ fn seeds_with_a_tight_interval_pass() {
 fn known_failures_fail_as_listed() {
     for (seed, checker) in [
         (40_011_359, Checker::Contention),
-        (40_077_993, Checker::Leftovers),
         (70_041_727, Checker::Retries),
-        (70_090_360, Checker::Served),
         (70_090_925, Checker::Served),
-        (70_093_816, Checker::Served),
         (1_010_028_879, Checker::Losses),
     ] {
         let report = Run::new(seed).simulate();

@@ -155,6 +155,12 @@ impl<'a> LockAdmission<'a> {
         has_bottleneck.then(|| self.line_error(admission, since))
     }
 
+    /// Returns whether the server has answered an attempt of this process within the last operation timeout.
+    pub(super) fn is_answering(self) -> bool {
+        let now = self.engine.clock.now();
+        self.shared().is_some_and(|admission| admission.slots.last_answer() > now.before(self.timeout))
+    }
+
     /// Returns whether callers that weren't polled have used up the time of a call that began at `since`.
     pub(super) fn is_behind_unpolled(self, since: Time) -> bool {
         let now = self.engine.clock.now();

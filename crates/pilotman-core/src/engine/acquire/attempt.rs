@@ -137,12 +137,7 @@ impl AttemptGuard {
                 slot = admitted.map_err(|error| error.no_effect(true))?;
             }
         }
-        if let Some(ready) = engine.backend.ready()
-            && let Err(error) = ready.await
-        {
-            lock_queue.admission().report_silence(&error);
-            return Err(lock_queue.add_context(error).no_effect(true));
-        }
+        lock_queue.await_ready().await?;
 
         // That may have taken so long that nobody wants the lock any more.
         if caller.as_ref().map_or_else(|| lock_queue.queue().len() == 0, |caller| caller.answer.is_closed()) {
@@ -209,6 +204,17 @@ impl AttemptGuard {
         if !self.may_be_granted {
             self.lock_queue.name_state.record(|state| state.failed(self.id()));
         }
+    }
+}
+
+impl LockQueue {
+    /// Waits for the backend's setup before an attempt, such as connecting.
+    pub(super) async fn await_ready(&self) -> Result<()> {
+        let Some(ready) = self.engine.backend.ready() else { return Ok(()) };
+        ready.await.map_err(|error| {
+            self.admission().report_silence(&error);
+            self.add_context(error).no_effect(true)
+        })
     }
 }
 

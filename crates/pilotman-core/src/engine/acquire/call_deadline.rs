@@ -18,7 +18,8 @@ mod tests;
 /// an operation timeout. Connecting has a time limit of its own, so both count from its end. Other calls have no
 /// deadline.
 ///
-/// A late poll moves the deadline, because a slow loop over a stream of acquires must not fail on a healthy server:
+/// A late poll moves the deadline of a single attempt, because a slow loop over a stream of acquires must not fail on a
+/// healthy server. It never moves that of a wait.
 ///
 /// 1. A call that answers the offer of a slot late gets the time for one request, counted from that poll.
 /// 2. A call that answers its timer late has lost nothing by that, unless the callers ahead were late as well. Only
@@ -103,14 +104,13 @@ impl<'a> CallDeadline<'a> {
         self.note_connecting(seen);
         let Snapshot { now, line, .. } = seen;
         let deadline = self.deadline(line);
-        let request_time = self.request_time();
-        if deadline == Time::NEVER || line.is_silent_for(request_time) {
+        if !self.is_brief || line.is_silent_for(self.timeout) {
             return deadline;
         }
-        let first_check = deadline.before(request_time / 2);
+        let first_check = deadline.before(self.timeout / 2);
         if now < first_check {
             first_check
-        } else if line.has_stalled_since(now.before(request_time)) && !line.is_long() {
+        } else if line.has_stalled_since(now.before(self.timeout)) && !line.is_long() {
             deadline.min(now.after(LATE / 2))
         } else {
             deadline
@@ -123,7 +123,7 @@ impl<'a> CallDeadline<'a> {
         let is_late_again = restart.is_some() && self.extension.has_begun();
         let is_shed = is_late_again && wakeup.cause == WakeupCause::Timer && seen.line.is_long();
         if let Some(restart) = restart.filter(|_| !is_shed) {
-            self.extension.note_late_poll(restart, self.since, self.wait, self.timeout);
+            self.extension.note_late_poll(restart, self.timeout);
         }
         let since = if self.is_brief { self.brief_start() } else { self.since };
 
@@ -141,24 +141,19 @@ impl<'a> CallDeadline<'a> {
 
     /// After a late poll, returns the time from which the call's time for a request counts.
     fn restart_time(&self, wakeup: Wakeup, Snapshot { now, line, .. }: Snapshot) -> Option<Time> {
-        let request_time = self.request_time();
-        if line.is_silent_for(request_time) {
+        if self.wait != Wait::No || line.is_silent_for(self.timeout) {
             return None;
         }
-        if !is_late(wakeup.timer, now) || !line.has_stalled_since(wakeup.timer.before(request_time)) {
+        if !is_late(wakeup.timer, now) || !line.has_stalled_since(wakeup.timer.before(self.timeout)) {
             return wakeup.late_poll;
         }
-        let counted_from = match self.wait {
-            Wait::For(_) => self.deadline(line).before(request_time),
-            Wait::No | Wait::Forever => self.brief_start(),
-        };
         let delay = now.since(wakeup.timer);
-        let after_timer = if delay < request_time / 2 { counted_from.after(delay) } else { now };
+        let after_timer = if delay < self.timeout / 2 { self.brief_start().after(delay) } else { now };
         wakeup.late_poll.max(Some(after_timer))
     }
 
     fn note_connecting(&mut self, seen: Snapshot) {
-        if seen.is_connecting && !matches!(self.wait, Wait::For(_)) {
+        if seen.is_connecting {
             let latest = self.since.after(self.timeout.saturating_mul(MAX_TIMEOUTS));
             self.connecting = seen.now.min(latest);
         }
@@ -166,7 +161,7 @@ impl<'a> CallDeadline<'a> {
 
     fn deadline(&self, line: LineState) -> Time {
         match self.wait {
-            Wait::For(limit) => self.extension.end_of_wait(self.since, limit),
+            Wait::For(limit) => self.since.after(limit),
             _ if self.is_brief => line.brief_deadline(self.brief_start(), self.timeout),
             Wait::No | Wait::Forever => Time::NEVER,
         }
@@ -174,9 +169,5 @@ impl<'a> CallDeadline<'a> {
 
     fn brief_start(&self) -> Time {
         self.since.max(self.connecting).max(self.extension.begins)
-    }
-
-    fn request_time(&self) -> Duration {
-        self.wait.request_time(self.timeout)
     }
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use super::Wait;
 use super::admit::LockAdmission;
-use super::extension::Extension;
 use crate::calls::admission::AttemptSlot;
 use crate::clock::Time;
 use crate::engine::{Engine, LockQueue};
@@ -16,7 +15,6 @@ use crate::{LockOptions, Result, Target};
 pub(crate) struct EarlyAdmission {
     /// When the call began.
     pub(super) since: Time,
-    pub(super) extension: Extension,
     pub(super) admitted: Result<Option<AttemptSlot>>,
     /// The lock's queue, if another caller had it then. It must not forget the rivals that it sees during this wait.
     _lock_queue: Option<Arc<LockQueue>>,
@@ -41,9 +39,8 @@ impl Engine {
         let _lock_queue = self.registry.get(self, &(target.clone(), options));
         let call = LockMetrics::new(self.kind, target).call();
         let since = self.clock.now();
-        let mut extension = Extension::none();
-        let admitted = admission.admit_extended(since, wait, false, &mut extension).await;
+        let admitted = admission.admit(since, wait, false).await;
         call.goes_on();
-        Ok(Box::new(EarlyAdmission { since, extension, admitted, _lock_queue }))
+        Ok(Box::new(EarlyAdmission { since, admitted, _lock_queue }))
     }
 }

@@ -111,9 +111,10 @@ impl Caller<'_> {
         call.free_slot(matches!(answer, Answer::Received(_, Ok(Some(_)))));
         // A request that got no answer is silence, however late its caller learns of that.
         if let Some(polled) = call.late_poll()
+            && wait == Wait::No
             && !matches!(answer, Answer::TimedOut)
         {
-            self.note_late_poll(polled);
+            self.extension.note_late_poll(polled, call.timeout);
         }
 
         match answer {
@@ -152,7 +153,7 @@ impl Caller<'_> {
     /// Returns the caller's own deadline for a request that goes out at `sent_at`.
     fn request_deadline(&self, sent_at: Time) -> Time {
         match (self.wait, &self.slot) {
-            (Wait::For(limit), _) => self.extension.end_of_wait(self.started, limit).max(sent_at).after(GRACE),
+            (Wait::For(limit), _) => self.started.after(limit).max(sent_at).after(GRACE),
             (_, Some(slot)) if self.arrival.is_brief => slot.ends_briefly(),
             _ => Time::NEVER,
         }

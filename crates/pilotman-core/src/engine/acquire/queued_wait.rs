@@ -16,16 +16,7 @@ use crate::engine::lock_queue::Waiter;
 use crate::engine::{LockQueue, Ownership};
 use crate::metrics::Stopwatch;
 
-/// How a wait in the queue has ended.
-pub(super) enum WaitEnd {
-    Answered(Result<Ownership>),
-    /// The result is `Ok` if the lock was found to be held.
-    TimedOut(Result<()>),
-    /// The same, but the timeout has passed without a poll. The lock may be free by now.
-    Expired(Result<()>),
-}
-
-/// A future that waits in the queue.
+/// A future that waits in the queue. Resolves to `None` if the lock was held at the timeout.
 pub(super) struct QueuedWait {
     lock_queue: Arc<LockQueue>,
     /// `None` once the wait is over.
@@ -99,23 +90,23 @@ impl QueuedWait {
 }
 
 impl Future for QueuedWait {
-    type Output = WaitEnd;
+    type Output = Result<Option<Ownership>>;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<WaitEnd> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
         let lock_queue = &this.lock_queue;
         let end = match Pin::new(&mut this.receiver).poll(cx).map_ok(Result::transpose) {
-            Poll::Ready(Ok(Some(answer))) => WaitEnd::Answered(answer),
-            Poll::Ready(Err(_)) => WaitEnd::Answered(Err(lock_queue.add_context(runtime_ended()))),
+            Poll::Ready(Ok(Some(answer))) => answer.map(Some),
+            Poll::Ready(Err(_)) => Err(lock_queue.add_context(runtime_ended())),
             Poll::Pending if lock_queue.engine.clock.now() < this.expiry.deadline() => {
-                WaitEnd::TimedOut(std::task::ready!(this.limit.poll(lock_queue, cx)))
+                std::task::ready!(this.limit.poll(lock_queue, cx)).map(|()| None)
             }
-            Poll::Ready(Ok(None)) | Poll::Pending => this.limit.expired(lock_queue),
+            Poll::Ready(Ok(None)) | Poll::Pending => this.limit.expired(lock_queue).map(|()| None),
         };
         this.leave();
         // Accept a grant that raced with the timeout.
         let raced = this.receiver.try_recv().ok().and_then(Result::transpose);
-        Poll::Ready(raced.map_or(end, WaitEnd::Answered))
+        Poll::Ready(raced.map_or(end, |answer| answer.map(Some)))
     }
 }
 

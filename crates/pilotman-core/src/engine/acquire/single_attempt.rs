@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::attempt::AttemptGuard;
+use super::shared_refusal::Followed;
 use crate::backend::Outcome;
 use crate::calls::admission::AttemptSlot;
 use crate::clock::Time;
@@ -21,6 +22,8 @@ const UNREAD_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The state of a call that doesn't wait.
 pub(crate) enum SingleAttempt {
+    /// Other tasks are asking, and [their refusal](super::shared_refusal) may answer this call too.
+    Follow,
     Ask(AttemptGuard),
     /// The backend has refused, which may not prove a rival. A caller's own system call has no guard.
     Refused(Option<AttemptGuard>),
@@ -38,10 +41,17 @@ impl LockQueue {
         let engine = &self.engine;
         let mut deadline = None;
         let since = caller.as_ref().map_or_else(|| engine.clock.now(), |caller| caller.since);
+        let mut _lead = None;
         loop {
             let mut refused = match step {
                 SingleAttempt::Done(answer) => return Ok(answer),
                 SingleAttempt::Refused(refused) => refused,
+                SingleAttempt::Follow => {
+                    let Followed::Asks(lead) = self.follow(since, &mut slot).await? else { return Ok(None) };
+                    _lead = lead;
+                    step = SingleAttempt::Ask(AttemptGuard::new(self, false));
+                    continue;
+                }
                 SingleAttempt::Ask(attempt) => {
                     step = self.ask(attempt, caller.as_deref_mut(), slot.take()).await?;
                     continue;

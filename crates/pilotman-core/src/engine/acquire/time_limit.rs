@@ -1,15 +1,18 @@
 //! Enforces the timeout of a wait. While the wait lasts, the timer also sends *probes*: extra attempts that distinguish
 //! contention from an outage.
+//!
+//! A waiter in a server's queue hears nothing until its turn comes, so a silent server looks just like a long hold. A
+//! refusal is therefore evidence of a holder only for a while, and a long wait sends a *last probe* before its end.
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use super::queued_wait::WaitEnd;
 use crate::calls::budget::behind_own_requests;
 use crate::clock::{Sleep, Time};
 use crate::engine::{LockQueue, Wait};
+use crate::error::Cause;
 use crate::{Error, Result};
 
 /// The first probe is sent after a quarter of the timeout or after this delay, whichever is shorter. A probe is a real
@@ -21,6 +24,32 @@ const MAX_FIRST_PROBE_DELAY: Duration = Duration::from_secs(1);
 pub(crate) const GRACE: Duration = Duration::from_millis(20);
 /// A line that moves has at most this many round trips between two grants. On a store, it needs a read and two writes.
 const ROUND_TRIPS_PER_GRANT: u32 = 4;
+/// A probe may need a session of its own, and a login takes up to this many round trips.
+const ROUND_TRIPS_PER_LOGIN: u32 = 8;
+/// A refusal that is this recent makes the last probe needless. Waiters that poll always have one, by default.
+const RECENT_REFUSAL: Duration = Duration::from_millis(500);
+
+impl LockQueue {
+    /// Returns the time that the last probe of a wait gets for its answer.
+    fn last_probe_time(&self) -> Duration {
+        self.spec.operation_timeout().saturating_add(self.engine.pace.round_trip() * ROUND_TRIPS_PER_LOGIN)
+    }
+
+    /// Returns for how long a refusal shows that the lock is held.
+    pub(crate) fn evidence_lifetime(&self) -> Duration {
+        // A local backend can't fall silent.
+        if self.engine.adapter.has_outages {
+            self.last_probe_time().saturating_add(RECENT_REFUSAL)
+        } else {
+            Duration::MAX
+        }
+    }
+
+    /// Returns whether a wait from `since` until `ends` has met a rival that still counts at its end.
+    pub(crate) fn has_recent_rival(&self, since: Time, ends: Time) -> bool {
+        self.contention().is_contended_since(since.max(ends.before(self.evidence_lifetime())))
+    }
+}
 
 /// What a wait has learned from the backend so far.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,6 +72,10 @@ pub(crate) struct TimeLimit {
     timer: Sleep,
     probe_interval: Duration,
     evidence: Evidence,
+    /// A rival explains the timeout only if it was seen at this time or later.
+    evidence_counts_from: Time,
+    /// When the last probe is due, or [`Time::NEVER`] if the wait needs none any more.
+    last_probe: Time,
 }
 
 impl TimeLimit {
@@ -58,8 +91,40 @@ impl TimeLimit {
         let probe_interval = (limit / 4).min(MAX_FIRST_PROBE_DELAY);
         let first_probe = since.max(admitted).after(probe_interval).min(ends);
         let first_alarm = if evidence == Evidence::Contended { ends } else { first_probe };
-        let timer = Sleep::until(clock, first_alarm);
-        Self { limit, since, ends, grace_ends: ends.after(GRACE), timer, probe_interval, evidence }
+
+        let expires = ends != Time::NEVER && limit > lock_queue.evidence_lifetime();
+        let evidence_counts_from = if expires { ends.before(lock_queue.evidence_lifetime()) } else { since };
+        let last_probe = if expires { ends.before(lock_queue.last_probe_time()) } else { Time::NEVER };
+
+        let timer = Sleep::until(clock, first_alarm.min(last_probe));
+        let grace_ends = ends.after(GRACE);
+        Self { limit, since, ends, grace_ends, timer, probe_interval, evidence, evidence_counts_from, last_probe }
+    }
+
+    /// Returns the result of a wait that has met a rival, and has reached its timeout.
+    fn end_behind_rival(&self, lock_queue: &LockQueue) -> Result<()> {
+        let contention = lock_queue.contention();
+        if contention.is_contended_since(self.evidence_counts_from) {
+            return Ok(());
+        }
+
+        // The last probe has shown no rival. But a server that is alive would have told the waiter of its turn.
+        let failure = contention.failure_since(self.evidence_counts_from);
+        let is_server_alive = match &failure {
+            Some(error) if error.is_outage() => {
+                matches!(error.known_cause(), Some(Cause::PoolFull | Cause::Unsettled | Cause::Crowded))
+            }
+            Some(_) => true,
+            // The probe may still stand in line behind other requests.
+            None => lock_queue.admission().is_answering(),
+        };
+        if is_server_alive {
+            return Ok(());
+        }
+        let error = Error::unavailable("the backend has stopped answering during the wait, so the lock may be free")
+            .with_advice("check that it is running and reachable")
+            .silent();
+        Err(lock_queue.add_context(failure.filter(|failure| !failure.is_silent()).unwrap_or(error)))
     }
 
     /// Returns the error for a wait that timed out with no evidence of contention.
@@ -101,13 +166,11 @@ impl TimeLimit {
     }
 
     /// Returns the end of a wait that wasn't polled at its timeout.
-    pub(super) fn expired(&mut self, lock_queue: &LockQueue) -> WaitEnd {
+    pub(super) fn expired(&mut self, lock_queue: &LockQueue) -> Result<()> {
         self.update_evidence(lock_queue);
         match self.evidence {
-            Evidence::Contended => WaitEnd::Expired(Ok(())),
-            Evidence::Nothing => WaitEnd::Expired(Err(self.no_answer(lock_queue))),
-            // A request that got no answer is silence, however late its caller learns of that.
-            Evidence::Asked => WaitEnd::TimedOut(Err(self.no_answer(lock_queue))),
+            Evidence::Contended => self.end_behind_rival(lock_queue),
+            Evidence::Nothing | Evidence::Asked => Err(self.no_answer(lock_queue)),
         }
     }
 
@@ -118,10 +181,16 @@ impl TimeLimit {
             std::task::ready!(Pin::new(&mut self.timer).poll(cx));
             let now = clock.now();
             self.update_evidence(lock_queue);
+            if now >= self.last_probe {
+                self.last_probe = Time::NEVER;
+                if now < self.ends && !lock_queue.contention().is_contended_since(self.evidence_counts_from) {
+                    lock_queue.probe_in_background();
+                }
+            }
 
             // End the wait, or choose when to look again.
             let next = match self.evidence {
-                Evidence::Contended if now >= self.ends => return Poll::Ready(Ok(())),
+                Evidence::Contended if now >= self.ends => return Poll::Ready(self.end_behind_rival(lock_queue)),
                 Evidence::Contended => self.ends,
                 // The time for a probe has passed unnoticed, because the limit is tiny or the executor was busy.
                 Evidence::Nothing if now >= self.ends => {
@@ -148,7 +217,7 @@ impl TimeLimit {
                     now.after(self.probe_interval).min(self.ends)
                 }
             };
-            self.timer = Sleep::until(clock.clone(), next);
+            self.timer = Sleep::until(clock.clone(), next.min(self.last_probe));
         }
     }
 }

@@ -50,6 +50,11 @@ pub(super) struct LockState {
     wait: Option<Box<QueuedAttempt>>,
     /// Whether a *probe* is in flight: an extra attempt that shows whether the lock is taken.
     is_probing: bool,
+    /// What the refusals of single attempts prove about the time at which their requests were sent.
+    refused: Proof,
+    /// When the single attempt began that the others follow, and when the one before it did.
+    lead: Option<Time>,
+    last_lead: Option<Time>,
     /// The holds whose next token is on its way, by the ticket of the waiter that gets them.
     hand_offs: Vec<(u64, Weak<Hold>)>,
 }
@@ -148,6 +153,30 @@ impl LockState {
 
     pub(super) fn end_probe(&mut self) {
         self.is_probing = false;
+    }
+
+    /// Records the refusal of a single attempt. The server may have decided right after the request was `sent`, so the
+    /// refusal says nothing to a call that began later.
+    pub(super) fn note_refusal(&mut self, proof: Proof, sent: Time) {
+        self.refused = self.refused.max(proof.min(Proof::Until(sent)));
+    }
+
+    pub(super) fn is_refused_since(&self, since: Time) -> bool {
+        self.refused.covers(since)
+    }
+
+    pub(super) fn begin_lead(&mut self, now: Time) -> bool {
+        let is_free = self.lead.is_none();
+        self.lead.get_or_insert(now);
+        is_free
+    }
+
+    pub(super) fn end_lead(&mut self) {
+        self.last_lead = self.lead.take();
+    }
+
+    pub(super) fn has_whole_lead_passed_since(&self, since: Time) -> bool {
+        self.last_lead > Some(since)
     }
 
     pub(super) fn begin_hand_off(&mut self, ticket: u64, hold: &Arc<Hold>) {

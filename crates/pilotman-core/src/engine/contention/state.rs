@@ -60,6 +60,7 @@ impl Proof {
 /// The latest request of an attempt.
 struct LatestRequest {
     id: AttemptId,
+    sent: Time,
     is_for_wait: bool,
     is_answered: bool,
     /// When the request was sent, and then when it was answered.
@@ -139,6 +140,7 @@ impl NameState {
         self.requests.reserve_exact(usize::from(self.requests.is_empty()));
         self.requests.push(LatestRequest {
             id,
+            sent: now,
             is_for_wait,
             is_answered: false,
             sequence,
@@ -216,6 +218,7 @@ impl NameState {
         let Some(proof) = id.map_or(Some(Proof::Nothing), |id| self.proof_of(id)) else { return Refusal::NotYetKnown };
         // A holder in this process is a rival too. Look for one only if the refusal leaves a doubt.
         let is_held_here = (proof != Proof::Certain || wait == Some(WaitState::Unexplained)) && self.is_held_here(lock);
+        let single_attempt = self.requests.iter().find(|request| Some(request.id) == id && !request.is_for_wait);
         let lock = &mut self.locks[lock];
         let proof = if is_held_here { Proof::Certain } else { proof };
         if !is_held_here && wait == Some(WaitState::Unexplained) {
@@ -226,6 +229,9 @@ impl NameState {
             return Refusal::AskAgain;
         }
         lock.see(proof, now);
+        if let Some(request) = single_attempt {
+            lock.note_refusal(proof, request.sent);
+        }
         if proof.covers(since) { Refusal::Rival } else { Refusal::AskAgain }
     }
 

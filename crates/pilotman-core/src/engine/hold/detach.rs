@@ -40,6 +40,8 @@ impl Ownership {
         let engine = hold.engine().clone();
         engine.check_not_forked()?;
         lock_queue.check_detach(Some(duration))?;
+        // Their check wouldn't find the hold under its new id.
+        hold.former_owners_answered().await;
 
         // The lease moves to a new id. Until the caller has that id, the guard is responsible for it.
         hold.disable_hand_off();

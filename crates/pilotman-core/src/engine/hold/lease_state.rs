@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use super::checks::Checks;
 use super::sharing::Sharers;
 use crate::LossReason;
 use crate::backend::drift;
@@ -33,6 +34,8 @@ pub(crate) struct Status {
     pub(crate) limit_alarm: Option<Alarm>,
     /// Set if several readers share the hold.
     pub(crate) sharers: Option<Box<Sharers>>,
+    /// Set once an owner has left the hold to others, and awaited the result.
+    pub(super) checks: Option<Box<Checks>>,
 }
 
 impl Status {

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 use std::task::{Wake, Waker};
 
+use super::checks::FormerOwners;
 use super::lease_state::Status;
 use super::sharing::{self, Departure};
 use crate::clock::{Alarm, Time};
@@ -169,7 +170,7 @@ impl Ownership {
         }
 
         // Decide under the mutexes. Wakers and tracing subscribers run arbitrary code, so all else must come after that.
-        let (ending, watchers) = self.choose_ending(&hold);
+        let (ending, watchers) = self.choose_ending(&hold, is_awaited);
         watchers.dismiss(&hold);
         self.log_release(&hold, matches!(ending, Ending::Lost { .. }), matches!(ending, Ending::HandOff { .. }));
         self.carry_out(hold, ending)
@@ -183,7 +184,7 @@ impl Ownership {
     }
 
     /// Ends this ownership, and decides what becomes of the hold.
-    fn choose_ending(&self, hold: &Arc<Hold>) -> (Ending, Watchers) {
+    fn choose_ending(&self, hold: &Arc<Hold>, is_awaited: bool) -> (Ending, Watchers) {
         let lock_queue = hold.lock_queue();
         let mut can_hand_off = !hold.lease.is_at_risk() && !hold.is_hand_off_disabled.load(Ordering::Acquire);
         // When the hand-off started. `Some` also means that the hold has already been verified.
@@ -192,7 +193,8 @@ impl Ownership {
             let mut status = hold.lease.status();
             if let Some(reason) = status.loss.clone() {
                 let was_released = std::mem::replace(&mut status.released, true);
-                return (Ending::Lost { reason, was_released }, Watchers::take(&mut status));
+                let former_owners = status.take_former_owners();
+                return (Ending::Lost { reason, was_released, former_owners }, Watchers::take(&mut status));
             }
             let queue = lock_queue.queue();
             if hand_off_start.is_some() || queue.len() == 0 {
@@ -211,15 +213,18 @@ impl Ownership {
         let step = next_step(hold, queue, can_hand_off);
         let watchers = Watchers::take(&mut status);
         hold.epoch.store(self.next_epoch(), Ordering::Release);
-        status.released = !matches!(step, ReleaseStep::Next(_));
-        drop(status);
-
-        let ending = match step {
-            ReleaseStep::Next(waiter) => Ending::HandOff { waiter, started: hand_off_start },
-            ReleaseStep::Backend | ReleaseStep::BackendOnly => Ending::Release {
-                is_queue_updated: matches!(step, ReleaseStep::BackendOnly),
-                had_holder: lock_queue.contention().hold_ended(hold, self.had_holder),
-            },
+        let is_queue_updated = matches!(step, ReleaseStep::BackendOnly);
+        let ending = if let ReleaseStep::Next(waiter) = step {
+            // A local backend has just said whether the hold exists.
+            let is_in_doubt = is_awaited && hold.engine().adapter.has_outages;
+            let result = is_in_doubt.then(|| status.add_former_owner());
+            Ending::HandOff { waiter, started: hand_off_start, result }
+        } else {
+            status.released = true;
+            let former_owners = status.take_former_owners();
+            drop(status);
+            let had_holder = lock_queue.contention().hold_ended(hold, self.had_holder);
+            Ending::Release { is_queue_updated, had_holder, former_owners }
         };
         (ending, watchers)
     }
@@ -243,7 +248,8 @@ impl Ownership {
 
     fn carry_out(&self, hold: Arc<Hold>, ending: Ending) -> ReleaseProgress {
         match ending {
-            Ending::Lost { reason, was_released } => {
+            Ending::Lost { reason, was_released, former_owners } => {
+                former_owners.tell_lost(&hold, &reason);
                 if !was_released && reason != LossReason::HoldLimit {
                     // Remove whatever is left of the hold at the backend. This is safe because a release only ever
                     // removes its own hold.
@@ -251,16 +257,20 @@ impl Ownership {
                 }
                 ReleaseProgress::Done(Ok(Release::AlreadyLost(reason)))
             }
-            Ending::HandOff { waiter, started } => {
+            Ending::HandOff { waiter, started, result } => {
+                if result.is_some() && !hold.needs_token {
+                    hold.schedule_check(hold.lease.status());
+                }
                 let since = started.unwrap_or_else(|| Stopwatch::start(&*hold.engine().clock));
                 // The new owner must not inherit the previous owner's token.
                 let next = Self::new(hold, Origin::HandOff, self.next_epoch(), None, since);
                 next.start_hold_limit();
                 hand_off(next, waiter);
-                ReleaseProgress::Done(Ok(Release::Released))
+                result.unwrap_or(ReleaseProgress::Done(Ok(Release::Released)))
             }
-            Ending::Release { is_queue_updated, had_holder } => {
-                hold.lock_queue().release(&hold, is_queue_updated, had_holder)
+            Ending::Release { is_queue_updated, had_holder, former_owners } => {
+                let release = hold.lock_queue().release(&hold, is_queue_updated, had_holder);
+                former_owners.share_release(&hold, release)
             }
         }
     }
@@ -271,15 +281,19 @@ enum Ending {
     Lost {
         reason: LossReason,
         was_released: bool,
+        former_owners: FormerOwners,
     },
     HandOff {
         waiter: Ticketed<Waiter>,
         started: Option<Stopwatch>,
+        /// Set if the owner waits until [the server has said](super::checks) whether it was held.
+        result: Option<ReleaseProgress>,
     },
-    /// The fields are those of [`LockQueue::release`].
+    /// The flags are those of [`LockQueue::release`].
     Release {
         is_queue_updated: bool,
         had_holder: bool,
+        former_owners: FormerOwners,
     },
 }
 
@@ -390,6 +404,9 @@ fn finish_hand_off(mut ownership: Ownership, next: Ticketed<Waiter>, token: Resu
     let loss = ownership.hold().lease.status().loss.clone();
     let error = match loss.map_or(token, |reason| Err(Error::lost(reason))) {
         Ok(token) => {
+            // The server issues a token only for a hold that exists.
+            let former_owners = ownership.hold().lease.status().take_former_owners();
+            former_owners.tell_held(ownership.hold());
             ownership.set_token(token);
             return next.1.send(Ok(Some(ownership)));
         }

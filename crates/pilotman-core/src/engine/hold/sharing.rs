@@ -12,12 +12,9 @@
 //!    the first one gets the grant alone.
 //! 4. All get their guards at the same time, and `hold_at_most` counts from then.
 //! 5. The lease and its loss belong to the hold. The last sharer to leave releases it.
-//! 6. An awaited release reports a loss that only the server knows of. So a sharer that leaves before the last one waits
-//!    for a request that is sent after it has left: a *check* of the hold, or its release.
+//! 6. A sharer that leaves before the last one learns from [a later request](super::checks) whether it was held.
 
 use std::sync::Arc;
-
-use tokio::sync::oneshot;
 
 use crate::clock::Time;
 use crate::engine::lock_queue::Waiter;
@@ -101,7 +98,7 @@ impl SharedGrant {
         let spawned = engine.spawn(async move {
             match mint_several(&hold, self.tickets.len() - 1).await {
                 Ok(tokens) => self.tokens.extend(tokens.into_iter().map(Some)),
-                Err(error) => report_failure(&hold, &error, "readers failed to get their fencing tokens"),
+                Err(error) => hold.report_failure(&error, "readers failed to get their fencing tokens"),
             }
             self.deliver();
             drop(delay);
@@ -158,17 +155,6 @@ fn no_longer_shares() -> Error {
     Error::new(ErrorKind::Internal, "the backend no longer supports a hold that it has shared")
 }
 
-/// Logs the error of a request for a shared hold, and tells the sharers if it is a loss.
-fn report_failure(hold: &Arc<Hold>, error: &Error, what: &str) {
-    if let Some(reason) = error.loss() {
-        hold.lose(reason.clone(), None);
-    }
-    logs::debug!(error = %hold.lock_queue().add_context(error.clone()), "{what}");
-}
-
-/// Where a sharer that has left awaits the result of its release.
-type Reply = oneshot::Sender<Result<Release>>;
-
 /// The readers that share a hold. A sharer's epoch is its index.
 pub(crate) struct Sharers {
     /// The right to the hold itself, which the last sharer ends.
@@ -179,21 +165,11 @@ pub(crate) struct Sharers {
     remaining: usize,
     /// Whether any sharer has received its guard.
     had_holder: bool,
-    /// The sharers that await a check, in the order in which they left. A task makes checks while there are any.
-    replies: Vec<Reply>,
-    is_checking: bool,
 }
 
 impl Sharers {
     fn new(ownership: Ownership, count: usize) -> Self {
-        Self {
-            ownership: Some(ownership),
-            has_released: vec![false; count],
-            remaining: count,
-            had_holder: false,
-            replies: Vec::new(),
-            is_checking: false,
-        }
+        Self { ownership: Some(ownership), has_released: vec![false; count], remaining: count, had_holder: false }
     }
 
     pub(super) fn has_released(&self, epoch: u32) -> bool {
@@ -220,114 +196,16 @@ impl Hold {
         sharers.remaining -= 1;
 
         if let Some(ownership) = sharers.ownership.take_if(|_| sharers.remaining == 0) {
-            let replies = std::mem::take(&mut sharers.replies);
             let had_holder = sharers.had_holder;
             drop(status);
-            return self.release_for_all(ownership.end_after_sharers(had_holder), replies);
+            return ownership.end_after_sharers(had_holder);
         }
         if loss.is_some() || !departure.is_awaited {
             return ReleaseProgress::Done(Ok(loss.map_or(Release::Released, Release::AlreadyLost)));
         }
 
-        let (reply, answer) = oneshot::channel();
-        sharers.replies.push(reply);
-        let was_checking = std::mem::replace(&mut sharers.is_checking, true);
-        drop(status);
-        if !was_checking {
-            self.spawn_for_sharers(Checker { hold: self.clone(), has_ended: false }.run());
-        }
-        ReleaseProgress::Shared(answer)
-    }
-
-    /// Gives the result of the release also to the sharers that await a check. That check may now come too late to find
-    /// the hold.
-    fn release_for_all(&self, release: ReleaseProgress, mut replies: Vec<Reply>) -> ReleaseProgress {
-        if replies.is_empty() {
-            return release;
-        }
-        let (reply, answer) = oneshot::channel();
-        replies.push(reply);
-        // They must not depend on the last sharer, whose future may be dropped or left unpolled.
-        self.spawn_for_sharers(async move { send_to_all(replies, &release.answer().await) });
-        ReleaseProgress::Shared(answer)
-    }
-
-    /// If the task can't start, dropping it fails the sharers that await it.
-    fn spawn_for_sharers(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Err(error) = self.engine().spawn(task) {
-            logs::warn!(%error, "readers can't learn the result of their release");
-        }
-    }
-}
-
-fn send_to_all(replies: Vec<Reply>, result: &Result<Release>) {
-    for reply in replies {
-        // The caller may have dropped the release future.
-        let _ = reply.send(result.clone());
-    }
-}
-
-/// The task that checks a hold for the sharers that have left it. A hold has at most one.
-struct Checker {
-    hold: Arc<Hold>,
-    has_ended: bool,
-}
-
-impl Checker {
-    async fn run(mut self) {
-        while let Some(count) = self.begin_check() {
-            let result = self.check().await;
-            // A sharer that has left since the check began may have been at work when the server answered it.
-            send_to_all(self.take_replies(count), &result);
-        }
-    }
-
-    fn with_sharers<T>(&self, access: impl FnOnce(&mut Sharers) -> T) -> T {
-        access(self.hold.lease.status().sharers.as_mut().expect("a hold with shares has sharers"))
-    }
-
-    /// Returns how many sharers await a check. If there are none, records that the task has ended.
-    fn begin_check(&mut self) -> Option<usize> {
-        let count = self.with_sharers(|sharers| {
-            sharers.is_checking = !sharers.replies.is_empty();
-            sharers.replies.len()
-        });
-        self.has_ended = count == 0;
-        (count > 0).then_some(count)
-    }
-
-    /// Returns the first `count` replies, unless the release has taken them over.
-    fn take_replies(&self, count: usize) -> Vec<Reply> {
-        self.with_sharers(|sharers| sharers.replies.drain(..count.min(sharers.replies.len())).collect())
-    }
-
-    async fn check(&self) -> Result<Release> {
-        let hold = &self.hold;
-        // Some backends check a hold by renewing it, which must not prolong one that is lost.
-        if let Some(reason) = hold.lease.status().loss.clone() {
-            return Ok(Release::AlreadyLost(reason));
-        }
-        let engine = hold.engine();
-        let shared_reads = engine.backend.shared_reads().ok_or_else(no_longer_shares)?;
-        let confirmed = engine.with_timeout(&hold.lock_queue().spec, shared_reads.confirm(hold.holding())).await;
-        let Err(error) = confirmed else { return Ok(Release::Released) };
-        report_failure(hold, &error, "the check of a shared hold failed");
-        match error.loss() {
-            Some(reason) => Ok(Release::AlreadyLost(reason.clone())),
-            None => Err(hold.lock_queue().add_context(error)),
-        }
-    }
-}
-
-/// Fails the sharers that await a check if the backend panics, or the runtime shuts down.
-impl Drop for Checker {
-    fn drop(&mut self) {
-        if !self.has_ended {
-            let unanswered = self.with_sharers(|sharers| {
-                sharers.is_checking = false;
-                std::mem::take(&mut sharers.replies)
-            });
-            drop(unanswered);
-        }
+        let result = status.add_former_owner();
+        self.schedule_check(status);
+        result
     }
 }

@@ -1,7 +1,7 @@
-//! Makes `close` and a normal exit wait for the line "lost".
+//! Makes `close` and a normal exit wait for the lines that another thread writes.
 //!
-//! That line is written after the holder has woken, and often by another thread. A holder that ends its program at once
-//! would leave no trace of the reason.
+//! The line "lost" needs more than that, because it is only created after the holder has woken. A holder that ends its
+//! program at once would leave no trace of the reason.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -44,20 +44,25 @@ impl Engine {
         Some(UnloggedLoss { _close: self.unlogged_losses.begin() })
     }
 
-    /// Waits until this engine's losses are in the log, or the log seems to be blocked.
-    pub(crate) async fn losses_logged(&self) {
+    /// Waits until this engine's lines are in the log, or the log seems to be blocked.
+    pub(crate) async fn lines_logged(&self) {
         // The log takes real time, whatever clock the engine has.
         let clock: Arc<dyn Clock> = Arc::new(SystemClock::new());
-        if self.unlogged_losses.pending() > 0 {
-            within(&clock, LOG_TIMEOUT, self.unlogged_losses.idle()).await;
+        if self.unlogged_losses.pending() > 0 || logs::has_backlog() {
+            let logged = async {
+                self.unlogged_losses.idle().await;
+                logs::written().await;
+            };
+            within(&clock, LOG_TIMEOUT, logged).await;
         }
     }
 }
 
-/// Like [`Engine::losses_logged`], for all engines. It polls, because the exit may have ended a thread that had a mutex.
+/// Like [`Engine::lines_logged`], for all engines. It polls, because the exit may have ended a thread that had a mutex.
 pub(crate) fn wait_at_exit() {
     let start = Instant::now();
-    while IN_PROCESS.load(Ordering::Acquire) > 0 && start.elapsed() < LOG_TIMEOUT {
+    let is_unlogged = || IN_PROCESS.load(Ordering::Acquire) > 0 || logs::has_backlog();
+    while is_unlogged() && start.elapsed() < LOG_TIMEOUT {
         std::thread::sleep(EXIT_POLL_INTERVAL);
     }
 }

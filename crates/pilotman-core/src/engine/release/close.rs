@@ -15,7 +15,7 @@ impl Engine {
             return;
         }
         self.close_with(self.operation_timeout()).await;
-        self.losses_logged().await;
+        self.lines_logged().await;
     }
 
     /// Implements [`Locks::close_and_report`](crate::Locks::close_and_report).
@@ -27,7 +27,7 @@ impl Engine {
         if self.pace.while_cleaning_up(patience, closed).await.is_none() {
             self.give_up();
         }
-        self.losses_logged().await;
+        self.lines_logged().await;
         self.registry.unconfirmed()
     }
 

@@ -51,7 +51,7 @@ impl IoThread {
 
     async fn run(&self) {
         IS_IO_THREAD.set(true);
-        logs::set_thread_kind(logs::ThreadKind::Io);
+        logs::mark_library_thread();
         loop {
             self.arrived.notified().await;
             for task in std::mem::take(&mut *lock(&self.queued)) {

@@ -96,6 +96,11 @@ impl Engine {
                 }
                 Ok(Poll::Ready(answer)) => Poll::Ready(Answer::Received(cleanup, answer)),
                 Ok(Poll::Pending) => match request.store_guard(cleanup) {
+                    // The timer has spared the request for an answer that hasn't come.
+                    None if request.call.is_past_its_end() => {
+                        request.clone().expire();
+                        Poll::Ready(request.expiry_answer())
+                    }
                     None => Poll::Pending,
                     Some(expired_cleanup) => {
                         drop(expired_cleanup);
@@ -181,7 +186,8 @@ impl<C: Send + 'static> Wake for DirectRequest<C> {
 
 impl<C: Send> Timed for DirectRequest<C> {
     fn deadline(&self) -> Time {
-        self.call.expiry()
+        // An answer that has arrived within a wait's timeout counts, even if the caller reads it late.
+        if self.is_stalled() { self.call.expiry_if_unread() } else { self.call.expiry() }
     }
 
     fn expire(self: Arc<Self>) {

@@ -1,23 +1,31 @@
-//! The lines that the library's threads have left for later. One thread at a time writes them, and ends with the last.
+//! The lines that the library's threads have left for later. One thread at a time writes them, and ends when idle.
 //!
 //! That thread is no task of the I/O runtime. An async task would block the I/O thread. A blocking one would start that
 //! thread for good in a program that has given us its own runtime, and Tokio can't tell us that it has no thread for it.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
 
 use tokio::runtime::Handle;
+use tokio::sync::oneshot;
 
 use super::shield;
 use super::span::Span;
-use crate::fork::PerProcess;
+use crate::fork::{self, PerProcess};
 use crate::logs;
 use crate::sync::lock;
 
 /// Bounds the memory that a blocked log costs, and still has room for the losses of a very busy program.
 const MAX_LINES: usize = 200_000;
+/// How long the writer waits for another line. Without that, a debug log would start a thread for each.
+const LINGER: Duration = Duration::from_millis(50);
+const NO_PROCESS: u32 = u32::MAX;
 
 static BACKLOG: PerProcess<Arc<Backlog>> = PerProcess::new();
+/// The fork generation that has unwritten lines. The exit reads this, and must not wait for a mutex.
+static UNWRITTEN_IN: AtomicU32 = AtomicU32::new(NO_PROCESS);
 
 /// An event, with the context in which it happened.
 pub(super) struct Line {
@@ -42,7 +50,10 @@ impl Line {
 }
 
 #[derive(Default)]
-struct Backlog(Mutex<State>);
+struct Backlog {
+    state: Mutex<State>,
+    added: Condvar,
+}
 
 #[derive(Default)]
 struct State {
@@ -55,25 +66,42 @@ struct State {
 pub(super) fn add(mut lines: Vec<Line>) {
     let backlog = BACKLOG.get_or_default();
     let had_writer = {
-        let mut state = lock(&backlog.0);
+        let mut state = lock(&backlog.state);
+        UNWRITTEN_IN.store(fork::generation(), Ordering::Release);
         let kept = lines.len().min(MAX_LINES - state.lines.len());
         state.has_overflowed |= kept < lines.len();
         state.lines.extend(lines.drain(..kept));
         std::mem::replace(&mut state.has_writer, true)
     };
     if had_writer {
-        return;
+        return backlog.added.notify_one();
     }
+    // The exit waits for the lines. With only local locks, nothing else has installed its handler.
+    crate::engine::install_exit_handler();
     let shared = backlog.clone();
-    if std::thread::Builder::new().name("pilotman-log".into()).spawn(move || shared.write_all()).is_err() {
-        backlog.write_all();
+    if std::thread::Builder::new().name("pilotman-log".into()).spawn(move || shared.write_all(LINGER)).is_err() {
+        backlog.write_all(Duration::ZERO);
+    }
+}
+
+/// Returns whether the library's threads have left lines that are not written yet.
+pub(crate) fn has_backlog() -> bool {
+    UNWRITTEN_IN.load(Ordering::Acquire) == fork::generation()
+}
+
+/// Completes when the lines that are waiting now have been written, or at once if the backlog is full.
+pub(crate) async fn written() {
+    if has_backlog() {
+        let (reached, on_reached) = oneshot::channel::<()>();
+        add(vec![Line::new(Box::new(move || drop(reached)))]);
+        let _ = on_reached.await;
     }
 }
 
 impl Backlog {
-    fn write_all(&self) {
+    fn write_all(&self, linger: Duration) {
         loop {
-            let mut state = lock(&self.0);
+            let mut state = lock(&self.state);
             if let Some(line) = state.lines.pop_front() {
                 drop(state);
                 line.write();
@@ -81,8 +109,13 @@ impl Backlog {
                 drop(state);
                 logs::warn!("the log was blocked for so long that some lines were dropped");
             } else {
-                state.has_writer = false;
-                return;
+                UNWRITTEN_IN.store(NO_PROCESS, Ordering::Release);
+                let waited = self.added.wait_timeout_while(state, linger, |state| state.lines.is_empty());
+                let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+                if state.lines.is_empty() {
+                    state.has_writer = false;
+                    return;
+                }
             }
         }
     }

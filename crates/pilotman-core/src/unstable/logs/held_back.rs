@@ -8,28 +8,17 @@ use super::backlog::{self, Line};
 
 // None of these has a destructor, because a guard in another thread-local value logs while its thread ends.
 thread_local! {
-    static KIND: Cell<ThreadKind> = const { Cell::new(ThreadKind::Program) };
+    static IS_LIBRARY_THREAD: Cell<bool> = const { Cell::new(false) };
     /// The number of [`HeldBack`] values on this thread.
     static DEPTH: Cell<usize> = const { Cell::new(0) };
     /// Empty while the depth is zero.
     static LINES: RefCell<ManuallyDrop<Vec<Line>>> = const { RefCell::new(ManuallyDrop::new(Vec::new())) };
 }
 
-/// What a blocked log may do to a thread.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ThreadKind {
-    /// A thread of the program, which writes all its lines itself.
-    Program,
-    /// The I/O thread, which leaves the lines that it has held back to the backlog. It writes its other lines itself,
-    /// so that they stay in order with those of its drivers.
-    Io,
-    /// A thread that watches for losses, such as the timer thread. It leaves all its lines to the backlog.
-    Watcher,
-}
-
-/// Marks the calling thread as one of the library's.
-pub fn set_thread_kind(kind: ThreadKind) {
-    KIND.set(kind);
+/// Marks the calling thread as one of the library's. A blocked log must never stop such a thread, so it leaves all its
+/// lines to the backlog.
+pub fn mark_library_thread() {
+    IS_LIBRARY_THREAD.set(true);
 }
 
 /// Holds back this thread's lines until the returned value is dropped. Keep it from finding a loss until the last
@@ -53,7 +42,7 @@ impl Drop for HeldBack {
             return;
         }
         let lines = LINES.with_borrow_mut(|lines| std::mem::take(&mut **lines));
-        if KIND.get() == ThreadKind::Program {
+        if !IS_LIBRARY_THREAD.get() {
             lines.into_iter().for_each(Line::write);
         } else if !lines.is_empty() {
             backlog::add(lines);
@@ -63,7 +52,7 @@ impl Drop for HeldBack {
 
 /// Returns whether a line of this thread must go through [`write_later`] now.
 pub fn is_held_back() -> bool {
-    DEPTH.get() > 0 || KIND.get() == ThreadKind::Watcher
+    DEPTH.get() > 0 || IS_LIBRARY_THREAD.get()
 }
 
 /// Calls `write` after the lines that this thread has held back so far.

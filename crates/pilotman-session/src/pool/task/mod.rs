@@ -1,6 +1,7 @@
 //! The task that runs the statements of a session, in order.
 
 mod refusal;
+mod stall;
 mod waiting;
 mod watchdog;
 

@@ -78,6 +78,8 @@ impl<S: Session> Inbox<'_, S> {
                     let _ = reply.send(());
                 }
                 Command::Displace { .. } => {}
+                // The hold's previous owner asks. The wait would have ended with the session, and must go on.
+                Command::Confirm { reply } => _ = reply.send(Ok(())),
                 _ => return self.backlog.push_back(command),
             }
             // `finish_command` is not called for a command that is handled here.
@@ -147,12 +149,14 @@ impl<S: Session> Task<S> {
         let answer = if waits {
             let (stopper, stop) = Stop::new();
             let start_timer = self.watchdog.stop_timer();
+            let extending = self.watchdog.keep_extending();
             let inbox = Inbox { id, commands: &mut self.commands, backlog: &mut self.backlog, handle: &self.handle };
             let overdue = async {
                 tokio::select! {
                     biased;
                     () = reply.closed() => {}
                     () = inbox.until_upgrade_is_unwanted() => {}
+                    never = extending => match never {},
                 }
                 stopper.request(StopReason::Unwanted);
                 start_timer().await;

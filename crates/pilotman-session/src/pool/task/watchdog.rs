@@ -1,11 +1,13 @@
 //! Runs a session's statements, and gives the session up if its connection ends or its server is silent.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use pilotman_core::Result;
 use pilotman_core::backend::{BoxFuture, within};
 use pilotman_core::clock::{Clock, Sleep, Time};
 
+use super::stall::StallDeadline;
 use crate::SilenceTimes;
 use crate::callers::note_answer;
 use crate::driver::Session;
@@ -25,8 +27,9 @@ pub(super) type SessionResult<T = ()> = Result<T, EndReason>;
 
 /// Kept separate from the session, because a running statement borrows the session.
 pub(super) struct Watchdog<S: Session> {
-    pub(super) guard: SessionDropGuard<S>,
-    /// Completes when the connection has ended.
+    pub(super) guard: Arc<SessionDropGuard<S>>,
+    stall: Arc<StallDeadline<S>>,
+    /// Completes when the connection has ended, or the timer thread has given the session up.
     pub(super) closed: BoxFuture<'static, ()>,
     /// When the server last answered.
     pub(super) last_reply_at: Time,
@@ -36,7 +39,17 @@ pub(super) struct Watchdog<S: Session> {
 
 impl<S: Session> Watchdog<S> {
     pub(super) fn new(guard: SessionDropGuard<S>, closed: BoxFuture<'static, ()>) -> Self {
-        Self { last_reply_at: guard.environment.clock.now(), alive_at: Time::ZERO, guard, closed }
+        let guard = Arc::new(guard);
+        let stall = StallDeadline::new(&guard);
+        let deadline = stall.clone();
+        let closed = Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = closed => {}
+                () = deadline.passed.notified() => {}
+            }
+        });
+        Self { last_reply_at: guard.environment.clock.now(), alive_at: Time::ZERO, guard, stall, closed }
     }
 
     pub(super) fn clock(&self) -> Arc<dyn Clock> {
@@ -88,10 +101,12 @@ impl<S: Session> Watchdog<S> {
             Sleep::new(clock.clone(), time_to_read).await;
         };
         let answer = self.watch(statement, timeout).await?;
+        let now = clock.now();
+        self.stall.extend(&self.guard, now);
         if answer.is_ok() {
             self.alive_at = sent_at;
-            self.last_reply_at = clock.now();
-            note_answer(self.last_reply_at);
+            self.last_reply_at = now;
+            note_answer(now);
         }
         Ok(answer)
     }
@@ -105,6 +120,19 @@ impl<S: Session> Watchdog<S> {
         let answer = self.watch(wait, overdue).await?;
         self.last_reply_at = self.clock().now();
         Ok(answer)
+    }
+
+    /// Extends the deadline until it is dropped. It is for a session with holds that can't send heartbeats, because it
+    /// waits for an upgrade.
+    pub(super) fn keep_extending(&self) -> impl Future<Output = Infallible> + use<S> {
+        let (guard, stall, clock) = (self.guard.clone(), self.stall.clone(), self.clock());
+        let interval = self.times().stall_limit() / 4;
+        async move {
+            loop {
+                stall.extend(&guard, clock.now());
+                Sleep::new(clock.clone(), interval).await;
+            }
+        }
     }
 
     /// Returns a function that starts the time within which a stopped wait must end.
@@ -121,5 +149,11 @@ impl<S: Session> Watchdog<S> {
             () = &mut self.closed => Err(self.broken(EndReason::Closed)),
             () = timeout => Err(self.broken(EndReason::Unknown)),
         }
+    }
+}
+
+impl<S: Session> Drop for Watchdog<S> {
+    fn drop(&mut self) {
+        self.stall.cancel(&self.guard);
     }
 }

@@ -6,6 +6,7 @@ use std::task::{Context, Waker};
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, process, thread};
 
+use pilotman::unstable::logs;
 use pilotman_testkit::wait::eventually;
 
 use super::{Files, Holders, INFO, Log, block_on, in_own_process};
@@ -113,4 +114,28 @@ fn logged_loss_leaves_no_thread_behind() {
         eventually("the line should be written", || IS_WRITING.load(Ordering::SeqCst));
         eventually("its thread should end", || log_threads() == 0);
     });
+}
+
+#[test]
+fn line_of_the_io_thread_is_logged_before_close_returns_and_before_the_exit_in_real_time() {
+    let main = || {
+        log_slowly();
+        let warn = |text| {
+            let library_thread = thread::spawn(move || {
+                logs::mark_library_thread();
+                logs::warn!("{text}");
+            });
+            library_thread.join().unwrap();
+        };
+        let files = Files::new();
+        warn("first line");
+        block_on(files.locks.close());
+        println!("closed");
+        warn("second line");
+        drop(files);
+        process::exit(0);
+    };
+    let Some(output) = in_own_process(&[], main) else { return };
+    let (before_close, after_close) = output.split_once("closed").unwrap();
+    assert!(before_close.contains("first line") && after_close.contains("second line"), "{output}");
 }

@@ -4,7 +4,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 use std::{io, thread};
 
-use pilotman::unstable::logs::{self, ThreadKind, tracing};
+use pilotman::unstable::logs::{self, tracing};
 
 use super::{DEBUG, TIMEOUT, in_own_process};
 
@@ -34,7 +34,7 @@ fn line_keeps_its_target_level_fields_and_span() {
         log_each_kind_of_field();
         let (sender, written) = mpsc::channel();
         thread::spawn(move || {
-            logs::set_thread_kind(ThreadKind::Watcher);
+            logs::mark_library_thread();
             log_each_kind_of_field();
             logs::write_later(move || sender.send(thread::current().name().map(str::to_owned)).unwrap());
         });

@@ -3,6 +3,7 @@
 use pilotman::Locks;
 use pilotman_testkit::proxy::Cut;
 use pilotman_testkit::servers::shared;
+use tracing_subscriber::fmt::format::FmtSpan;
 
 use super::{DEBUG, Files, Holders, INFO, LEASE, Log, behind_proxy, in_own_process, with_short_lease};
 
@@ -150,6 +151,45 @@ fn stall_at_a_lost_file_lock_harms_no_other_backend_in_real_time() {
 
         remove_lock_files(&log);
         on_redis.assert_none_stops();
+        proxy.cut(Cut::Reset);
+        on_postgres.assert_all_stop();
+    });
+}
+
+/// The I/O thread warns of the failed renewals.
+#[test]
+fn stall_at_a_line_of_the_io_thread_stops_no_renewal_or_session_in_real_time() {
+    in_own_process(&["postgres", "redis"], || {
+        let log = Log::stalling(INFO);
+        let (redis, postgres) = (shared("redis").unwrap(), shared("postgres").unwrap());
+        let ((redis_proxy, redis_url), (proxy, postgres_url)) = (behind_proxy(&redis), behind_proxy(&postgres));
+        let cut_off = Holders::start(&with_short_lease(&redis_url));
+        let on_redis = Holders::start(&with_short_lease(redis.url()));
+        let on_postgres = Holders::start(&open(&postgres_url));
+
+        log.fail();
+        redis_proxy.stall_existing();
+        redis_proxy.refuse();
+        cut_off.assert_all_stop();
+        log.assert_failed();
+        on_redis.assert_none_stops();
+        proxy.cut(Cut::Reset);
+        on_postgres.assert_all_stop();
+    });
+}
+
+/// The subscriber gets the events of a span on the I/O thread, as it gets the lines of a driver. So the first renewal
+/// stops that thread.
+#[test]
+fn stall_of_the_io_thread_hides_no_loss_on_postgres_in_real_time() {
+    in_own_process(&["postgres", "redis"], || {
+        let log = Log::stalling_with_span_events(DEBUG, FmtSpan::NEW);
+        let (redis, postgres) = (shared("redis").unwrap(), shared("postgres").unwrap());
+        let (proxy, postgres_url) = behind_proxy(&postgres);
+        let on_postgres = Holders::start(&open(&postgres_url));
+        let on_redis = Holders::start(&with_short_lease(redis.url()));
+        log.fail();
+        on_redis.assert_all_stop();
         proxy.cut(Cut::Reset);
         on_postgres.assert_all_stop();
     });

@@ -138,15 +138,18 @@ fn fault_ends_a_hand_off_only_if_it_uses_up_its_first_lease() {
 }
 
 #[test]
-fn late_poll_leaves_the_time_for_one_request_and_excuses_no_error() {
+fn late_poll_gives_a_wait_no_time_and_excuses_only_the_error_that_names_it() {
     let check = |expected, unpolled, answered, answer| {
         let wait = call(0, Mode::Exclusive, Some(1000), (0, answered), answer);
         expect(expected, &[wait, event(0, 1000, Event::Unpolled(0, ms(unpolled)))]);
     };
-    check(None, 2000, 3550, Answer::Acquired(None));
-    check(Some(Checker::Timeouts), 2000, 3560, Answer::Acquired(None));
+    check(None, 2000, 3050, Answer::Acquired(None));
+    check(Some(Checker::Timeouts), 2000, 3051, Answer::Acquired(None));
     check(Some(Checker::Timeouts), 90, 1141, Answer::Acquired(None));
     check(Some(Checker::Served), 2000, 3000, down());
+    let polled_late = || Answer::Failed("polled late".into());
+    check(None, 2000, 3000, polled_late());
+    check(Some(Checker::Served), 90, 1090, polled_late());
 }
 
 #[test]

@@ -38,31 +38,30 @@ fn late_slot(polled: u64) -> (Wakeup, Time) {
 #[test]
 fn late_polls_move_the_deadline_by_the_rules() {
     let admitted = |since| Step::Admitted { since: at(since), is_used_up: false };
-    let used_up = Step::Admitted { since: Time::ZERO, is_used_up: true };
-    let late = timer(1000, 3000);
+    let used_up = Step::Admitted { since: at(4000), is_used_up: true };
+    let late = timer(2000, 4000);
     // The rule, the call, the line and the wakeups; then the last step and the deadline.
     let cases: &[(&str, Wait, LineState, &[_], Step, u64)] = &[
         ("before the timeout", WAIT, STALLED, &[timer(999, 999)], Stay, 1000),
         ("at the timeout", WAIT, STALLED, &[timer(1000, 1000)], TimedOut, 1000),
+        ("a wait's late slot", WAIT, HEALTHY, &[late_slot(3000)], admitted(0), 1000),
+        ("a wait's late timer", WAIT, STALLED, &[timer(1000, 3000)], TimedOut, 1000),
         ("at a brief call's limit", BRIEF, STALLED, &[timer(2000, 2000)], TimedOut, 2000),
-        ("not quite late", WAIT, STALLED, &[timer(1000, 1100)], TimedOut, 1000),
-        ("1: a wait", WAIT, HEALTHY, &[late_slot(3000)], admitted(0), 4000),
-        ("1: a brief call", BRIEF, HEALTHY, &[late_slot(3000)], admitted(3000), 5000),
-        ("1: enough time is left", Wait::For(TIMEOUT * 5), HEALTHY, &[late_slot(3000)], admitted(0), 10_000),
-        ("2: late alone", WAIT, HEALTHY, &[late], TimedOut, 1000),
-        ("2: behind late callers", WAIT, STALLED, &[late], Stay, 4000),
-        ("3: the shortest hiccup", WAIT, STALLED, &[timer(500, 601)], Stay, 1101),
-        ("3: the longest hiccup", WAIT, STALLED, &[timer(500, 999)], Stay, 1499),
-        ("3: more than a hiccup", WAIT, STALLED, &[timer(500, 1000)], Stay, 2000),
-        ("3: a brief call", BRIEF, STALLED, &[timer(1000, 1300)], Stay, 2300),
-        ("4: twice in a short line", WAIT, STALLED, &[late, timer(4000, 6000)], Stay, 7000),
-        ("4: twice in a long line", WAIT, LONG, &[late, timer(4000, 6000)], Unpolled, 4000),
-        ("4: a slot in a long line", WAIT, LONG, &[late, late_slot(6000)], admitted(0), 7000),
-        ("5: a timer", WAIT, SILENT, &[late], TimedOut, 1000),
-        ("5: a slot", WAIT, SILENT, &[late_slot(3000)], admitted(0), 1000),
-        ("6: at the cutoff", WAIT, STALLED, &[late, timer(4000, 35_000)], Stay, 36_000),
-        ("6: after the cutoff", WAIT, STALLED, &[late, timer(4000, 35_001)], Unpolled, 4000),
-        ("6: a slot after the cutoff", WAIT, STALLED, &[late, late_slot(35_001)], used_up, 4000),
+        ("not quite late", BRIEF, STALLED, &[timer(2000, 2100)], TimedOut, 2000),
+        ("1: a late slot", BRIEF, HEALTHY, &[late_slot(3000)], admitted(3000), 5000),
+        ("2: late alone", BRIEF, HEALTHY, &[late], TimedOut, 2000),
+        ("2: behind late callers", BRIEF, STALLED, &[late], Stay, 6000),
+        ("3: the shortest hiccup", BRIEF, STALLED, &[timer(1000, 1101)], Stay, 2101),
+        ("3: the longest hiccup", BRIEF, STALLED, &[timer(1000, 1999)], Stay, 2999),
+        ("3: more than a hiccup", BRIEF, STALLED, &[timer(1000, 2000)], Stay, 4000),
+        ("4: twice in a short line", BRIEF, STALLED, &[late, timer(6000, 8000)], Stay, 10_000),
+        ("4: twice in a long line", BRIEF, LONG, &[late, timer(6000, 8000)], Unpolled, 6000),
+        ("4: a slot in a long line", BRIEF, LONG, &[late, late_slot(8000)], admitted(8000), 10_000),
+        ("5: a timer", BRIEF, SILENT, &[late], TimedOut, 2000),
+        ("5: a slot", BRIEF, SILENT, &[late_slot(3000)], admitted(0), 2000),
+        ("6: at the cutoff", BRIEF, STALLED, &[late, timer(6000, 36_000)], Stay, 38_000),
+        ("6: after the cutoff", BRIEF, STALLED, &[late, timer(6000, 36_001)], Unpolled, 6000),
+        ("6: a slot after the cutoff", BRIEF, STALLED, &[late, late_slot(36_001)], used_up, 6000),
     ];
     for &(rule, wait, line, wakeups, step, deadline) in cases {
         let mut extension = Extension::none();
@@ -79,12 +78,13 @@ fn late_polls_move_the_deadline_by_the_rules() {
 fn caller_wakes_up_often_only_behind_late_ones() {
     let cases = [
         ("no limit", Wait::Forever, STALLED, 0, Time::NEVER),
-        ("the first check", WAIT, HEALTHY, 0, at(500)),
-        ("nobody is late", WAIT, HEALTHY, 500, at(1000)),
-        ("others are late", WAIT, STALLED, 500, at(550)),
-        ("just before the timeout", WAIT, STALLED, 990, at(1000)),
-        ("a long line", WAIT, LONG, 500, at(1000)),
-        ("a silent server", WAIT, SILENT, 0, at(1000)),
+        ("a wait", WAIT, STALLED, 500, at(1000)),
+        ("the first check", BRIEF, HEALTHY, 0, at(1000)),
+        ("nobody is late", BRIEF, HEALTHY, 1000, at(2000)),
+        ("others are late", BRIEF, STALLED, 1000, at(1050)),
+        ("just before the limit", BRIEF, STALLED, 1990, at(2000)),
+        ("a long line", BRIEF, LONG, 1000, at(2000)),
+        ("a silent server", BRIEF, SILENT, 0, at(2000)),
     ];
     for (case, wait, line, now, expected) in cases {
         let seen = Snapshot { now: at(now), line, is_connecting: false };
