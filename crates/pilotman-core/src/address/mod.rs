@@ -30,6 +30,8 @@ pub use self::query::{LOCK_OPTIONS, Query};
 pub use self::reload::Reloadable;
 #[doc(hidden)]
 pub use self::slips::{has_variable, stray_character};
+#[doc(hidden)]
+pub use self::text::Decoded;
 pub use self::text::unquote;
 use crate::{Error, Result};
 

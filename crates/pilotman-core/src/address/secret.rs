@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Query, Reloadable, UrlOption, text};
+use super::{Decoded, Query, Reloadable, UrlOption};
 use crate::{Error, Result};
 
 /// The maximum size of a secret file, in bytes.
@@ -42,9 +42,11 @@ impl Secret {
             Self::Given(secret) => return Ok(secret.clone()),
             Self::Variable(source) | Self::File(source) => source,
         };
-        let text =
-            text::decode(&source.read()?).map_err(|problem| source.invalid(problem).with_advice("save it as UTF-8"))?;
-        let mut secret = text.as_str();
+        let file = Decoded::new(&source.read()?);
+        if let Some(problem) = file.problem_in(&file.text) {
+            return Err(source.invalid(&problem).with_advice("save it as UTF-8"));
+        }
+        let mut secret = file.text.as_str();
         // Remove the trailing line breaks and blank lines that editors and `echo` add. Keep quotes and other spaces:
         // they belong to the secret.
         while let Some((before, last)) = secret.rsplit_once(['\r', '\n'])

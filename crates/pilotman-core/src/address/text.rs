@@ -1,23 +1,40 @@
 //! Removes what editors and shells add to text: byte-order marks, UTF-16 encoding and quotes.
 
+use std::fmt;
+
 /// Straight quotes, which some env-file parsers keep, and curly quotes from word processors.
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
-/// Decodes a text file. `Err` describes the problem.
-pub(super) fn decode(bytes: &[u8]) -> Result<String, &'static str> {
-    let text = match bytes {
-        [0xEF, 0xBB, 0xBF, text @ ..] => String::from_utf8(text.to_vec()).ok(),
-        [0xFF, 0xFE, text @ ..] => String::from_utf16le(text).ok(),
-        [0xFE, 0xFF, text @ ..] => String::from_utf16be(text).ok(),
-        // Without a byte-order mark, a zero in one of the first two bytes indicates ASCII text encoded as UTF-16.
-        [first, 0, ..] if *first != 0 => String::from_utf16le(bytes).ok(),
-        [0, second, ..] if *second != 0 => String::from_utf16be(bytes).ok(),
-        _ => String::from_utf8(bytes.to_vec()).ok(),
-    };
-    match text {
-        Some(text) if text.contains('\0') => Err("is not text"),
-        Some(text) => Ok(text),
-        None => Err("is not UTF-8"),
+/// The text of a file.
+#[doc(hidden)]
+pub struct Decoded {
+    /// Has the replacement character in place of invalid bytes.
+    pub text: String,
+    /// The name of the encoding, if some bytes are invalid in it.
+    broken_encoding: Option<&'static str>,
+}
+
+/// The text may be a password.
+impl fmt::Debug for Decoded {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Decoded").finish_non_exhaustive()
+    }
+}
+
+impl Decoded {
+    /// Decodes UTF-8, unless a byte order mark names another encoding.
+    pub fn new(bytes: &[u8]) -> Self {
+        let (text, encoding, has_errors) = encoding_rs::UTF_8.decode(bytes);
+        Self { text: text.into_owned(), broken_encoding: has_errors.then(|| encoding.name()) }
+    }
+
+    /// Says why a `part` of the text is not what its author wrote, if it isn't.
+    pub fn problem_in(&self, part: &str) -> Option<String> {
+        if part.contains('\0') {
+            return Some("has zero bytes, like binary data or UTF-16 without a byte order mark".to_owned());
+        }
+        let encoding = self.broken_encoding.filter(|_| part.contains(char::REPLACEMENT_CHARACTER))?;
+        Some(format!("is not valid {encoding}"))
     }
 }
 
@@ -35,22 +52,27 @@ pub fn unquote(text: &str) -> &str {
 mod tests {
     use super::*;
 
+    fn decode(bytes: &[u8]) -> Result<String, String> {
+        let file = Decoded::new(bytes);
+        file.problem_in(&file.text).map_or(Ok(file.text), Err)
+    }
+
     #[test]
-    fn utf8_and_utf16_are_decoded() {
+    fn utf8_and_marked_utf16_are_decoded() {
         let utf16 = |text: &str, write: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(write).collect::<Vec<u8>>();
-        for text in ["", "x", "p+w/d @%\r\n", "Paßwort", "🚂 x"] {
+        for text in ["", "x", "p+w/d @%\r\n", "Paßwort", "🚂 x", "\u{fffd}"] {
             assert_eq!(decode(text.as_bytes()).as_deref(), Ok(text));
             assert_eq!(decode(format!("\u{feff}{text}").as_bytes()).as_deref(), Ok(text));
             assert_eq!(decode(&utf16(&format!("\u{feff}{text}"), u16::to_le_bytes)).as_deref(), Ok(text));
             assert_eq!(decode(&utf16(&format!("\u{feff}{text}"), u16::to_be_bytes)).as_deref(), Ok(text));
         }
-        assert_eq!(decode(&utf16("hunter2", u16::to_le_bytes)).as_deref(), Ok("hunter2"));
-        assert_eq!(decode(&utf16("hunter2", u16::to_be_bytes)).as_deref(), Ok("hunter2"));
-        // A Windows code page, a truncated character, and binary data.
-        for (bytes, problem) in
-            [(&b"Pa\xDFwort"[..], "is not UTF-8"), (b"\xFF\xFEx", "is not UTF-8"), (b"\0\0\0\0", "is not text")]
-        {
-            assert_eq!(decode(bytes), Err(problem), "{bytes:?}");
+        for (bytes, problem) in [
+            (&b"Pa\xDFwort"[..], "is not valid UTF-8"),
+            (b"\xFF\xFEx", "is not valid UTF-16LE"),
+            (&utf16("hunter2", u16::to_le_bytes), "without a byte order mark"),
+            (&utf16("Paßwort", u16::to_be_bytes), "without a byte order mark"),
+        ] {
+            assert!(decode(bytes).unwrap_err().contains(problem), "{bytes:?}");
         }
     }
 

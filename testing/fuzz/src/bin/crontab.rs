@@ -44,7 +44,8 @@ fuzz_target!(|bytes: &[u8]| {
         }
         Err(problems) => assert!(problems.iter().all(|problem| problem.starts_with("line "))),
     }
-    if !bytes.contains(&b'\r') {
+    // These first bytes may begin the mark of UTF-16, which has other line ends.
+    if !bytes.contains(&b'\r') && !matches!(bytes, [0xFE | 0xFF, ..]) {
         let lines: Vec<_> = bytes.split(|byte| *byte == b'\n').collect();
         assert_eq!(parse::parse(&lines.join(&b"\r\n"[..]), InUtc), parsed);
     }

@@ -2,10 +2,10 @@
 //!
 //! This module does no I/O, and uses only its sibling [`line`](mod@line), so that a fuzz target can include both.
 
-use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use pilotman::address::Decoded;
 use pilotman::{BACKEND_VARIABLE, Name, Schedule};
 
 use super::line::{self, Line};
@@ -13,7 +13,6 @@ use super::line::{self, Line};
 const MAX_JOBS: usize = 10_000;
 /// As in cron, the variable `SHELL` of the environment doesn't count.
 const DEFAULT_SHELL: &str = "/bin/sh";
-const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 /// Words with which a command can begin, although they are no programs.
 const SHELL_WORDS: [&str; 18] = [
     "case", "cd", "command", "eval", "exec", "exit", "export", "for", "if", "kill", "set", "source", "time", "trap",
@@ -67,10 +66,9 @@ pub(crate) struct CronJob<Options> {
 }
 
 /// Fails with every problem, each of which begins with the number of its line.
-pub(super) fn parse<C: Context>(text: &[u8], context: C) -> Result<Crontab<C::Options>, Vec<String>> {
-    if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
-        return Err(vec!["line 1: the file is in UTF-16; save it as UTF-8".to_owned()]);
-    }
+pub(super) fn parse<C: Context>(bytes: &[u8], context: C) -> Result<Crontab<C::Options>, Vec<String>> {
+    let file = Decoded::new(bytes);
+    check_encoding(&file).map_err(|problem| vec![problem])?;
 
     let mut parser = Parser {
         context,
@@ -83,9 +81,9 @@ pub(super) fn parse<C: Context>(text: &[u8], context: C) -> Result<Crontab<C::Op
         heading: None,
     };
 
-    for line in text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text).split(|byte| *byte == b'\n') {
+    for line in file.text.split('\n') {
         parser.line += 1;
-        if let Err(problem) = parser.read_line(line.strip_suffix(b"\r").unwrap_or(line)) {
+        if let Err(problem) = parser.read_line(line.strip_suffix('\r').unwrap_or(line)) {
             parser.refuse(&problem);
         }
         if parser.job_count > MAX_JOBS {
@@ -99,6 +97,18 @@ pub(super) fn parse<C: Context>(text: &[u8], context: C) -> Result<Crontab<C::Op
         parser.crontab.warnings.push("the crontab has no jobs".to_owned());
     }
     if parser.problems.is_empty() { Ok(parser.crontab) } else { Err(parser.problems) }
+}
+
+/// Fails at the first line that is no text. A comment may be in any encoding, as in cron.
+fn check_encoding(file: &Decoded) -> Result<(), String> {
+    for (number, text) in (1..).zip(file.text.lines()) {
+        // Zero bytes would make a job's name look like an ordinary comment.
+        let is_comment = line::classify(text) == Line::Ignored && !text.contains('\0');
+        if !is_comment && let Some(problem) = file.problem_in(text) {
+            return Err(format!("line {number}: the line {problem}; save the file as UTF-8"));
+        }
+    }
+    Ok(())
 }
 
 struct Parser<C: Context> {
@@ -127,20 +137,15 @@ struct Heading<Options> {
 }
 
 impl<C: Context> Parser<C> {
-    fn read_line(&mut self, bytes: &[u8]) -> Result<(), String> {
-        let text = String::from_utf8_lossy(bytes);
+    fn read_line(&mut self, text: &str) -> Result<(), String> {
         // After a comment, it would hide the rest of the file.
         if text.contains('\r') {
             return Err("the line contains a carriage return; end each line with a line feed".to_owned());
         }
-        let line = line::classify(&text);
-        if line != Line::Ignored && (matches!(text, Cow::Owned(_)) || text.contains('\0')) {
-            return Err("the line is not plain text in UTF-8; save the file in that encoding".to_owned());
-        }
 
-        match line {
+        match line::classify(text) {
             Line::Ignored => {
-                self.read_comment(&text);
+                self.read_comment(text);
                 Ok(())
             }
             Line::Heading(words) => self.read_heading(words),

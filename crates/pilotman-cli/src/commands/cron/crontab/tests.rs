@@ -70,12 +70,27 @@ fn bad_job_is_refused_with_its_cause() {
         ("@every 5m x", "uses @every"),
         ("@daily root x", "remove that column"),
         ("0 3 * * * Europe/Berlin x", "set CRON_TZ=Europe/Berlin"),
-        ("@daily x\0", "plain text"),
+        ("@daily x\0", "zero bytes"),
         ("# comment\r@daily x", "carriage return"),
     ] {
         let problems = read_job(line).unwrap_err();
         assert!(matches!(&problems[..], [one] if one.starts_with("line 2: ") && one.contains(cause)), "{problems:?}");
     }
+}
+
+#[test]
+fn encoding_follows_the_byte_order_mark() {
+    let text = "# pilotman: a\r\n@daily echo größer\r\n";
+    let utf16 = |text: &str, write: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(write));
+    for write in [u16::to_le_bytes, u16::to_be_bytes] {
+        assert_eq!(parse(&utf16(&format!("\u{feff}{text}"), write), Plain).unwrap(), read(text).unwrap());
+        let problems = parse(&utf16(text, write), Plain).unwrap_err();
+        assert!(matches!(&problems[..], [one] if one.contains("UTF-16 without a byte order mark")), "{problems:?}");
+    }
+
+    assert_eq!(parse(b"# M\xFCller\n# pilotman: a\n@daily x", Plain).unwrap().jobs.len(), 1);
+    let problems = parse(b"# pilotman: a\n@daily x M\xFCller", Plain).unwrap_err();
+    assert_eq!(problems, ["line 2: the line is not valid UTF-8; save the file as UTF-8"]);
 }
 
 #[test]
