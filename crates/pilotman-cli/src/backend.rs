@@ -22,6 +22,8 @@ mod reach;
 mod secret;
 
 pub(crate) use default::KIND as DEFAULT_KIND;
+#[cfg(unix)]
+pub(crate) use isolation::is_in_container;
 pub(crate) use pilotman::BACKEND_VARIABLE as VARIABLE;
 pub(crate) use reach::Purpose;
 #[cfg(unix)]

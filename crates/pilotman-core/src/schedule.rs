@@ -131,7 +131,7 @@ impl Schedule {
     /// Returns why the schedule probably doesn't mean what its author thinks.
     #[doc(hidden)]
     pub fn warning(&self) -> Option<String> {
-        dialect::overlong_step(&self.expression)
+        dialect::misleading_item(&self.expression)
     }
 
     /// Parses an expression that may not name a zone.

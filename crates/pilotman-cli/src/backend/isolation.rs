@@ -33,6 +33,11 @@ pub(super) fn of(directories: &[PathBuf]) -> Option<Isolation> {
     isolations.all(|other| other.is_some()).then_some(first)
 }
 
+#[cfg(unix)]
+pub(crate) fn is_in_container() -> bool {
+    container().is_some()
+}
+
 /// Looks for the marks of Kubernetes, Docker, Podman and systemd's container interface.
 fn container() -> Option<Isolation> {
     let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());

@@ -14,7 +14,7 @@ use self::crontab::{CronJob, Crontab};
 use crate::args::{Cron, Run, Verbosity};
 use crate::backend::VARIABLE;
 use crate::exit::{Ending, Failure};
-use crate::output::events::{Event, Reporter};
+use crate::output::events::Reporter;
 use crate::panics;
 use crate::platform::Host;
 use crate::supervision::main_loop::MainLoop;
@@ -57,9 +57,7 @@ pub(crate) fn cron(args: &Cron, backend: Option<String>) -> Result<Ending, Failu
     }
 
     let main_loop = MainLoop::new(if reloads { Host::with_reloads()? } else { Host::new()? });
-    for warning in &crontab.warnings {
-        reporter.report(&Event::Warning(warning));
-    }
+    crontab::report_warnings(&crontab, &reporter);
     let result = panics::catch(|| main_loop.run(daemon::run(file, crontab, backend, &main_loop, &reporter)));
     Ok(reporter.finish(result.flatten()))
 }

@@ -19,4 +19,4 @@ pub(crate) use system::{
     open_status_output, parse_signal, wait_until_output_is_unread, wake,
 };
 #[cfg(unix)]
-pub(crate) use system::{Runner, Runners, overwrite_arguments, relay};
+pub(crate) use system::{Runner, Runners, is_on_read_only_or_9p_mount, overwrite_arguments, relay};

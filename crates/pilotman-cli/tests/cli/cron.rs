@@ -17,6 +17,7 @@ mod file;
 mod holds;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod machines;
+mod mistakes;
 mod options;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod outages;

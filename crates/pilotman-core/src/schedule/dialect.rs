@@ -69,6 +69,24 @@ impl Field {
             _ => item,
         }
     }
+
+    /// Checks one item of a list.
+    fn explain_misleading(&self, item: &str) -> Option<String> {
+        let Self { first, last, cycle } = self;
+        let (range, step) = item.split_once('/').unwrap_or((item, "1"));
+        // croner 5.1 reads `sun` at the end of a range as 7, and cron as 0.
+        if range.strip_suffix("-sun").is_some_and(|start| start.parse() == Ok(0)) {
+            return Some(format!(
+                "'{item}' in the schedule spans the whole week, but in cron only Sunday; write sun or 0-6"
+            ));
+        }
+        (step.parse::<u32>().ok()? > last - first + 1).then(|| {
+            format!(
+                "'{item}' in the schedule matches once in each {cycle}, because a step starts over with the {cycle}; \
+                 use a step in a larger field, or list the times"
+            )
+        })
+    }
 }
 
 /// Returns why an expression is in the syntax of another scheduler, and what to write instead.
@@ -85,14 +103,10 @@ pub(super) fn foreign_syntax(expression: &str) -> Option<(&'static str, &'static
     ))
 }
 
-/// Returns a warning if a step is longer than its field, as in `*/90` for the minute.
-pub(super) fn overlong_step(expression: &str) -> Option<String> {
-    expression.rsplit(' ').zip(&FIELDS_BACKWARDS).find_map(|(text, Field { first, last, cycle })| {
-        let step: u32 = text.split_once('/')?.1.parse().ok()?;
-        (step > last - first + 1).then(|| {
-            format!(
-                "'{text}' in the schedule matches once in each {cycle}, because a step starts over with the {cycle}"
-            )
-        })
-    })
+/// Returns why an expression is due at other times than it seems to be, and what to write instead.
+///
+/// The parser accepts these forms, because the records of jobs may hold them.
+pub(super) fn misleading_item(expression: &str) -> Option<String> {
+    let mut fields = expression.rsplit(' ').zip(&FIELDS_BACKWARDS);
+    fields.find_map(|(text, field)| text.split(',').find_map(|item| field.explain_misleading(item)))
 }

@@ -31,6 +31,10 @@ impl parse::Context for InUtc {
     fn is_program(&mut self, name: &str, _: Option<&str>) -> bool {
         !["root", "deploy"].contains(&name)
     }
+
+    fn is_working_directory(&mut self, path: &str) -> bool {
+        path == "/app"
+    }
 }
 
 fuzz_target!(|bytes: &[u8]| {

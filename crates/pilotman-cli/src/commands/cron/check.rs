@@ -20,7 +20,7 @@ use crate::supervision::main_loop::MainLoop;
 
 /// `backend` is that of the command line. The crontab's is in the environment by now. No thread has started yet.
 pub(super) fn check(crontab: Crontab, backend: Option<String>, is_offline: bool) -> Result<Ending, Failure> {
-    for warning in &crontab.warnings {
+    for warning in crontab.alerts.iter().chain(&crontab.warnings) {
         say(&format!("warning: {warning}"));
     }
     // Print first: once the main loop has taken over the signals, they couldn't end a blocked write.
@@ -67,7 +67,7 @@ async fn check_with_backend(
         reporter.warn("without that, the rest of what depends on the backend is not checked");
         return Ok(check_without_backend(crontab)?);
     };
-    match PreparedJob::all_strictly(crontab, &client, |_| true) {
+    match PreparedJob::all(crontab, &client, |_| true) {
         Ok(_) => {}
         // A build machine may have a lock directory of its own, while the jobs are meant for a server with leases.
         Err(failure) if is_inherited && client.capabilities.local => {

@@ -1,9 +1,8 @@
 //! Reads the crontab of `pilotman cron`, and prints it for `--check`.
 
 use std::collections::HashMap;
-use std::fs::File;
+use std::fs::{File, canonicalize};
 use std::io::Read;
-use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::SystemTime;
 
@@ -11,6 +10,7 @@ use nix::unistd::User;
 
 use crate::args::zone;
 use crate::exit::{Code, Failure};
+use crate::output::events::Reporter;
 use crate::output::print_parts;
 use crate::supervision::program;
 use crate::text::escape;
@@ -51,19 +51,20 @@ pub(crate) fn parse(path: &Path, text: &[u8]) -> Result<Crontab, Failure> {
         let lines: Vec<_> = problems.iter().map(|problem| escape(problem)).collect();
         refusal(path, &format!("has errors, so none of it is used:\n  {}", lines.join("\n  ")))
     })?;
-    if is_writable_by_all(path) {
-        let warning = "every user may write the crontab, and so run commands as the user of pilotman; use chmod o-w";
-        crontab.warnings.push(warning.to_owned());
-    }
     for warning in &mut crontab.warnings {
         *warning = escape(warning);
     }
     Ok(crontab)
 }
 
-/// The mode means nothing for a pipe, a device, or a file without a name, such as a shell's here-document.
-fn is_writable_by_all(path: &Path) -> bool {
-    path.metadata().is_ok_and(|file| file.is_file() && file.nlink() > 0 && file.mode() & 0o002 != 0)
+/// Logs the warnings of a file that is put in force.
+pub(crate) fn report_warnings(crontab: &Crontab, reporter: &Reporter) {
+    for alert in &crontab.alerts {
+        reporter.warn_even_if_quiet(alert);
+    }
+    for warning in &crontab.warnings {
+        reporter.warn(warning);
+    }
 }
 
 /// Prints each job with its next due times.
@@ -105,6 +106,10 @@ impl parse::Context for ThisMachine {
 
     fn is_program(&mut self, name: &str, path: Option<&str>) -> bool {
         program::exists(name, path)
+    }
+
+    fn is_working_directory(&mut self, path: &str) -> bool {
+        canonicalize(path).is_ok_and(|path| std::env::current_dir().is_ok_and(|current| current == path))
     }
 }
 

@@ -13,7 +13,7 @@ use pilotman::Error;
 use pilotman::unstable::JobNotice;
 use tokio::sync::watch;
 
-use super::crontab::{CronJob, Crontab};
+use super::crontab::{self, CronJob, Crontab};
 use super::file::LoadedFile;
 use super::job_loop;
 use super::prepare::{PreparedJob, open_backend};
@@ -104,7 +104,7 @@ impl Daemon<'_> {
         let crontab = Rc::new(crontab);
         let mut slots = self.slots.borrow_mut();
         let differs = |job: &CronJob| slots.get(&job.name).is_none_or(|old| !old.is_same_as(job, &crontab));
-        let jobs = PreparedJob::all_strictly(&crontab, &self.client, differs)?;
+        let jobs = PreparedJob::all(&crontab, &self.client, differs)?;
 
         let names = jobs.iter().map(|job| job.line().name.clone());
         let (changed, added): (Vec<_>, Vec<_>) = names.partition(|name| slots.get(name).is_some());
@@ -114,9 +114,7 @@ impl Daemon<'_> {
         }
 
         let reporter = self.client.reporter;
-        for warning in &crontab.warnings {
-            reporter.warn(warning);
-        }
+        crontab::report_warnings(&crontab, reporter);
         reporter.report(&Event::Cron(CronEvent::Reloaded { added: &added, changed: &changed, removed: &removed }));
         Ok(())
     }

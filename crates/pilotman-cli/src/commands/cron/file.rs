@@ -4,6 +4,7 @@
 
 use std::env;
 use std::future::{pending, poll_fn};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::task::Poll;
@@ -15,10 +16,10 @@ use pilotman::plain_url;
 use super::crontab::{self, Crontab};
 use super::daemon::Daemon;
 use crate::args::Cron;
-use crate::backend::VARIABLE;
+use crate::backend::{VARIABLE, is_in_container};
 use crate::exit::Failure;
 use crate::output::events::Event;
-use crate::platform::now;
+use crate::platform::{is_on_read_only_or_9p_mount, now};
 use crate::supervision::main_loop::on_thread;
 use crate::text::escape;
 
@@ -30,6 +31,7 @@ const COMPARE_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) struct LoadedFile {
     path: PathBuf,
     text: Vec<u8>,
+    has_last_line_end: bool,
     /// A pipe can be read only once.
     is_regular: bool,
     reloads: bool,
@@ -43,10 +45,11 @@ pub(super) struct LoadedFile {
 impl LoadedFile {
     /// Reads the file for the first time.
     pub(super) fn load(args: &Cron, has_backend_argument: bool) -> Result<(Self, Crontab), Failure> {
-        let (text, crontab) = read_and_parse(&args.file)?;
+        let (text, crontab) = read_and_parse(&args.file, args.check)?;
         let mut file = Self {
             path: args.file.clone(),
             text,
+            has_last_line_end: crontab.has_last_line_end,
             is_regular: args.file.is_file(),
             reloads: args.reload_on_hup,
             has_warned: false,
@@ -77,7 +80,14 @@ impl LoadedFile {
 
     async fn reload(&mut self, daemon: &Daemon<'_>) -> Result<(), Failure> {
         let path = self.path.clone();
-        let (text, crontab) = on_thread(move || check_regular(&path).and_then(|()| read_and_parse(&path))).await??;
+        let (text, crontab) =
+            on_thread(move || check_regular(&path).and_then(|()| read_and_parse(&path, false))).await??;
+        // The start of a command can do more harm than all of it. Files from YAML's blocks may never have a line end.
+        let has_last_line_end = crontab.has_last_line_end;
+        if self.has_last_line_end && !has_last_line_end {
+            let why = "has no line end after its last line, so it may be half-written; end that line, and reload again";
+            return Err(crontab::refusal(&self.path, why));
+        }
         if self.backend.as_ref().is_some_and(|backend| *backend != self.backend_of(&crontab)) {
             let why = format!("has another {VARIABLE}, which needs a restart");
             return Err(crontab::refusal(&self.path, &why));
@@ -85,6 +95,7 @@ impl LoadedFile {
 
         daemon.reload(crontab)?;
         self.text = text;
+        self.has_last_line_end = has_last_line_end;
         self.has_warned = false;
         Ok(())
     }
@@ -131,8 +142,28 @@ fn check_regular(path: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-fn read_and_parse(path: &Path) -> Result<(Vec<u8>, Crontab), Failure> {
+/// `is_check` means that no job will run. A build machine may have the file with any mode.
+fn read_and_parse(path: &Path, is_check: bool) -> Result<(Vec<u8>, Crontab), Failure> {
+    const OPEN_TO_ALL: &str = "may be written by every user, who could then run commands as the user of pilotman; \
+                               use chmod o-w";
+
     let text = crontab::read(path)?;
-    let crontab = crontab::parse(path, &text)?;
+    let mut crontab = crontab::parse(path, &text)?;
+    if is_writable_by_all(path) {
+        let refusal = crontab::refusal(path, OPEN_TO_ALL);
+        // There, files from a Windows host have this mode, and chmod often can't change it.
+        if is_in_container() || is_on_read_only_or_9p_mount(path) {
+            crontab.warnings.push(refusal.message);
+        } else if is_check {
+            crontab.warnings.push(format!("a start would fail here: {}", refusal.message));
+        } else {
+            return Err(refusal);
+        }
+    }
     Ok((text, crontab))
+}
+
+/// The mode means nothing for a pipe, a device, or a file without a name, such as a shell's here-document.
+fn is_writable_by_all(path: &Path) -> bool {
+    path.metadata().is_ok_and(|file| file.is_file() && file.nlink() > 0 && file.mode() & 0o002 != 0)
 }

@@ -109,36 +109,12 @@ pub(super) struct PreparedJob {
 
 impl PreparedJob {
     /// Prepares the jobs that `filter` selects. Fails with one message that lists each that can't run.
-    ///
-    /// A job that will never get its lock only causes a warning, so that an upgrade doesn't stop the file's other jobs.
     pub(super) fn all(
         crontab: &Rc<Crontab>,
         client: &Client<'_>,
         filter: impl Fn(&CronJob) -> bool,
     ) -> Result<Vec<Self>, Failure> {
-        let jobs = each_job(crontab, filter, |index| Self::new(crontab, index, client))?;
-        for job in &jobs {
-            if let Some(obstacle) = job.limits.obstacle(client) {
-                let warning = format!("warning: line {}: this job can't run: {obstacle}", job.line().line);
-                client.reporter.report(&Event::Notice(&warning));
-            }
-        }
-        Ok(jobs)
-    }
-
-    /// Like [`Self::all`], but also refuses a job that will never get its lock.
-    pub(super) fn all_strictly(
-        crontab: &Rc<Crontab>,
-        client: &Client<'_>,
-        filter: impl Fn(&CronJob) -> bool,
-    ) -> Result<Vec<Self>, Failure> {
-        each_job(crontab, filter, |index| {
-            let job = Self::new(crontab, index, client)?;
-            match job.limits.obstacle(client) {
-                Some(obstacle) => Err(Failure::new(Code::Misconfigured, obstacle)),
-                None => Ok(job),
-            }
-        })
+        each_job(crontab, filter, |index| Self::new(crontab, index, client))
     }
 
     fn new(crontab: &Rc<Crontab>, index: usize, client: &Client<'_>) -> Result<Self, Failure> {
@@ -146,6 +122,9 @@ impl PreparedJob {
         let (plan, shell) = plan_and_shell(job)?;
         client.locks.physical_name(&job.name, Primitive::Mutex)?;
         let limits = Limits::new(&plan, client)?;
+        if let Some(obstacle) = limits.obstacle(client) {
+            return Err(Failure::new(Code::Misconfigured, obstacle));
+        }
         let scheduled = record::job_without_tick(&plan, &client.locks).schedule(job.schedule.clone());
         // The library has checks of its own.
         Scheduler::new(&scheduled, pending())?;

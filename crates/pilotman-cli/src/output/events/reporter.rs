@@ -74,6 +74,14 @@ impl Reporter {
     }
 
     #[cfg(unix)]
+    pub(crate) fn warn_even_if_quiet(&self, message: &str) {
+        self.warn(message);
+        if self.verbosity.quiet && !self.verbosity.json {
+            self.say(&format!("warning: {message}"));
+        }
+    }
+
+    #[cfg(unix)]
     pub(crate) fn verbosity(&self) -> Verbosity {
         self.verbosity
     }

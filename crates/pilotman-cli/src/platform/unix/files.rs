@@ -8,6 +8,7 @@ use std::{fmt, io};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, FcntlArg, FdFlag, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{AccessFlags, access, faccessat};
 
 use crate::platform::common::Output;
@@ -26,6 +27,24 @@ pub(crate) fn check_executable(path: &Path) -> Result<(), String> {
     faccessat(AT_FDCWD, path, AccessFlags::X_OK, AtFlags::AT_EACCESS)
         .or_else(|_| access(path, AccessFlags::X_OK))
         .map_err(|error| error.desc().into())
+}
+
+/// Returns whether a file's mount is read-only, or shares a directory of the host, as WSL does with Windows' drives.
+pub(crate) fn is_on_read_only_or_9p_mount(path: &Path) -> bool {
+    statvfs(path).is_ok_and(|mount| mount.flags().contains(FsFlags::ST_RDONLY)) || is_on_9p(path)
+}
+
+#[cfg(target_os = "linux")]
+fn is_on_9p(path: &Path) -> bool {
+    use nix::sys::statfs::{FsType, statfs};
+
+    const V9FS_MAGIC: FsType = FsType(0x0102_1997);
+    statfs(path).is_ok_and(|mount| mount.filesystem_type() == V9FS_MAGIC)
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_on_9p(_: &Path) -> bool {
+    false
 }
 
 /// Takes over descriptor `number`. The job doesn't inherit it, so that the reader sees EOF when `pilotman` exits.

@@ -18,7 +18,8 @@ mod wrapper;
 
 pub(crate) use arguments::overwrite_arguments;
 pub(crate) use files::{
-    DEFAULT_PATH, check_executable, executable_names, open_status_output, wait_until_output_is_unread,
+    DEFAULT_PATH, check_executable, executable_names, is_on_read_only_or_9p_mount, open_status_output,
+    wait_until_output_is_unread,
 };
 pub(crate) use host::{Host, Notice};
 pub(crate) use job::ProcessTree;

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::TcpListener;
 use std::process::Output;
 
-use super::{EVERY_SECOND, Instance, cron, with_crontab, with_job};
+use super::{cron, with_crontab, with_job};
 use crate::common::*;
 
 fn check(url: &str, options: &str) -> Output {
@@ -53,16 +53,6 @@ fn check_refuses_a_database_that_depends_on_the_user() {
         assert!(code(&output) == 78 && err(&output).contains("name the database"), "{output:?}");
         assert_eq!(code(&check(&format!("postgres://127.0.0.1:1/shop?scope={scope}"), "")), 0);
     }
-}
-
-#[cfg(feature = "memory")]
-#[test]
-fn start_runs_the_other_jobs_beside_one_with_an_impossible_lease() {
-    let scratch = with_crontab(&format!("# pilotman: a --lease 1ms\n@yearly true\n# pilotman: b\n{EVERY_SECOND} true"));
-    let mut instance = Instance::start(&scratch, "memory://");
-    instance.wait_for("ended");
-    instance.stop();
-    assert!(instance.log().contains("line 2: this job can't run: a lease of"), "{}", instance.log());
 }
 
 #[test]

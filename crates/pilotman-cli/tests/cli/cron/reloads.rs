@@ -157,6 +157,34 @@ fn bad_or_missing_file_or_another_backend_changes_nothing() {
 }
 
 #[test]
+fn half_written_file_changes_nothing() {
+    let (scratch, mut instance) = start(&[("job", EVERY_SECOND, "echo whole >>runs")]);
+    let whole = scratch.read("crontab");
+    for half in [whole.replace("whole >>runs\n", ">>runs half"), String::new()] {
+        scratch.write("crontab", &half);
+        instance.signal(Signal::SIGHUP);
+        await_further_run(&instance);
+    }
+    scratch.write("crontab", &whole);
+    assert_eq!(hang_up(&instance, "reloaded")["changed"], json!([]));
+    instance.stop();
+
+    assert!(!scratch.read("runs").contains("half"));
+    assert_eq!(instance.events("error").iter().filter(|error| says(error, "may be half-written")).count(), 2);
+}
+
+#[test]
+fn file_that_never_had_a_last_line_end_is_reloaded() {
+    let scratch = super::with_crontab("# pilotman: job\n@yearly true");
+    let mut instance = start_on(&scratch, &scratch.url());
+    for command in ["false", "true\n"] {
+        scratch.write("crontab", &format!("# pilotman: job\n@yearly {command}"));
+        assert_eq!(hang_up(&instance, "reloaded")["changed"], json!(["job"]));
+    }
+    instance.stop();
+}
+
+#[test]
 fn hangup_is_neither_a_first_nor_a_second_signal() {
     let (scratch, mut instance) = start(&[("job", EVERY_SECOND, UNTIL_END)]);
     let pid = written_pid(&scratch);

@@ -1,13 +1,12 @@
 //! Tests the warnings about what is accepted, but probably not meant.
 
-use std::fs::{Permissions, set_permissions};
-use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
 use nix::sys::signal::Signal;
 use pilotman_testkit::Process;
+use pilotman_testkit::wait::eventually;
 
-use super::{Instance, cron, with_crontab};
+use super::{EVERY_SECOND, Instance, cron, with_crontab, written_pid};
 use crate::common::*;
 
 fn start(scratch: &Scratch, command: std::process::Command) -> Instance {
@@ -15,36 +14,9 @@ fn start(scratch: &Scratch, command: std::process::Command) -> Instance {
 }
 
 #[test]
-fn only_suspicious_lines_get_a_warning() {
-    for (lines, expected) in [
-        ("#0 3 * * * /old\n\n@daily /new", Some("line 4: this job takes the name 'a'")),
-        ("## @daily old --full\n@daily /new", Some("commented out in line 2")),
-        ("# 0 3 * * * /same\n0 4 * * * /same", None),
-        ("# 5 minutes after the backup of /srv\n# @daily suffices here\n# m h dom mon dow command\n@daily /x", None),
-        ("@daily /x\n# @daily /old\n# pilotman: b\n@daily /y", None),
-        ("@daily /x >log 2>&1 & ", Some("line 2: the &")),
-        (r"@daily /x '\' '#'& # it's slow", Some("line 2: the &")),
-        ("@daily /x && /y 2>&1", None),
-        ("@daily /x & /y & wait", None),
-        (r"@daily /x \&", None),
-        ("@daily /x 'a & #' \"&\"", None),
-        ("@daily /x # without &", None),
-        (r"@daily /x --all \", Some("line 2: the command ends with")),
-        (r"@daily /x \\", None),
-        (r"@daily /x -exec /y {} \;", None),
-    ] {
-        let output = cron(&with_crontab(&format!("# pilotman: a\n{lines}")), &["--check"]).output().unwrap();
-        let log = err(&output);
-        assert_eq!((code(&output), log.lines().count()), (0, usize::from(expected.is_some())), "{lines}: {log}");
-        assert!(expected.is_none_or(|warning| log.contains(warning)), "{lines}: {log}");
-    }
-}
-
-#[test]
 fn check_start_and_reload_give_the_same_warnings() {
-    let scratch = with_crontab("# pilotman: a\n# @daily /old\n@yearly true &");
-    set_permissions(scratch.path("crontab"), Permissions::from_mode(0o666)).unwrap();
-    let counts = |log: &str| ["takes the name", "the & ends", "every user"].map(|words| log.matches(words).count());
+    let scratch = with_crontab("MAILTO=ops\nRANDOM_DELAY=5\n# pilotman: a\n@yearly date +%F\n");
+    let counts = |log: &str| ["MAILTO", "RANDOM_DELAY", "the % stays"].map(|words| log.matches(words).count());
     assert_eq!(counts(&err(&cron(&scratch, &["--check"]).output().unwrap())), [1; 3]);
 
     let mut instance = start(&scratch, cron(&scratch, &["--json", "--reload-on-hup"]));
@@ -53,6 +25,17 @@ fn check_start_and_reload_give_the_same_warnings() {
     instance.wait_for("reloaded");
     instance.stop();
     assert_eq!(counts(&instance.log()), [2; 3]);
+}
+
+#[test]
+fn quiet_start_and_reload_warn_only_that_no_mail_is_sent() {
+    let scratch = with_crontab(&format!("MAILTO=ops\nRANDOM_DELAY=5\n# pilotman: a\n{EVERY_SECOND} echo $$ >pid\n"));
+    let mut instance = start(&scratch, cron(&scratch, &["-q", "--reload-on-hup"]));
+    written_pid(&scratch);
+    instance.signal(Signal::SIGHUP);
+    eventually("both warnings", || instance.log().matches("warning: line 1: MAILTO").count() == 2);
+    instance.stop();
+    assert!(!instance.log().contains("RANDOM_DELAY"), "{}", instance.log());
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use crate::home::run_in_namespace;
 
 /// Makes a root of its own, whose home and `/var/tmp` are no mounts, and which has no mark of a container.
-const NEW_ROOT: &str = r#"
+pub(crate) const NEW_ROOT: &str = r#"
     mkdir new; mount -t tmpfs root new
     for directory in bin sbin lib lib64 usr etc dev proc; do
         if [ -d /$directory ]; then mkdir new/$directory; mount --rbind /$directory new/$directory; fi

@@ -2,6 +2,8 @@
 //!
 //! No message quotes a command or a value, because those often contain passwords.
 
+use pilotman::address::stray_character;
+
 const BLANKS: [char; 2] = [' ', '\t'];
 const WEEKDAYS: [&str; 7] = ["sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday"];
 
@@ -26,7 +28,7 @@ pub(super) fn classify(line: &str) -> Line<'_> {
         return Line::Ignored;
     }
     if let Some(comment) = line.strip_prefix('#') {
-        return comment.trim_start_matches(BLANKS).strip_prefix("pilotman:").map_or(Line::Ignored, Line::Heading);
+        return comment.trim_start().strip_prefix("pilotman:").map_or(Line::Ignored, Line::Heading);
     }
     if let Some(variable) = variable(line) {
         return variable;
@@ -61,6 +63,20 @@ fn unquote(text: &str) -> Option<&str> {
     }
 }
 
+/// Refuses a character that looks like a space or like nothing, as web pages have them. `place` says where `text` is.
+pub(super) fn check_visible(text: &str, place: &str) -> Result<(), String> {
+    let mut others = text.chars().filter(|character| !BLANKS.contains(character));
+    let Some(stray) = others.find_map(|character| stray_character(character.encode_utf8(&mut [0; 4]))) else {
+        return Ok(());
+    };
+    let (what, advice) = match stray {
+        '\u{a0}' | '\u{202f}' => ("a no-break space", "replace it with a plain space"),
+        _ if stray.is_whitespace() => ("an unusual space", "replace it with a plain space"),
+        _ => ("an invisible character", "remove it"),
+    };
+    Err(format!("{place} has {what} (U+{:04X}); {advice}", u32::from(stray)))
+}
+
 /// Returns the first word of `text`, and what follows the blanks after it.
 pub(super) fn split_word(text: &str) -> (&str, &str) {
     let (word, rest) = text.split_once(BLANKS).unwrap_or((text, ""));
@@ -68,7 +84,7 @@ pub(super) fn split_word(text: &str) -> (&str, &str) {
 }
 
 /// Returns a job's schedule, in the syntax of `Schedule`, and its command.
-pub(super) fn split_job(line: &str) -> Result<(String, &str), &'static str> {
+pub(super) fn split_job(line: &str) -> Result<(String, &str), String> {
     let usual_count = if line.starts_with('@') { 1 } else { 5 };
     let mut fields = Vec::new();
     let mut command = line;
@@ -82,6 +98,20 @@ pub(super) fn split_job(line: &str) -> Result<(String, &str), &'static str> {
         command = rest;
     }
 
+    check_visible(&fields.concat(), "the schedule")?;
+    // What a quote or an assignment contains may be meant.
+    let program = command.split([' ', '\t', '\'', '"', '=']).next().unwrap_or_default();
+    check_visible(program, "the word after the schedule")?;
+    let schedule = join_fields(&fields, command)?;
+
+    // To cronie, this option means that only a failure sends mail.
+    if let ("-n", rest) = split_word(command) {
+        command = rest;
+    }
+    Ok((schedule, command))
+}
+
+fn join_fields(fields: &[&str], command: &str) -> Result<String, &'static str> {
     let schedule = match fields[..] {
         ["@reboot"] => return Err("@reboot has no due time that machines could share; start that job separately"),
         // Any other message would quote the field, which may be the start of the command.
@@ -99,12 +129,7 @@ pub(super) fn split_job(line: &str) -> Result<(String, &str), &'static str> {
     if schedule.contains('~') {
         return Err("a random time (~) would differ between machines; choose a fixed one");
     }
-
-    // To cronie, this option means that only a failure sends mail.
-    if let ("-n", rest) = split_word(command) {
-        command = rest;
-    }
-    Ok((schedule, command))
+    Ok(schedule)
 }
 
 fn may_be_field(word: &str) -> bool {
@@ -154,19 +179,12 @@ pub(super) fn unescape(written: &str) -> Command {
     command
 }
 
-/// Returns whether a command looks as if the next line continued it. That line can pass for a variable, as `--keep=30`
-/// does.
-pub(super) fn ends_with_backslash(command: &str) -> bool {
-    let backslashes = command.trim_end_matches(BLANKS).chars().rev().take_while(|character| *character == '\\');
-    backslashes.count() % 2 == 1
-}
-
-/// Returns whether a command ends with the shell's operator `&`, apart from a comment.
-pub(super) fn ends_in_background(command: &str) -> bool {
+/// Refuses a command, as it is `written`, that would not do what it seems to do. Its comment doesn't count.
+pub(super) fn check_command(written: &str) -> Result<(), &'static str> {
     let mut quoting = Quoting::default();
     let mut is_in_background = false;
     let mut previous = ' ';
-    let mut characters = command.chars();
+    let mut characters = written.chars();
     while let Some(character) = characters.next() {
         let is_bare = quoting.0.is_empty();
         if is_bare && character == '#' && " \t&;".contains(previous) {
@@ -175,16 +193,44 @@ pub(super) fn ends_in_background(command: &str) -> bool {
         if !BLANKS.contains(&character) {
             is_in_background = is_bare && character == '&' && !"&<>|".contains(previous);
         }
-        if character == '\\' && quoting.0.last() != Some(&'\'') {
-            characters.next();
+        if character == '\\' {
+            check_backslash(characters.as_str(), &quoting)?;
+            if quoting.0.last() != Some(&'\'') {
+                characters.next();
+            }
         }
         quoting.note(character, previous == '$');
         previous = character;
     }
-    is_in_background
+    if is_in_background {
+        return Err("the final & would end the run at once, and the command would go on without the lock; remove it, \
+                    or add wait after it");
+    }
+    Ok(())
 }
 
-/// The characters that will close the open quotes and substitutions. It is only exact enough for a warning.
+/// `rest` is what follows the backslash.
+fn check_backslash(rest: &str, quoting: &Quoting) -> Result<(), &'static str> {
+    // The next line can pass for a variable, as `--keep=30` does.
+    if rest.trim().is_empty() {
+        return Err("the command ends with \\, but cron doesn't join lines, so only this part would run; put it on \
+                    one line");
+    }
+    let Some(after_pair) = rest.strip_prefix('\\') else { return Ok(()) };
+    // Between double quotes, the shell reads one backslash like two, unless it can escape what follows.
+    if quoting.0.last() == Some(&'"') && !after_pair.starts_with(['$', '`', '"', '\\']) {
+        return Ok(());
+    }
+    Err("Debian's cron turns \\\\ into \\, but other schedulers keep both; write '\\' for each backslash that the \
+         program should get, or move the command into a script")
+}
+
+/// Returns whether the first thing that a command does is to change its directory.
+pub(super) fn begins_with_cd(command: &str) -> bool {
+    command.trim_start_matches(['(', '{', ' ', '\t']).split([' ', '\t', ';', '&']).next() == Some("cd")
+}
+
+/// The characters that will close the open quotes and substitutions.
 #[derive(Default)]
 struct Quoting(Vec<char>);
 

@@ -34,6 +34,9 @@ pub(super) trait Context {
 
     /// Returns whether a shell would find this program. `path` is the crontab's `PATH`.
     fn is_program(&mut self, name: &str, path: Option<&str>) -> bool;
+
+    /// Returns whether the jobs start in this directory.
+    fn is_working_directory(&mut self, path: &str) -> bool;
 }
 
 #[derive(Debug, PartialEq)]
@@ -42,6 +45,10 @@ pub(crate) struct Crontab<Options> {
     pub(crate) jobs: Vec<CronJob<Options>>,
     /// Each begins with the number of its line, if it has one.
     pub(crate) warnings: Vec<String>,
+    /// The warnings that `-q` doesn't hide.
+    pub(crate) alerts: Vec<String>,
+    /// Whether the text ends with a line end.
+    pub(crate) has_last_line_end: bool,
     /// All assignments but that of the backend, in their order.
     variables: Vec<(String, String)>,
 }
@@ -72,7 +79,14 @@ pub(super) fn parse<C: Context>(bytes: &[u8], context: C) -> Result<Crontab<C::O
 
     let mut parser = Parser {
         context,
-        crontab: Crontab { backend: None, jobs: Vec::new(), warnings: Vec::new(), variables: Vec::new() },
+        crontab: Crontab {
+            backend: None,
+            jobs: Vec::new(),
+            warnings: Vec::new(),
+            alerts: Vec::new(),
+            has_last_line_end: file.text.ends_with('\n'),
+            variables: Vec::new(),
+        },
         problems: Vec::new(),
         line: 0,
         job_count: 0,
@@ -151,9 +165,12 @@ impl<C: Context> Parser<C> {
             Line::Heading(words) => self.read_heading(words),
             Line::Variable { name, value } => self.read_variable(name, value),
             Line::Job(job) => self.read_job(job),
-            Line::Unknown => Err("this is neither a job nor NAME=value; check its quotes, leave out 'export', and \
-                                  keep each job on one line"
-                .to_owned()),
+            Line::Unknown => {
+                line::check_visible(text, "the line")?;
+                Err("this is neither a job nor NAME=value; check its quotes, leave out 'export', and keep each job on \
+                     one line"
+                    .to_owned())
+            }
         }
     }
 
@@ -191,6 +208,7 @@ impl<C: Context> Parser<C> {
     }
 
     fn read_variable(&mut self, name: &str, value: &str) -> Result<(), String> {
+        line::check_visible(name, "the variable's name")?;
         match name {
             BACKEND_VARIABLE if self.job_count > 0 => {
                 return Err(format!("all jobs share one backend; move {BACKEND_VARIABLE} above the first job"));
@@ -199,14 +217,18 @@ impl<C: Context> Parser<C> {
                 self.crontab.backend = Some(value.to_owned());
                 return Ok(());
             }
-            "CRON_TZ" if !value.is_empty() => check_zone(value).map_err(|error| error.to_string())?,
+            "CRON_TZ" if !value.is_empty() => {
+                line::check_visible(value, "the time zone")?;
+                check_zone(value).map_err(|error| error.to_string())?;
+            }
             "MAILTO" if !value.is_empty() => {
-                self.warn("MAILTO has no effect, because no mail is sent; alert with `pilotman jobs --check`");
+                // Its author takes the lack of mail for success.
+                let alert = "MAILTO has no effect, because no mail is sent; alert with `pilotman jobs --check`";
+                self.crontab.alerts.push(format!("line {}: {alert}", self.line));
             }
             "SHELL" if !value.is_empty() && !self.context.is_program(value, None) => {
                 return Err("this shell is not installed here; give the whole path of one that is".to_owned());
             }
-            "HOME" => self.warn("HOME doesn't change a job's directory, as it does in cron; use cd in the command"),
             "RANDOM_DELAY" => self.warn("RANDOM_DELAY has no effect; each job starts at its due time"),
             _ => {}
         }
@@ -229,9 +251,9 @@ impl<C: Context> Parser<C> {
         if let (Some((name, _)), Some((line, old_command))) = (&heading, commented_job)
             && old_command.trim_end() != command.trim_end()
         {
-            self.warn(&format!(
-                "this job takes the name '{name}' from the one that is commented out in line {line}; give it its own \
-                 name, or move that comment above the name"
+            return Err(format!(
+                "this job would take the name '{name}' from the one that is commented out in line {line}; give it its \
+                 own name, or move that comment above the name"
             ));
         }
 
@@ -270,8 +292,8 @@ impl<C: Context> Parser<C> {
 
     fn read_schedule(&mut self, text: &str) -> Result<Schedule, String> {
         let schedule = Schedule::without_zone(text).map_err(|error| error.to_string())?;
-        if let Some(warning) = schedule.warning() {
-            self.warn(&warning);
+        if let Some(mistake) = schedule.warning() {
+            return Err(mistake);
         }
         if let [.., day, _, weekday] = text.split(' ').collect::<Vec<_>>()[..]
             && [day, weekday].contains(&"*/1")
@@ -294,6 +316,9 @@ impl<C: Context> Parser<C> {
         if !rest.is_empty() && !rest.starts_with('-') {
             self.check_for_user_column(first)?;
         }
+        line::check_command(written)?;
+        self.check_directory(written)?;
+
         let command = line::unescape(written);
         if command.has_bare_percent {
             self.warn("the % stays as it is, but cron would end the command there; write \\% to suit both");
@@ -301,15 +326,17 @@ impl<C: Context> Parser<C> {
         if command.has_quoted_escape {
             self.warn("the quoted \\% becomes %, as in cron; supercronic keeps the backslash");
         }
-        if line::ends_in_background(&command.text) {
-            self.warn("the & ends the run at once, and the command goes on without the lock; remove it");
-        }
-        if line::ends_with_backslash(&command.text) {
-            self.warn(
-                "the command ends with \\, but cron doesn't join lines, so only this part runs; put it on one line",
-            );
-        }
         Ok(command.text)
+    }
+
+    /// Cron starts a job in `HOME`. Doing the same would move the jobs of existing files.
+    fn check_directory(&mut self, command: &str) -> Result<(), &'static str> {
+        let Some(home) = self.value("HOME") else { return Ok(()) };
+        if line::begins_with_cd(command) || self.context.is_working_directory(&home) {
+            return Ok(());
+        }
+        Err("cron would start this job in the HOME that is set above, but it would start in pilotman's working \
+             directory; begin the command with 'cd &&', or start pilotman in that HOME")
     }
 
     /// `mail`, `mysql` and `sync` are users and programs. A user's name may also be unknown here, as in a container.

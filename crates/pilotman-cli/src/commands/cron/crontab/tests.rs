@@ -23,6 +23,10 @@ impl Context for Plain {
     fn is_program(&mut self, name: &str, _: Option<&str>) -> bool {
         !["root", "deploy"].contains(&name)
     }
+
+    fn is_working_directory(&mut self, path: &str) -> bool {
+        path == "/app"
+    }
 }
 
 fn read(text: &str) -> Result<Crontab<String>, Vec<String>> {
@@ -44,8 +48,7 @@ fn line_is_split_into_schedule_and_command() {
         ("0/15 * * * * x", "0-59/15 * * * *", "x", None),
         ("@daily deploy /x", "@daily", "deploy /x", Some("if that is a user")),
         ("0 0 */1 * 1 x", "0 0 * * 1", "x", Some("on every day")),
-        ("*/90 * * * * x", "*/90 * * * *", "x", Some("once in each hour")),
-        (r#"@daily x "$(date +\%F)" \\ \n"#, "@daily", r#"x "$(date +%F)" \\ \n"#, None),
+        (r#"@daily x "$(date +\%F)" \n"#, "@daily", r#"x "$(date +%F)" \n"#, None),
         (r"@daily date '+\%F \%T'", "@daily", "date '+%F %T'", Some("supercronic")),
         ("@daily date +%F%T", "@daily", "date +%F%T", Some("cron would end")),
     ] {
@@ -116,7 +119,7 @@ fn variables_count_for_the_lines_after_them() {
 proptest! {
     #[test]
     fn jobs_are_read_back_however_the_file_was_saved(
-        jobs in prop::collection::vec((0..60, 0..24, "/[ -\\[\\]-~é]{0,30}", "[ !#-~]{0,9}"), 1..5),
+        jobs in prop::collection::vec((0..60, 0..24, "/[ -%'-\\[\\]-~é]{0,30}", "[ !#-~]{0,9}"), 1..5),
         mark in "\u{feff}?",
         blank in "[ \t]{1,3}",
         newline in "\r?\n",
