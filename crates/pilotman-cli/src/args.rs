@@ -528,8 +528,8 @@ pub(crate) struct Wait {
 
 #[derive(Debug, Args)]
 pub(crate) struct Prune {
-    /// Remove what was last used this long ago, such as 90d. It must be longer than the period or --at-least of
-    /// every job without a schedule, or that job can run again too early
+    /// Remove what was last used this long ago, such as 90d. A job keeps its record while it needs that for its
+    /// ticks, its schedule or its --at-least
     #[arg(long, value_name = "DURATION", value_parser = parse_age)]
     pub(crate) older_than: Duration,
 

@@ -28,6 +28,8 @@ mod history;
 mod listing;
 mod no_run;
 mod notice;
+mod pages;
+mod pruning;
 mod retire;
 mod retries;
 mod run;
@@ -37,11 +39,12 @@ mod status;
 
 pub use claim::JobClaim;
 pub use end::{RunEnd, WorkEnd};
-pub use history::is_job_record_needed;
 use history::{History, MAX_TICK_BYTES, RecordedSchedule, is_tick};
 use no_run::Decision;
 pub use no_run::{MissCause, NoRun, Ticks};
 pub use notice::JobNotice;
+pub(crate) use pages::is_page_name;
+pub use pruning::is_job_record_needed;
 pub use run::JobRun;
 #[cfg(feature = "schedule")]
 pub(crate) use scheduler::catch_panic;
@@ -83,6 +86,8 @@ pub struct Job {
     mutex: Mutex,
     skip_if_held: bool,
     tick: Option<String>,
+    /// Whether `tick` is a period of the command's `--once-per`.
+    is_period: bool,
     #[cfg(feature = "schedule")]
     schedule: Option<crate::Schedule>,
     start_within: Option<Duration>,
@@ -204,6 +209,7 @@ impl Mutex {
             mutex: self.clone(),
             skip_if_held: false,
             tick: None,
+            is_period: false,
             #[cfg(feature = "schedule")]
             schedule: None,
             start_within: None,
@@ -235,7 +241,7 @@ impl Job {
     }
 
     /// Names this run, such as `2026-03-29` or a commit, so that it happens once on all machines. A tick has 1 to 64
-    /// bytes and no white space. The record remembers the last 16 ticks.
+    /// bytes and no white space. It is remembered for 100 days, however many other ticks follow.
     ///
     /// | the tick | by default | with [`skip_if_held`](Self::skip_if_held) |
     /// |---|---|---|
@@ -249,11 +255,24 @@ impl Job {
     pub fn tick(self, tick: impl Into<String>) -> Self {
         Self {
             tick: Some(tick.into()),
+            is_period: false,
             #[cfg(feature = "schedule")]
             schedule: None,
             due: None,
             ..self
         }
+    }
+
+    /// Like [`tick`](Self::tick), for the command's `--once-per`. A period never comes back, so it needs no page.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn period(self, tick: impl Into<String>) -> Self {
+        Self { is_period: true, ..self.tick(tick) }
+    }
+
+    /// Returns whether the user has named the tick. Otherwise it comes from the clock, if there is one.
+    fn has_named_tick(&self) -> bool {
+        self.tick.is_some() && self.due.is_none() && !self.is_period
     }
 
     /// Fails if `tick` is invalid. The command asks before it locks.
@@ -405,7 +424,7 @@ impl Job {
     ///
     /// # Cost
     ///
-    /// A read and a durable write; nothing without a tick or `at_least`.
+    /// A read and a durable write; nothing without a tick or `at_least`. Many ticks add [more](Self::run#cost).
     pub async fn start(&self, guard: &FencedGuard) -> Result<JobStart> {
         let mut claim = JobClaim::new(self.for_run()?);
         self.mutex.check_guard(guard)?;
@@ -445,6 +464,8 @@ impl Job {
     /// One [`Lock::acquire`](crate::Lock::acquire) and one [`Guard::release`]. A tick or an interval adds a
     /// fencing token, a read and two durable writes. An interval with `skip_if_held` adds a read before the acquire.
     /// A skip near the interval's end costs only that read, and an earlier one also takes the lock.
+    ///
+    /// Once a job has 16 ticks, a new named one adds a durable write and at least two reads; about six after 10 000.
     #[allow(clippy::manual_async_fn, reason = "callers can't prove an async fn Send if the work's error is boxed")]
     pub fn run<F, Fut>(
         &self,

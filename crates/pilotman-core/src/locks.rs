@@ -11,6 +11,7 @@ use crate::backend::{Backend, Finding, Holder, Inspection, Leftover, Page};
 use crate::clock::{Clock, SystemClock};
 use crate::election::Election;
 use crate::engine::{Engine, Wait};
+use crate::job::is_page_name;
 use crate::memory::MemoryBackend;
 use crate::neighbours::check_force_release;
 use crate::primitives::{Lock, MultiGuard, Mutex, RwLock, Semaphore};
@@ -380,7 +381,9 @@ impl Locks {
     /// It depends on the backend, which may have to read everything.
     pub async fn list(&self) -> Result<Vec<Inspection>> {
         let backend = self.engine.backend.clone();
-        self.engine.call_backend(async move { backend.list().await }).await
+        let mut locks = self.engine.call_backend(async move { backend.list().await }).await?;
+        locks.retain(is_lock);
+        Ok(locks)
     }
 
     /// Returns one page of [`Self::list`], so that a long listing needs little memory. Pass `None` for the first page,
@@ -393,7 +396,9 @@ impl Locks {
     /// `Unsupported`, or another error of the backend.
     pub async fn list_page(&self, cursor: Option<String>) -> Result<Page<Inspection>> {
         let backend = self.engine.backend.clone();
-        self.engine.call_backend(async move { backend.list_page(cursor).await }).await
+        let mut page = self.engine.call_backend(async move { backend.list_page(cursor).await }).await?;
+        page.items.retain(is_lock);
+        Ok(page)
     }
 
     /// Returns [`Backend::list_page_in_use`], for the `pilotman` command.
@@ -451,9 +456,8 @@ impl Locks {
     /// Removes the records and files of locks that were last used at least `older_than` ago, and returns them. Held and
     /// awaited locks, fences, and token counters that could go back are never removed.
     ///
-    /// **A job whose record is pruned can run again**, so `older_than` must be longer than every job's period and
-    /// [`at_least`](crate::Job::at_least) interval. Only a job with a schedule is safe: unless it is retired, its
-    /// record stays for two periods and 100 days.
+    /// A job keeps its record for its [`at_least`](crate::Job::at_least) interval, for 100 days after its last tick, and
+    /// for two more periods if it has a schedule. A retired job keeps it only for the ticks that you have named.
     ///
     /// # Errors
     ///
@@ -554,6 +558,11 @@ impl Locks {
     pub fn round_trip(&self) -> Duration {
         self.engine.pace.round_trip()
     }
+}
+
+/// A store keeps each record in the entry of a lock, so it also lists the pages of ticks.
+fn is_lock(entry: &Inspection) -> bool {
+    !entry.holders.is_empty() || !is_page_name(entry.name.as_deref().unwrap_or(&entry.physical))
 }
 
 impl fmt::Debug for Locks {

@@ -9,7 +9,7 @@ use crate::calls::budget::{Call, CallKind, Queueing};
 use crate::clock::{Sleep, Time};
 use crate::engine::Engine;
 use crate::select::within;
-use crate::{Error, Lock, Primitive, Result, logs};
+use crate::{Error, Lock, Name, Primitive, Result, logs};
 
 /// Reads and writes one record, with a timeout on each request.
 #[derive(Clone)]
@@ -34,6 +34,11 @@ impl Records {
     /// Makes the requests go before new attempts, because their caller holds the lock.
     pub(crate) fn of_holder(self) -> Self {
         Self { queueing: Queueing::urgent(self.queueing.patience), ..self }
+    }
+
+    /// Returns the record of another name, with the same limits for its requests.
+    pub(crate) fn with_name(&self, name: Name) -> Self {
+        Self { key: Arc::new(RecordKey { name, kind: self.key.kind }), ..self.clone() }
     }
 
     /// Logs in, if that is necessary for a read.

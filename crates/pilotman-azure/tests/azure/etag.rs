@@ -21,7 +21,7 @@ use crate::common::{
 use crate::faults::{port_of, proxy_in_front_of, with_port};
 use crate::front::StubProxy;
 use crate::middlebox::with_policy;
-use crate::records::job_runs;
+use crate::records::{job_runs, run_brief_job};
 
 /// The blob of the mutex `a`.
 const BLOB: &str = "pilotman-etag/mutex/a.json";
@@ -94,7 +94,8 @@ async fn leases_and_etags_neither_exclude_nor_list_nor_prune_each_other() {
     let azure = || key_options(&endpoint, &name).prefix("app/").unwrap();
     let (leases, etags) = (locks_with(azure()), etag_locks(azure()));
     for locks in [&leases, &etags] {
-        assert!(job_runs(locks, "job").await && !job_runs(locks, "job").await);
+        run_brief_job(locks, "job").await;
+        assert!(!job_runs(locks, "job").await);
     }
     let lease = leases.mutex("a").try_acquire().await.unwrap().unwrap();
     let etag = etags.mutex("a").try_acquire().await.unwrap().unwrap();

@@ -8,7 +8,7 @@ use pilotman_core::Locks;
 use pilotman_core::backend::Severity;
 
 use crate::common::{azurite, key_options, locks_with, new_container, wait_until};
-use crate::records::job_runs;
+use crate::records::{job_runs, run_brief_job};
 
 async fn warns_of_other_kind(locks: &Locks) -> bool {
     let findings = locks.diagnose().await.unwrap();
@@ -55,9 +55,9 @@ async fn prune_skips_a_blob_with_a_snapshot() {
         let (container, name) = new_container(&endpoint, "snapshot").await;
         let locks = locks_with(key_options(&endpoint, &name).etag_locking(uses_etags));
         let blob = |job| container.blob_client(&pattern.replace("NAME", job));
-        assert!(job_runs(&locks, "a").await);
+        run_brief_job(&locks, "a").await;
         blob("a").create_snapshot(None).await.unwrap();
-        assert!(job_runs(&locks, "b").await);
+        run_brief_job(&locks, "b").await;
 
         wait_until("the younger blob is pruned", async || {
             let pruned = locks.prune(Duration::ZERO).await.unwrap();

@@ -20,6 +20,12 @@ pub(crate) async fn job_runs(locks: &Locks, name: &str) -> bool {
     has_run.into_inner()
 }
 
+/// Leaves a job's record that `prune` may remove.
+pub(crate) async fn run_brief_job(locks: &Locks, name: &str) {
+    let job = locks.mutex(name).job().at_least(Duration::from_millis(1));
+    assert!(!job.run(async |_| ()).await.unwrap().is_skipped());
+}
+
 #[tokio::test]
 async fn record_belongs_to_the_blob_of_its_lock() {
     let endpoint = azurite();

@@ -75,7 +75,6 @@ fn prune_pages(
 fn is_confirmed(args: &Prune, found: usize) -> Result<bool, Failure> {
     let age = format_duration(args.older_than);
     say(&format!("found {} older than {age}; --dry-run lists them", count(found)));
-    say(&format!("a job whose --at-least is longer than {age} could then run too early"));
     confirm("Remove them?", "prune")
 }
 

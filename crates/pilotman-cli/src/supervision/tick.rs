@@ -14,8 +14,15 @@ pub(super) struct Tick {
     pub(super) text: String,
     /// The default limit of the wait, which keeps runs from piling up.
     pub(super) wait: Option<Duration>,
+    origin: Origin,
+}
+
+#[derive(Debug)]
+enum Origin {
     /// The schedule with its zone, and the time for which the tick was chosen.
-    schedule: Option<(Schedule, SystemTime)>,
+    Schedule(Box<Schedule>, SystemTime),
+    Period,
+    User,
 }
 
 impl Tick {
@@ -27,19 +34,20 @@ impl Tick {
             Some(Self {
                 text: Schedule::tick(due),
                 wait: next.duration_since(now).ok(),
-                schedule: Some((schedule, now)),
+                origin: Origin::Schedule(Box::new(schedule), now),
             })
         } else if let Some(period) = args.once_per {
-            Some(Self { text: period.current_tick()?, wait: Some(period.length()), schedule: None })
+            Some(Self { text: period.current_tick()?, wait: Some(period.length()), origin: Origin::Period })
         } else {
-            args.tick.clone().map(|text| Self { text, wait: None, schedule: None })
+            args.tick.clone().map(|text| Self { text, wait: None, origin: Origin::User })
         })
     }
 
     pub(super) fn give_to(&self, job: Job) -> pilotman::Result<Job> {
-        match &self.schedule {
-            Some((schedule, time)) => job.schedule(schedule.clone()).due_at(*time),
-            None => Ok(job.tick(&self.text)),
+        match &self.origin {
+            Origin::Schedule(schedule, time) => job.schedule(Schedule::clone(schedule)).due_at(*time),
+            Origin::Period => Ok(job.period(&self.text)),
+            Origin::User => Ok(job.tick(&self.text)),
         }
     }
 }

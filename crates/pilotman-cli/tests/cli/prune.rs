@@ -13,9 +13,11 @@ fn run(url: &str, arguments: &[&str]) -> Output {
     pilotman_command(arguments).env("PILOTMAN_BACKEND", url).output().unwrap()
 }
 
-/// Runs a job that leaves a record, and returns its token. Returns `None` if it is skipped.
+/// Leaves a record that `prune` may remove, and returns the job's token. Returns `None` if the job has a record.
 fn run_job(url: &str, name: &str) -> Option<u64> {
-    out(&run(url, &["run", "--at-least", "1h", name, "sh", "-c", "echo $PILOTMAN_TOKEN"])).trim().parse().ok()
+    let has_record = out(&run(url, &["jobs", "--json", name])).contains("succeeded");
+    let job = ["run", "--at-least", "1ms", name, "sh", "-c", "echo $PILOTMAN_TOKEN"];
+    (!has_record).then(|| out(&run(url, &job)).trim().parse().unwrap())
 }
 
 /// Prunes, and returns the number of leftovers.
@@ -29,14 +31,14 @@ fn prune(url: &str, older_than: &str) -> usize {
 fn one_time_jobs_leave_only_their_token_counters() {
     let scratch = Scratch::new();
     let (url, files) = (scratch.url(), || count_lock_files(&scratch.path("locks")));
-    assert_eq!([run_job(&url, "a"), run_job(&url, "b")], [Some(1); 2]);
+    let [token, _] = ["a", "b"].map(|name| run_job(&url, name).unwrap());
     let before = files();
     assert_eq!(prune(&url, "1h"), 0);
     let listed = out(&run(&url, &["prune", "--dry-run", "--older-than", "0s"]));
     assert!(listed.starts_with("a, last used ") && listed.ends_with("would remove 6 leftovers\n"), "{listed}");
     assert_eq!((files(), run_job(&url, "a")), (before, None));
     assert_eq!((prune(&url, "0s"), files()), (6, before - 6));
-    assert_eq!(run_job(&url, "a"), Some(3), "the skipped run drew token 2");
+    assert!(run_job(&url, "a") > Some(token));
 }
 
 #[test]
@@ -74,7 +76,7 @@ fn prune_asks_first() {
         let mut shown = Vec::new();
         // The read ends with an error when the command has closed the terminal.
         let _ = terminal.read_to_end(&mut shown);
-        assert!(String::from_utf8_lossy(&shown).contains("could then run too early"));
+        assert!(String::from_utf8_lossy(&shown).contains("--dry-run lists them"));
         assert_eq!(child.wait().unwrap().code(), Some(status));
     }
     assert!(run_job(&url, "a").is_some());
@@ -110,15 +112,8 @@ fn mysql_prunes_the_records_and_tokens_of_its_own_prefix() {
 }
 
 #[test]
-fn early_skip_counts_as_a_use_in_real_time() {
+fn prune_within_an_interval_does_not_let_the_job_run_again() {
     let scratch = Scratch::new();
-    let server = Postgres::start(&[]).unwrap();
-    for url in [scratch.url(), with_option(&server.url(), "scope=lease")] {
-        let call = || out(&run(&url, &["run", "--skip-if-held", "--at-least", "27d", "monthly", "echo", "ran"]));
-        assert_eq!(call(), "ran\n");
-        std::thread::sleep(std::time::Duration::from_secs(5));
-        assert_eq!(call(), "");
-        prune(&url, "4s");
-        assert_eq!(call(), "", "{url}");
-    }
+    let call = || out(&run(&scratch.url(), &["run", "--skip-if-held", "--at-least", "27d", "monthly", "echo", "ran"]));
+    assert_eq!((call(), prune(&scratch.url(), "0s"), call()), ("ran\n".into(), 0, String::new()));
 }

@@ -275,3 +275,29 @@ fn outage_is_69_for_jobs_and_after_one_period() {
         assert_eq!(code(&Scratch::new().run(&[&["--backend", &url, "jobs", "--max-age=1h"], names].concat())), 69);
     }
 }
+
+#[test]
+fn resumed_backfill_repeats_no_tick() {
+    let scratch = Scratch::new();
+    let days = Vec::from_iter((1..=20).map(|day| format!("2026-03-{day:02}")));
+    for day in &days {
+        expect(&scratch, &format!("--tick {day}"), 0, &format!("ran {day}"));
+    }
+    assert_eq!(code(&scratch.run(&["prune", "--older-than", "0s", "--yes"])), 0);
+    for day in &days {
+        expect(&scratch, &format!("--tick {day}"), 0, "");
+    }
+    expect(&scratch, "--tick 2026-03-01 --force", 0, "ran 2026-03-01");
+    assert_eq!(json(&scratch, &["jobs"]).as_array().unwrap().len(), 1);
+}
+
+#[test]
+fn periods_leave_no_pages() {
+    let scratch = Scratch::new();
+    // Each length has ticks of its own.
+    for seconds in [1, 2, 3, 4, 5, 6, 8, 9, 10, 12, 15, 16, 18, 20, 24, 25, 30, 36] {
+        assert!(job(&scratch, &format!("--once-per {seconds}s"), "true").status().unwrap().success());
+    }
+    let files = std::fs::read_dir(scratch.path("locks")).unwrap().map(|entry| entry.unwrap().file_name());
+    assert_eq!(files.filter(|file| file.to_str().unwrap().ends_with(".pm-job")).count(), 1);
+}

@@ -88,3 +88,23 @@ pub(crate) fn check_crash(first: &Version, second: &Version, url: &str, name: &s
     run(second, url, "run --tick a --retry-failed NAME true", name).expect(0);
     run(first, url, "run --tick a --retry-failed NAME false", name).expect(0);
 }
+
+/// Checks that the release reads and replaces a record whose older ticks are in pages, and lists no page as a job.
+pub(crate) fn check_pages(url: &str, name: &str) {
+    let [released, current] = both_versions();
+    let runs =
+        |version, tick: u32| !run(version, url, &format!("run --tick {tick} NAME echo ran"), name).expect(0).is_empty();
+    assert!((0..18).all(|tick| runs(&current, tick)));
+
+    assert!(!runs(&released, 2) && !runs(&released, 17));
+    assert_eq!(released.json(url, &["jobs", "--json", name])[0]["last_run"]["tick"], "17");
+    let listed = released.run(url, &["jobs", "--json"]);
+    // A Redis cluster can't list its jobs.
+    if listed.status != Some(78) {
+        let jobs = listed.expect(0);
+        assert!(jobs.contains(name) && !jobs.contains("pilotman-ticks") && !jobs.contains("pilotman_ticks"), "{jobs}");
+    }
+
+    assert!(runs(&released, 18));
+    assert!(!runs(&current, 0) && !runs(&current, 1) && !runs(&current, 18));
+}

@@ -91,6 +91,7 @@ scenarios! {
     placeholder: |backend| with_records(backend, "0.1.5"),
     crash: |backend| with_records(backend, "0.1.6"),
     lost_start: |backend| (backend == "redis").then_some("0.1.6"),
+    pages: |backend| with_records(backend, "0.2.0"),
     // The last, because its check prunes the records.
     tokens: |_| Some("0.1.0"),
 }
@@ -120,6 +121,11 @@ pub(crate) fn take_tokens(client: &Client<'_>) -> BTreeMap<&'static str, u64> {
 
 fn take_token(client: &Client<'_>, lock: &str) -> u64 {
     client.expect(0, &format!("run --token {lock} -- printenv PILOTMAN_TOKEN")).trim().parse().unwrap()
+}
+
+/// Returns the time since 1970.
+fn now_in_millis() -> f64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64() * 1000.0
 }
 
 mod tokens {
@@ -342,6 +348,28 @@ mod crash {
     }
 }
 
+/// Ticks that have left the record are in a page. They expire after 100 days, so `pilotman-core` also pins the text.
+mod pages {
+    use super::*;
+
+    const LIFETIME_MS: f64 = 100.0 * 86_400_000.0;
+
+    pub(super) fn store(client: &Client<'_>) -> Value {
+        let began = now_in_millis();
+        for tick in 0..18 {
+            client.expect(0, &format!("run --tick {tick} paged -- true"));
+        }
+        began.into()
+    }
+
+    pub(super) fn check(client: &Client<'_>, began: &Value) {
+        assert!(!client.expect(0, "jobs").contains("pilotman"), "a page is listed");
+        assert!(!client.runs("--tick 2", "paged"));
+        let may_have_expired = now_in_millis() - began.as_f64().unwrap() >= LIFETIME_MS;
+        assert!(!client.runs("--tick 0", "paged") || may_have_expired);
+    }
+}
+
 /// A run whose record is lost in an outage writes a new one, which says how much earlier the run began.
 mod lost_start {
     use pilotman_testkit::servers::redis;
@@ -350,11 +378,6 @@ mod lost_start {
 
     /// A run corrects the age of its record only this precisely.
     const AGE_TOLERANCE_MS: f64 = 2000.0;
-
-    /// Returns the time since 1970.
-    fn now_in_millis() -> f64 {
-        SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64() * 1000.0
-    }
 
     pub(super) fn store(client: &Client<'_>) -> Value {
         let holder = client.version.hold(&client.url, &["--at-least", "1h", "--tick", "a", "restarted"]);

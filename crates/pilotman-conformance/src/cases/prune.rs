@@ -31,12 +31,11 @@ fn pruner(ctx: &Ctx) -> Option<Locks> {
     Some(locks)
 }
 
-/// Runs a job that leaves a record, and returns its token.
+/// Runs a job whose record is needed only for a moment, and returns its token.
 fn run_job(locks: &Locks, name: &str) -> u64 {
     let guard = locks.mutex(name).fenced().unwrap().acquire().unwrap();
-    let JobStart::Started(run) = locks.mutex(name).job().at_least(HOUR).start(&guard).unwrap() else {
-        panic!("the job was skipped");
-    };
+    let job = locks.mutex(name).job().at_least(Duration::from_millis(1));
+    let JobStart::Started(run) = job.start(&guard).unwrap() else { panic!("the job was skipped") };
     run.finish(true).unwrap();
     let token = guard.token();
     guard.release().unwrap();

@@ -24,6 +24,7 @@ pub(super) const CASES: &[Case] = &[
     only(Forms::Async, test_case("job", "each_run_starts_the_interval", NEEDS_OWN, each_run_starts_the_interval)),
     only(Forms::Async, test_case("job", "failed_run_counts_unless_retried", NEEDS, failed_run_counts_unless_retried)),
     only(Forms::Async, test_case("job", "is_retired_until_its_next_run", NEEDS, is_retired_until_its_next_run)),
+    only(Forms::Async, test_case("job", "remembers_ticks_in_pages", NEEDS, remembers_ticks_in_pages)),
     only(Forms::Async, test_case("job", "is_dropped_after_its_limit", NEEDS, is_dropped_after_its_limit)),
     only(
         Forms::Blocking,
@@ -286,6 +287,29 @@ fn is_retired_until_its_next_run(ctx: &Ctx) {
         assert!(!run("b").await.is_skipped());
         assert_retired(false).await;
     });
+}
+
+/// A page is a record whose lock nobody ever holds. It is neither a job nor a lock.
+fn remembers_ticks_in_pages(ctx: &Ctx) {
+    // Enough ticks of the greatest length to fill the job's record and its first page, and to begin more pages.
+    const TICKS: usize = 44;
+    let name = ctx.mutex_name();
+    let [one, other] = [(); 2].map(|()| pilotman_core::blocking::Locks::from(locks(ctx)));
+    let backfill = |locks: &pilotman_core::blocking::Locks, ticks: usize| {
+        let job = |number| locks.mutex(&name).job().tick(format!("{number:064}"));
+        (0..ticks).filter(|number| !job(*number).run(|_, _| ()).unwrap().is_skipped()).count()
+    };
+    assert_eq!(backfill(&one, TICKS), TICKS);
+    assert_eq!(backfill(&other, TICKS + 1), 1, "only the new tick should run");
+
+    let jobs = other.jobs().map(|jobs| format!("{jobs:?}"));
+    let listed = other.list().map(|listed| format!("{listed:?}"));
+    for listing in [jobs, listed] {
+        match listing {
+            Ok(listing) => assert!(!listing.contains("pilotman-ticks"), "a page is listed: {listing}"),
+            Err(error) => assert_eq!(error.kind(), ErrorKind::Unsupported, "{error}"),
+        }
+    }
 }
 
 /// A job's future is dropped when it exceeds `at_most`. Invalid limits are rejected.

@@ -27,9 +27,10 @@ fn snapshot(world: &World, server: &MemoryBackend) -> NewRecord {
     NewRecord { version: record.version, value: record.value, keep: None }
 }
 
-/// Replaces the record of a free lock, whatever its version.
+/// Replaces the record, whatever its version.
 fn restore(world: &World, server: &MemoryBackend, record: &NewRecord) {
-    assert_eq!(world.run(world.locks.prune(SECOND)).unwrap().len(), 1);
+    let expired = NewRecord { keep: Some(Duration::ZERO), ..snapshot(world, server) };
+    assert!(world.run(server.write(&key(), &expired)).unwrap());
     assert!(world.run(server.write(&key(), record)).unwrap());
 }
 

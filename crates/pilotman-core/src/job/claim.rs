@@ -138,7 +138,7 @@ impl JobClaim {
 
     async fn read_without_lock(&mut self) -> Result<Reading> {
         let waited = self.waited();
-        let (record, history) = read_history(&self.job.mutex).await?;
+        let (record, mut history) = read_history(&self.job.mutex).await?;
 
         let mut reading = Reading {
             version: record.as_ref().map(|record| record.version),
@@ -148,6 +148,7 @@ impl JobClaim {
         if record.as_ref().is_some_and(|record| self.own_start(record).is_some()) {
             return Ok(reading);
         }
+        self.job.add_paged_run(&mut history, false).await?;
         match self.judge(record.as_ref(), &history, waited)? {
             Err(NoRun::Recent(run)) => reading.in_the_way = Some(run),
             verdict => reading.is_overtaken = matches!(verdict, Err(NoRun::Missed(_, MissCause::Overtaken, _))),
@@ -293,7 +294,8 @@ impl JobClaim {
             Some((record, own)) if record.version.token == token => (own.history.clone(), own.time, own.attempts),
             Some((record, own)) => (own.history.after(record.age), records.engine.clock.now(), own.attempts),
             None => {
-                let history = History::of(record.as_ref()).with_unfinished_as(JobState::Crashed);
+                let mut history = History::of(record.as_ref()).with_unfinished_as(JobState::Crashed);
+                self.job.add_paged_run(&mut history, true).await?;
                 let attempts = match self.judge(record.as_ref(), &history, waited)? {
                     Ok(attempts) => attempts,
                     Err(no_run) => return Ok(Err(no_run)),
@@ -308,6 +310,14 @@ impl JobClaim {
         guard.ensure_held()?;
         let start = Some(Arc::new(Start { job: self.job.clone(), records, history, time, attempts }));
         let run = JobRun { start, warning: self.warning.clone(), ..run };
+        // The pages go first. In the other order, a crash between the writes would forget a tick.
+        let paged = run.write_pages().await?;
+        guard.ensure_held()?;
+        if let Err(page) = paged {
+            self.retries.give_up();
+            return Err(newer_record_error(token).with_lock(page.as_str()));
+        }
+
         // Remember the start before writing it. If the caller drops this future, the server may still store the start.
         // Unless `withdraw` knows of it, the others then skip for work that never began.
         self.starts.push(run.clone());

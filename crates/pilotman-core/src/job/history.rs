@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! failed pid 7 on web-1 deploy=blue  tick=c took=1200 exit=3 attempts=2 ok=85000 s:86400:b c:172800:a x5 t41
-//! succeeded pid 7 on web-1  took=1200 before=9000
+//! succeeded pid 7 on web-1  took=1200 interval=3600000 before=9000
+//! succeeded pid 7 on web-1  tick=2026-03-29 named=0 s:86400:2026-03-28 n0 s:90000:v17 paged=95000
 //! succeeded pid 7 on web-1  tick=v2 schema=acme s:86400:v1 @acme
 //! running pid 7 on web-1  tick=2026-03-29T03:00:00Z schedule=@daily%20UTC due=2026-03-29T03:00:00Z keep=8812800000
 //! withdrawn pid 8 on web-2  5000  failed pid 7 on web-1 deploy=blue  tick=c …
@@ -13,6 +14,8 @@
 
 use std::time::Duration;
 
+use super::pages::known_age;
+use super::run::TICK_LIFETIME;
 use super::{JobState, LastRun};
 use crate::Name;
 use crate::backend::{NewRecord, Record};
@@ -24,6 +27,9 @@ const REMEMBERED_TICKS: usize = 16;
 pub(super) const MAX_TICK_BYTES: usize = 64;
 /// Leaves room for a withdrawn start with the longest host name and labels.
 const MAX_RUN_BYTES: usize = NewRecord::MAX_BYTES - 256;
+/// The record of a run's end is at most this much longer than that of its start.
+const END_BYTES: usize = "succeeded took=18446744073709551615 exit=4294967295".len() - "running".len();
+const PAGED_BYTES: usize = "paged=8640000000 ".len();
 const UNKNOWN_OWNER: &str = "another process";
 const WITHDRAWN: &str = "withdrawn";
 const RETIRED: &str = " retired=1";
@@ -54,6 +60,10 @@ pub(super) struct History {
     /// Whether a withdrawn start has followed the last run.
     pub(super) is_withdrawn: bool,
     pub(super) schedule: Option<RecordedSchedule>,
+    /// The `at_least` of the last run that had one.
+    pub(super) interval: Option<Duration>,
+    /// The time since the newest tick began that has gone into a page, unless that has expired.
+    pub(super) last_paged: Option<Duration>,
     /// Whether the last run is unfinished, and the due run before it has not succeeded.
     pub(super) follows_failure: bool,
     pub(super) is_retired: bool,
@@ -75,7 +85,7 @@ impl History {
         history
     }
 
-    fn of_text(value: &str, age: Duration) -> Self {
+    pub(super) fn of_text(value: &str, age: Duration) -> Self {
         if !value.starts_with(WITHDRAWN) {
             let (text, offset) = split_earlier_start(value).unwrap_or((value, Duration::ZERO));
             return Self::parse(text, age.saturating_add(offset));
@@ -96,13 +106,15 @@ impl History {
 
         let (state, owner) = head.split_once(' ').unwrap_or((head, UNKNOWN_OWNER));
         let state = [JobState::Succeeded, JobState::Failed].into_iter().find(|known| known.as_str() == state);
-        let last = LastRun {
+        let mut last = LastRun {
             duration: field("took=").and_then(parse_millis),
             exit_status: field("exit=").and_then(|status| status.parse().ok()),
             attempts: field("attempts=").and_then(|count| count.parse().ok()).unwrap_or(1),
             schema: field("schema=").map(|schema| unescape(schema).into()),
             ..LastRun::new(state.unwrap_or(JobState::Unfinished), owner, age, field("tick=").filter(|it| is_tick(it)))
         };
+
+        last.is_named = field("named=").map_or(last.is_named, |digit| digit == "1");
 
         let earlier_tick = |(field, next): (&str, &str)| {
             let (state, rest) = field.split_once(':')?;
@@ -114,9 +126,10 @@ impl History {
         };
         let mut earlier: Vec<LastRun> = Vec::new();
         for (field, next) in fields.split(' ').zip(fields.split(' ').skip(1).chain([""])) {
-            match field.strip_prefix('@').zip(earlier.last_mut()) {
-                Some((schema, run)) => run.schema = Some(unescape(schema).into()),
-                None => earlier.extend(earlier_tick((field, next))),
+            match (field.split_at_checked(1), earlier.last_mut()) {
+                (Some(("@", schema)), Some(run)) => run.schema = Some(unescape(schema).into()),
+                (Some(("n", digit @ ("0" | "1"))), Some(run)) => run.is_named = digit == "1",
+                _ => earlier.extend(earlier_tick((field, next))),
             }
         }
 
@@ -138,6 +151,8 @@ impl History {
             name: field("name=").map(unescape),
             is_withdrawn: false,
             schedule: schedule(),
+            interval: field("interval=").and_then(parse_millis),
+            last_paged: field("paged=").and_then(ago).filter(|ago| *ago < TICK_LIFETIME),
             follows_failure: field("after=") == Some("failure"),
             is_retired: text.contains(SEPARATOR) && text.ends_with(RETIRED),
             start_tokens: parse_start_tokens(fields),
@@ -176,17 +191,41 @@ impl History {
         self.runs_with_ticks().find(|(known, _)| *known == tick).map(|(_, run)| run)
     }
 
+    /// Returns whether a run of `tick` may be in a page, and not in the record.
+    pub(super) fn may_have_paged(&self, tick: &str, is_named: bool) -> bool {
+        // A release without pages drops the word `paged=` when it records a run. It leaves the record full.
+        let is_full = self.runs_with_ticks().count() >= REMEMBERED_TICKS;
+        self.run_of(tick).is_none() && (self.last_paged.is_some() || is_named && is_full)
+    }
+
+    /// Returns the runs with named ticks that the record `text` of the next run leaves out.
+    pub(super) fn pushed_out_by(&self, text: &str) -> Vec<&LastRun> {
+        let next = Self::parse(text, Duration::ZERO);
+        self.named_runs_except(|tick| next.run_of(tick).is_some()).collect()
+    }
+
+    fn named_runs_except(&self, is_kept: impl Fn(&str) -> bool) -> impl Iterator<Item = &LastRun> {
+        self.runs_with_ticks().filter(move |(tick, run)| run.is_named && !is_kept(tick)).map(|(_, run)| run)
+    }
+
     /// Returns the runs whose tick is a due time, up to the tick `latest`. Such ticks sort by their text.
     pub(super) fn due_runs<'a>(&'a self, latest: &str) -> impl Iterator<Item = &'a LastRun> {
         self.runs_with_ticks().filter(move |(tick, _)| is_due_time(tick) && *tick <= latest).map(|(_, run)| run)
     }
 
     /// Returns the record of `run`, which has started when this history was read.
-    pub(super) fn text_with(&self, run: &LastRun, schedule: Option<&RecordedSchedule>, name: &Name) -> String {
+    pub(super) fn text_with(
+        &self,
+        run: &LastRun,
+        schedule: Option<&RecordedSchedule>,
+        interval: Option<Duration>,
+        name: &Name,
+    ) -> String {
         let running = run.tick.as_deref().filter(|tick| run.state == JobState::Running && is_due_time(tick));
         let previous = running.and_then(|tick| self.due_runs(tick).max_by_key(|run| &run.tick));
         let own = [
             run.tick.as_ref().map(|tick| format!("tick={tick}")),
+            named_digit(run).map(|digit| format!("named={digit}")),
             run.duration.map(|duration| format!("took={}", millis(duration))),
             run.exit_status.map(|status| format!("exit={status}")),
             (run.attempts > 1).then(|| format!("attempts={}", run.attempts)),
@@ -194,11 +233,14 @@ impl History {
             self.last_success.filter(|_| run.state != JobState::Succeeded).map(|ago| format!("ok={}", millis(ago))),
             previous.filter(|previous| previous.state != JobState::Succeeded).map(|_| "after=failure".into()),
             schedule.map(|it| format!("schedule={} due={} keep={}", escape(&it.text), it.due, millis(it.keep))),
+            interval.map(|interval| format!("interval={}", millis(interval))),
         ];
 
         let mut text = format!("{} {}{SEPARATOR}", run.state.as_str(), run.owner);
         text.extend(own.into_iter().flatten().map(|field| field + " "));
-        text.extend(self.earlier_fields(run, schedule, MAX_RUN_BYTES.saturating_sub(text.len())));
+        // Only a start writes pages, so the longer record of the end must not push out another tick.
+        let reserved = if run.state == JobState::Running { END_BYTES } else { 0 };
+        text.extend(self.earlier_fields(run, schedule, MAX_RUN_BYTES.saturating_sub(text.len() + reserved)));
         text.extend(name_field(name).filter(|field| text.len() + field.len() <= MAX_RUN_BYTES));
         text.trim_end_matches(' ').to_owned()
     }
@@ -214,8 +256,12 @@ impl History {
         let mut fields: Vec<_> = earlier
             .map(|(index, (tick, run))| (index, tick, run, pinned.contains(&Some(run))))
             .filter(|&(index, .., is_pinned)| is_pinned || index < remembered)
-            .map(|(_, tick, run, is_pinned)| (earlier_field(tick, run), tick, is_pinned))
+            .map(|(_, tick, run, is_pinned)| {
+                let named = named_digit(run).map(|digit| format!("n{digit} ")).unwrap_or_default();
+                (earlier_field(tick, run) + &named, tick, is_pinned)
+            })
             .collect();
+        let room = room.saturating_sub(PAGED_BYTES);
         let length = |fields: &[(String, &str, bool)]| fields.iter().map(|(field, ..)| field.len()).sum::<usize>();
 
         // Only the longest ticks together with a long schedule don't fit.
@@ -224,6 +270,10 @@ impl History {
         {
             fields.remove(oldest);
         }
+
+        let is_kept = |tick: &str| run.tick.as_deref() == Some(tick) || fields.iter().any(|(_, kept, _)| *kept == tick);
+        let paged = self.named_runs_except(is_kept).map(|run| known_age(run.ago)).chain(self.last_paged).min();
+        let paged = paged.filter(|ago| *ago < TICK_LIFETIME).map(|ago| format!("paged={} ", millis(ago)));
 
         // A token or a schema is not worth a forgotten tick, so they get only the room that is left.
         let mut spare = room.saturating_sub(length(&fields));
@@ -238,9 +288,9 @@ impl History {
         }
         for (field, tick, _) in &mut fields {
             let schema = self.run_of(tick).and_then(|run| run.schema.as_deref());
-            append(field, schema.map(|schema| format!("@{} ", escape(schema))));
+            append(field, schema.map(schema_field));
         }
-        fields.into_iter().map(|(field, ..)| field).collect()
+        fields.into_iter().map(|(field, ..)| field).chain(paged).collect()
     }
 
     /// Returns the record of a start that `owner` withdraws. Writing the old text back would reset its age.
@@ -258,13 +308,6 @@ impl History {
         let mark = if self.text.ends_with(RETIRED) && self.is_retired { "" } else { RETIRED };
         format!("{}{gap}{mark}", self.text_withdrawn(owner))
     }
-}
-
-/// Returns whether pruning must spare a job's record of this age. Without its record, a scheduled job would repeat its
-/// current tick and vanish from the alert.
-pub fn is_job_record_needed(text: &str, age: Duration) -> bool {
-    let history = History::of_text(text, age);
-    !history.is_retired && history.schedule.is_some_and(|schedule| age < schedule.keep)
 }
 
 /// Adds to the record of an end that its run began `offset` before the record did.
@@ -301,6 +344,16 @@ fn is_due_time(tick: &str) -> bool {
     tick.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte }).eq(*b"0000-00-00T00:00:00Z")
 }
 
+/// Returns whether a tick counts as named by the user, unless its record says otherwise.
+pub(super) fn looks_named(tick: &str) -> bool {
+    !is_due_time(tick)
+}
+
+/// Returns what the record must say about the origin of a run's tick, if its form would mislead.
+fn named_digit(run: &LastRun) -> Option<u8> {
+    (looks_named(run.tick.as_deref()?) != run.is_named).then_some(run.is_named.into())
+}
+
 fn escape(text: &str) -> String {
     text.replace('%', "%25").replace(' ', "%20")
 }
@@ -317,9 +370,13 @@ fn name_field(name: &Name) -> Option<String> {
 }
 
 /// The number of attempts is a word of its own.
-fn earlier_field(tick: &str, run: &LastRun) -> String {
+pub(super) fn earlier_field(tick: &str, run: &LastRun) -> String {
     let field = format!("{}:{}:{tick} ", letter(run.state), millis(run.ago));
     if run.attempts > 1 { format!("{field}x{} ", run.attempts) } else { field }
+}
+
+pub(super) fn schema_field(schema: &str) -> String {
+    format!("@{} ", escape(schema))
 }
 
 fn letter(state: JobState) -> &'static str {
@@ -359,7 +416,7 @@ mod tests {
         assert_eq!((&*last.owner, last.exit_status), (r#"pid 7 on a x="b tick=d""#, Some(3)));
         let next = LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some("d"));
         assert_eq!(
-            history.text_with(&next, None, &Name::new(history.name.as_deref().unwrap()).unwrap()),
+            history.text_with(&next, None, None, &Name::new(history.name.as_deref().unwrap()).unwrap()),
             "running pid 9 on c  tick=d ok=6085 f:6000:c s:6086:b:1 c:?:a name=a%20%25"
         );
     }
@@ -372,7 +429,7 @@ mod tests {
         let schedule = RecordedSchedule { text: "@daily UTC".into(), due: due.into(), keep: Duration::from_secs(9) };
         let run = LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some(due));
         let failed = read("failed pid 7 on a  tick=2026-03-28T03:00:00Z", Duration::from_secs(1));
-        let text = failed.text_with(&run, Some(&schedule), &name);
+        let text = failed.text_with(&run, Some(&schedule), None, &name);
         let fields = format!("after=failure schedule=@daily%20UTC due={due} keep=9000 f:1000:2026-03-28T03:00:00Z");
         assert_eq!(text, format!("running pid 9 on c  tick={due} {fields}"));
         let history = read(&text, Duration::ZERO);
@@ -391,7 +448,7 @@ mod tests {
     fn attempts_are_read_and_written() {
         let history = read("failed pid 7 on a  tick=c attempts=2 s:1:b c:2:a x5", Duration::ZERO);
         let run = LastRun { attempts: 3, ..LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some("d")) };
-        let text = history.text_with(&run, None, &Name::new("x").unwrap());
+        let text = history.text_with(&run, None, None, &Name::new("x").unwrap());
         assert_eq!(text, "running pid 9 on c  tick=d attempts=3 f:0:c x2 s:1:b c:2:a x5");
     }
 
@@ -399,7 +456,8 @@ mod tests {
     fn tokens_of_crashes_and_an_earlier_start_are_read_and_written() {
         let history = read("running pid 7 on a  tick=c c:1:b c:2:a x5 t41", Duration::ZERO);
         let run = LastRun::new(JobState::Succeeded, "pid 9 on c", Duration::ZERO, Some("d"));
-        let text = with_earlier_start(&history.text_with(&run, None, &Name::new("x").unwrap()), Duration::from_secs(9));
+        let text =
+            with_earlier_start(&history.text_with(&run, None, None, &Name::new("x").unwrap()), Duration::from_secs(9));
         assert_eq!(text, "succeeded pid 9 on c  tick=d c:0:c t1 c:1:b c:2:a x5 t41 before=9000");
 
         let withdrawn = read(&text, Duration::from_secs(1)).text_withdrawn("pid 8 on b");
@@ -411,7 +469,8 @@ mod tests {
     fn schema_of_each_tick_is_read_and_written() {
         let history = read("running pid 7 on a  tick=c schema=a%20b s:1:b c:2:a x5 t41 @x", Duration::ZERO);
         let run = LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some("d"));
-        let text = history.text_with(&LastRun { schema: Some("y".into()), ..run }, None, &Name::new("x").unwrap());
+        let text =
+            history.text_with(&LastRun { schema: Some("y".into()), ..run }, None, None, &Name::new("x").unwrap());
         assert_eq!(text, "running pid 9 on c  tick=d schema=y c:0:c t1 @a%20b s:1:b c:2:a x5 t41 @x");
     }
 
@@ -425,7 +484,7 @@ mod tests {
         let mut history = read(&format!("failed pid 7 on a  tick={due} s:1:{success}"), century);
         for number in 1..40 {
             let run = LastRun::new(JobState::Failed, &owner, Duration::ZERO, Some(&format!("{number:064}")));
-            let text = history.text_with(&run, Some(&schedule), &Name::new("x").unwrap());
+            let text = history.text_with(&run, Some(&schedule), None, &Name::new("x").unwrap());
             let text = read(&read(&text, century).text_retired(&owner), century).text_withdrawn(&owner);
             assert!(text.len() <= NewRecord::MAX_BYTES, "{text}");
             history = read(&text, century);
@@ -442,11 +501,35 @@ mod tests {
             let run = LastRun::new(JobState::Succeeded, &owner, Duration::ZERO, Some(&format!("{number:064}")));
             let run = LastRun { duration: Some(century), exit_status: Some(u32::MAX), ..run };
             let run = LastRun { schema: Some("s".repeat(63).into()), ..run };
-            let text = history.text_with(&run, None, &Name::new("/".repeat(number)).unwrap());
+            let text = history.text_with(&run, None, Some(century), &Name::new("/".repeat(number)).unwrap());
             let text = read(&text, century).text_withdrawn(&owner);
             assert!(text.len() <= NewRecord::MAX_BYTES, "{text}");
             history = read(&text, century);
             assert_eq!(history.runs_with_ticks().count(), number.min(REMEMBERED_TICKS));
+        }
+    }
+
+    #[test]
+    fn interval_origin_of_ticks_and_last_paged_tick_are_read_and_written() {
+        let due = "2026-03-29T03:00:00Z";
+        let history = read(&format!("failed pid 7 on a  tick={due} named=1 f:1:b x2 n0 s:2:a paged=3"), Duration::ZERO);
+        let run = LastRun { is_named: false, ..LastRun::new(JobState::Running, "pid 9", Duration::ZERO, Some("d")) };
+        let text = history.text_with(&run, None, Some(Duration::from_secs(9)), &Name::new("x").unwrap());
+        assert_eq!(text, format!("running pid 9  tick=d named=0 interval=9000 f:0:{due} n1 f:1:b x2 n0 s:2:a paged=3"));
+        assert_eq!(read(&text, Duration::ZERO).interval, Some(Duration::from_secs(9)));
+    }
+
+    #[test]
+    fn end_of_a_run_pushes_out_no_tick_that_its_start_has_kept() {
+        let name = Name::new("x").unwrap();
+        let ticks: String = (0..15).map(|number| format!(" s:1:{number:064}")).collect();
+        let history = read(&format!("failed pid 7 on a  tick=a{ticks}"), Duration::ZERO);
+        for length in 500..700 {
+            let schedule = RecordedSchedule { text: "1".repeat(length), due: String::new(), keep: Duration::ZERO };
+            let pushed_out = |run| history.pushed_out_by(&history.text_with(&run, Some(&schedule), None, &name)).len();
+            let run = |state| LastRun::new(state, "pid 9 on c", Duration::ZERO, Some("b"));
+            let end = LastRun { duration: Some(TICK_LIFETIME), exit_status: Some(255), ..run(JobState::Succeeded) };
+            assert!(pushed_out(end) <= pushed_out(run(JobState::Running)), "{length}");
         }
     }
 }

@@ -4,9 +4,9 @@ use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::task::Poll;
 
-use super::JobStatus;
 use super::history::History;
 use super::status::read_history;
+use super::{JobStatus, is_page_name};
 use crate::backend::{ListedJob, Record};
 use crate::records::record_store;
 use crate::{Locks, Mutex, Name, Result, logs};
@@ -73,7 +73,10 @@ impl Locks {
     async fn list_jobs(&self) -> Result<Vec<ListedJob>> {
         let engine = self.engine().clone();
         engine.check_open()?;
-        self.engine().call_backend(async move { record_store(&engine)?.list_jobs().await }).await
+        let mut jobs = self.engine().call_backend(async move { record_store(&engine)?.list_jobs().await }).await?;
+        // A page reads as a retired job, so this only saves its read.
+        jobs.retain(|job| !matches!(job, ListedJob::Named(name) if is_page_name(name.as_str())));
+        Ok(jobs)
     }
 
     fn read_limit(&self) -> Option<usize> {

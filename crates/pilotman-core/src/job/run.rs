@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use super::history::{History, RecordedSchedule, with_earlier_start};
 use super::retries::EndRetries;
-use super::{Job, JobState, LastRun};
+use super::{Job, JobState, LastRun, pages};
 use crate::backend::{Neighbours, NewRecord, RecordVersion};
 use crate::clock::Time;
 use crate::records::Records;
-use crate::{Error, Result};
+use crate::{Error, Name, Result};
 
 /// The least time for which the record of a run is kept, so that an operator can look it up.
 const RECORD_LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
@@ -89,18 +89,35 @@ impl JobRun {
         }
     }
 
+    /// Writes the named ticks that this run's start pushes out of the record into pages. If a later holder has already
+    /// written one of those, returns its name.
+    pub(super) async fn write_pages(&self) -> Result<Result<(), Name>> {
+        let Some((start, record)) = self.start.as_ref().zip(self.to_record(State::Running)) else { return Ok(Ok(())) };
+        for run in start.history.pushed_out_by(&record.value) {
+            // Boxed, so that the futures of jobs stay small.
+            if let Err(page) = Box::pin(pages::store(&start.records, run, self.token)).await? {
+                return Ok(Err(page));
+            }
+        }
+        Ok(Ok(()))
+    }
+
     pub(super) fn to_record(&self, state: State) -> Option<NewRecord> {
         let Start { job, records, history, time, attempts } = self.start.as_deref()?;
         let owner = job.owner();
         // A backfill keeps the schedule. A job that was retired starts afresh.
         let carried = history.schedule.as_ref().filter(|_| !history.is_retired);
         let schedule = job.due.as_ref().map(|due| &due.recorded).or(carried);
+        let interval = job.recorded_interval(history);
+        // A schedule may repeat a tick that the user has named. Its page must then learn the new result.
+        let earlier_run = job.tick.as_deref().and_then(|tick| history.run_of(tick));
+        let is_named = job.has_named_tick() || earlier_run.is_some_and(|run| run.is_named);
 
         let text = |state, duration| {
             let run = LastRun::new(state, &owner, Duration::ZERO, job.tick.as_deref());
             let schema = records.engine.backend.neighbours().and_then(Neighbours::schema).map(Box::from);
-            let run = LastRun { duration, exit_status: self.exit_status, attempts: *attempts, schema, ..run };
-            history.text_with(&run, schedule, &records.key.name)
+            let run = LastRun { duration, exit_status: self.exit_status, attempts: *attempts, schema, is_named, ..run };
+            history.text_with(&run, schedule, interval, &records.key.name)
         };
         let duration = self.ended.map(|ended| ended.since(*time));
         let value = match state {
@@ -189,7 +206,12 @@ impl Job {
         let has_ticks = self.tick.is_some() || history.runs_with_ticks().next().is_some();
         let usual = if has_ticks { TICK_LIFETIME } else { RECORD_LIFETIME };
         let for_schedule = schedule.map_or(Duration::ZERO, |schedule| schedule.keep);
-        usual.max(self.at_least.unwrap_or_default()).max(for_schedule)
+        usual.max(self.recorded_interval(history).unwrap_or_default()).max(for_schedule)
+    }
+
+    /// Returns the interval for this run's record. A run without one, such as a backfill, keeps that of the others.
+    fn recorded_interval(&self, history: &History) -> Option<Duration> {
+        self.at_least.or(history.interval.filter(|_| !history.is_retired))
     }
 
     /// Describes this process for the record.

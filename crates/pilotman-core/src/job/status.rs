@@ -4,7 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use super::Job;
-use super::history::History;
+use super::history::{History, looks_named};
 use crate::backend::{Holder, Record, RecordKind};
 use crate::error::printable_name;
 use crate::records::{Records, mutex_holders};
@@ -61,14 +61,26 @@ pub struct LastRun {
     pub attempts: u32,
     /// The schema that the URL of the run's client has selected, if that is on record.
     pub(crate) schema: Option<Box<str>>,
+    /// Whether the user has named the tick. Only such a tick goes into a page when it leaves the record.
+    pub(super) is_named: bool,
 }
 
 impl LastRun {
     pub(super) fn new(state: JobState, owner: &str, ago: Duration, tick: Option<&str>) -> Self {
         let succeeded = matches!(state, JobState::Succeeded | JobState::Failed).then(|| state == JobState::Succeeded);
         let owner = owner.to_owned();
-        let tick = tick.map(str::to_owned);
-        Self { owner, ago, succeeded, state, tick, duration: None, exit_status: None, attempts: 1, schema: None }
+        Self {
+            owner,
+            ago,
+            succeeded,
+            state,
+            tick: tick.map(str::to_owned),
+            duration: None,
+            exit_status: None,
+            attempts: 1,
+            schema: None,
+            is_named: tick.is_some_and(looks_named),
+        }
     }
 
     /// Returns whether the run may still hold its lock.
@@ -113,7 +125,7 @@ pub struct JobStatus {
 }
 
 impl JobStatus {
-    /// Returns the last run and the remembered ticks before it, newest first.
+    /// Returns the last run and the ticks before it that the record holds, newest first.
     #[doc(hidden)]
     pub fn runs(&self) -> impl Iterator<Item = &LastRun> {
         self.history.last.iter().chain(&self.history.earlier)

@@ -46,6 +46,7 @@ async fn role_that_is_limited_to_the_prefix_suffices() {
     }
     run_job(&locks, "job").await.unwrap();
     assert_eq!(locks.jobs().await.unwrap().len(), 1);
+    assert!(locks.mutex("job").job().retire().await.unwrap());
     assert_eq!(locks.prune(Duration::ZERO).await.unwrap().len(), 1);
 }
 

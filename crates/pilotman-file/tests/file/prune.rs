@@ -19,8 +19,9 @@ fn extensions(directory: &Path) -> BTreeSet<String> {
     paths.filter_map(|path| Some(path.extension()?.to_str()?.to_owned())).collect()
 }
 
+/// Leaves a record that `prune` may remove.
 fn run_job(locks: &Locks, name: &str) {
-    assert!(!locks.mutex(name).job().at_least(Duration::from_secs(3600)).run(|_, _| ()).unwrap().is_skipped());
+    assert!(!locks.mutex(name).job().at_least(Duration::from_micros(1)).run(|_, _| ()).unwrap().is_skipped());
 }
 
 #[test]

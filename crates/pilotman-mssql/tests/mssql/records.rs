@@ -175,6 +175,8 @@ async fn independent_parser_accepts_the_statements() {
     assert!(run_job(&locks, "job").await.unwrap());
     assert_no_locks(&server).await;
     assert_eq!((locks.jobs().await.unwrap().len(), finding(&locks).await.0), (1, Severity::Fine));
+    assert!(locks.mutex("job").job().retire().await.unwrap());
+    assert_no_locks(&server).await;
     assert_eq!(locks.prune(Duration::ZERO).await.unwrap().len(), 1);
     let mut batches = Vec::new();
     for request in server.statements().into_iter().map(|statement| statement.text) {

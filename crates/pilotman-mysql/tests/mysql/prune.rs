@@ -154,7 +154,7 @@ async fn rows_whose_lock_is_unknown_stay() {
 async fn user_without_delete_prunes_only_records() {
     for port in server_ports() {
         let mut fixture = Fixture::new(port).await;
-        let job = fixture.client().mutex("a").job().tick("1");
+        let job = fixture.client().mutex("a").job().at_least(Duration::from_micros(1));
         assert!(!job.run(async |_| ()).await.unwrap().is_skipped());
         let Fixture { table, admin, .. } = &mut fixture;
         admin.value(&format!("CREATE USER {table} IDENTIFIED BY 'x'")).await;

@@ -118,6 +118,8 @@ async fn everything_works_in_the_modes_that_imitate_oracle() {
                 assert!(listed.iter().any(|lock| lock.name.as_deref() == Some("m")), "{mode}: {listed:?}");
             }
             guard.finish().await.unwrap();
+            let brief = locks.mutex("brief").job().at_least(Duration::from_micros(1));
+            assert!(!brief.run(async |_| ()).await.unwrap().is_skipped());
             let pruned = async || other.prune(Duration::ZERO).await.unwrap();
             until("a prune finds the leftovers", async || !pruned().await.is_empty()).await;
         }

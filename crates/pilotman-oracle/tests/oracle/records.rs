@@ -18,6 +18,12 @@ async fn run(locks: &Locks, name: &str) -> Result<bool> {
     Ok(!job.run(async |_| ()).await?.is_skipped())
 }
 
+/// Leaves a job's record that `prune` may remove.
+async fn run_briefly(locks: &Locks, name: &str) {
+    let job = locks.mutex(name).job().at_least(Duration::from_micros(1));
+    assert!(!job.run(async |_| ()).await.unwrap().is_skipped());
+}
+
 #[tokio::test]
 async fn only_a_write_creates_the_table() {
     let database = Database::start();
@@ -53,7 +59,8 @@ async fn missing_permissions_have_advice_and_run_no_job() {
 
     database.configure(|catalog| catalog.other_objects.clear());
     database.deny(Privilege::Views);
-    assert!(run(&locks, "j").await.unwrap() && !run(&locks, "j").await.unwrap(), "a job needs no view");
+    run_briefly(&locks, "j").await;
+    assert!(!run(&locks, "j").await.unwrap(), "a job needs no view");
     let error = locks.prune(Duration::ZERO).await.unwrap_err();
     assert!(error.to_string().contains("GRANT SELECT ON SYS.GV_$LOCK"), "{error}");
 
@@ -107,7 +114,7 @@ async fn locked_row_fails_a_write_and_a_prune_without_effect() {
     let locks = locks(&database);
     let job = locks.mutex("j").job();
     let run_tick = async |tick: &str| job.clone().tick(tick).run(async |_| ()).await.map(|run| !run.is_skipped());
-    assert!(run_tick("1").await.unwrap());
+    run_briefly(&locks, "j").await;
     let (rows, operator) = (database.rows(TABLE), database.connect());
     operator.execute("DELETE FROM pilotman_record", &[]).unwrap();
     for error in [locks.prune(Duration::ZERO).await.unwrap_err(), run_tick("2").await.unwrap_err()] {
@@ -146,7 +153,8 @@ async fn ticks_and_values_survive_a_character_set_without_them() {
 async fn long_name_fits_its_column_and_is_never_pruned() {
     let database = Database::start();
     let (locks, name) = (locks(&database), "𝄞".repeat(1000));
-    assert!(run(&locks, &name).await.unwrap() && !run(&locks, &name).await.unwrap());
+    run_briefly(&locks, &name).await;
+    assert!(!run(&locks, &name).await.unwrap());
     assert_eq!(locks.jobs().await.unwrap().len(), 1);
     assert!(locks.prune(Duration::ZERO).await.unwrap().is_empty());
 }
@@ -158,9 +166,9 @@ async fn jobs_are_listed_and_pruned_across_pages() {
     let with_prefix = |prefix: &str| database.options().prefix(prefix);
     let (own, other) = (locks_with(with_prefix("own.")), locks_with(with_prefix("other.")));
     for nth in 0..105 {
-        run(&own, &format!("j{nth}")).await.unwrap();
+        run_briefly(&own, &format!("j{nth}")).await;
     }
-    run(&other, "j0").await.unwrap();
+    run_briefly(&other, "j0").await;
     assert_eq!(own.jobs().await.unwrap().len(), 105);
     let _held = locks_with(with_prefix("own.").names(NameRule::Strict)).mutex("j7").acquire().await.unwrap();
     assert_eq!(own.prune(Duration::ZERO).await.unwrap().len(), 104);

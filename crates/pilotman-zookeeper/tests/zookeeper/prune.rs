@@ -11,7 +11,7 @@ async fn only_unused_marked_nodes_and_own_records_are_deleted() {
     let (port, directories) = (zookeeper(), ["/ours", "/theirs"].map(unique));
     let [ours, theirs] =
         directories.each_ref().map(|directory| locks_with(options(port).directory(directory).unwrap()));
-    let job = theirs.mutex("job").job().at_least(Duration::from_secs(3600));
+    let job = theirs.mutex("job").job().at_least(Duration::from_micros(1));
     assert!(!job.run(async |_| ()).await.unwrap().is_skipped());
     let (admin, directory) = (client(port).await, &directories[0]);
     let guard = ours.mutex("held").acquire().await.unwrap();

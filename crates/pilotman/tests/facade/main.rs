@@ -2,6 +2,8 @@
 //! open.
 
 mod addresses;
+#[cfg(all(target_os = "linux", feature = "file", feature = "postgres", feature = "redis"))]
+mod backfill;
 #[cfg(all(
     target_os = "linux",
     feature = "file",

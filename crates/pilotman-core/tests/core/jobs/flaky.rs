@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, Environment, Holder, Holding, Inspection, Leftover, NewRecord, Outcome, Prepared,
-    Record, RecordKey, RecordStore, Released, Renewal,
+    Record, RecordKey, RecordKind, RecordStore, Released, Renewal,
 };
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{Capabilities, Error, LockOptions, Locks, LossReason, Name, Primitive, Result, Target, Waiting};
@@ -181,8 +181,14 @@ impl Backend for Flaky {
         self.inner.force_release(target)
     }
 
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        self.inner.prune(older_than, is_dry_run)
+    /// Loses the record of the job `a`, for all clients. A real prune would spare it.
+    fn prune(&self, _: Duration, _: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
+        Box::pin(async {
+            let key = RecordKey { name: Name::new("a")?, kind: RecordKind::Job };
+            let Record { version, value, age } = self.inner.read(&key).await?.expect("the job has a record");
+            self.inner.write(&key, &NewRecord { version, value, keep: Some(Duration::ZERO) }).await?;
+            Ok(vec![Leftover::new(None, key.name.to_string(), age)])
+        })
     }
 
     fn records(&self) -> Option<&dyn RecordStore> {

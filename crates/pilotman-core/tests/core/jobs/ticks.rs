@@ -22,7 +22,7 @@ async fn runs(job: &Job, time: Duration) -> bool {
 }
 
 #[test]
-fn record_remembers_sixteen_ticks_for_a_hundred_days() {
+fn run_without_a_tick_keeps_the_last_sixteen_ticks_for_a_hundred_days() {
     let test = TestLocks::new();
     let job = blocking::Locks::from(test.locks()).mutex("a").job();
     let runs = |tick: u32| !job.clone().tick(tick.to_string()).run(|_, _| ()).unwrap().is_skipped();

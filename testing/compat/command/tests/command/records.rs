@@ -10,7 +10,7 @@ fn prune_removes_only_old_records() {
     let prune = |age: &str, option: &str| {
         document("`prune --json`", &scratch.run(&["prune", "--json", "--older-than", age, option]).expect(0))
     };
-    job().expect(0);
+    scratch.run(&["run", "--at-least", "1ms", "x", "true"]).expect(0);
     assert!(prune("90d", "-y")["leftovers"][0].is_null());
     until("the record is listed", || prune("0s", "--dry-run")["leftovers"][0]["name"] == "x");
     job().expect(75);
