@@ -282,7 +282,7 @@ fn files_support_jobs_elections_and_administration() {
     assert!(on_files("doctor").contains("does not exist yet"));
     let job = "run --skip-if-held --at-least=1h nightly cmd /c echo ran";
     assert_eq!([on_files(job), on_files(job)], ["ran", ""]);
-    assert_eq!(on_files("run --token unused cmd /c echo %PILOTMAN_TOKEN%"), "1");
+    let first_token: u64 = on_files("run --token unused cmd /c echo %PILOTMAN_TOKEN%").parse().unwrap();
 
     let mut leader = Running::start(with_job(&[&backend, "elect", "leader"], "reader"));
     leader.expect("ready");
@@ -294,7 +294,7 @@ fn files_support_jobs_elections_and_administration() {
     let exists = |name| std::fs::exists(on_files(&format!("name {name}"))).unwrap();
     assert_eq!(["leader", "unused"].map(exists), [true, false]);
     leader.0.kill().unwrap();
-    assert_eq!(on_files("run --token -w 20s leader cmd /c echo %PILOTMAN_TOKEN%"), "2");
+    assert!(on_files("run --token -w 20s leader cmd /c echo %PILOTMAN_TOKEN%").parse::<u64>().unwrap() > first_token);
     assert!(on_files("doctor").contains("is usable"));
 }
 

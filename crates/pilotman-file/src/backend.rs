@@ -137,8 +137,9 @@ impl Backend for FileBackend {
         capabilities.semaphore = true;
         capabilities.writer_preference = true;
         capabilities.fencing = Fencing::OnRequest;
-        capabilities.fencing_scope = "Tokens keep increasing as long as the lock's counter file is kept. After a \
-                                      power failure, that is only guaranteed if durable tokens are enabled.";
+        capabilities.fencing_scope = "Tokens follow the clock, so they also increase over a lost counter file and a \
+                                      power failure, unless the clock goes back. Durable tokens cover a power failure \
+                                      without the clock.";
         capabilities.waiting = Waiting::Watch;
         capabilities.yield_pause = crate::acquire::watch::YIELD_PAUSE;
         capabilities.loss = sys::CAN_REMOVE_HELD_FILE;

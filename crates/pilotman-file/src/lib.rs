@@ -25,7 +25,7 @@
 //!
 //! - [`new`](FileOptions::new) takes the directory. Choose a local one that nothing cleans.
 //! - [`shared`](FileOptions::shared()) lets several users take the same locks. By default, they belong to one user.
-//! - [`durable_tokens`](FileOptions::durable_tokens()) keeps fencing tokens from repeating after a power failure.
+//! - [`durable_tokens`](FileOptions::durable_tokens()) keeps fencing tokens increasing if the clock has no battery.
 //!
 //! # What can give two holders
 //!

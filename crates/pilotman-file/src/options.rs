@@ -30,8 +30,8 @@ pub struct FileOptions {
     /// The command stored in the holder record. `None` means the name of this program. Everybody who can read the
     /// directory can read the record, so leave out secrets.
     pub holder_command: Option<String>,
-    /// Whether each fencing token is flushed to the disk before its guard is returned, so that tokens keep increasing
-    /// after a power failure. Default: `false`.
+    /// Whether each fencing token is flushed to the disk before its guard is returned, for a machine whose clock may
+    /// go back in a power failure. Default: `false`.
     pub durable_tokens: bool,
     /// The percentage of time that a contended mutex is left free, so that polling programs can acquire it. The range
     /// is 1 to 90. Default: 0, which never leaves a mutex free.

@@ -1,10 +1,12 @@
 //! Stores the records of elections and jobs in files next to their locks.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::io;
+use std::time::Duration;
 
 use pilotman_core::backend::{
     BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
 };
+use pilotman_core::unstable::logs;
 use pilotman_core::{Error, NameRule, Primitive, Result, Target};
 
 use crate::acquire::slot;
@@ -15,8 +17,8 @@ use crate::disk::failure::{failed, unusable};
 use crate::disk::file::{LockFile, LockMode};
 use crate::disk::lock_path::LockPath;
 use crate::disk::open::{self, Access};
-use crate::disk::sys;
-use crate::holding::token::{flush, lock_briefly};
+use crate::disk::sys::{self, Errno};
+use crate::holding::token::{lock_briefly, micros_since_1970};
 use crate::shared::Shared;
 use crate::{FileOptions, names};
 
@@ -49,11 +51,6 @@ impl Content {
         let value = String::from_utf8(text.get(..usize::try_from(length).ok()?)?.to_vec()).ok()?;
         Some(Self { version, since, value })
     }
-}
-
-fn now() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
 }
 
 /// Returns the mutex that a record belongs to.
@@ -114,13 +111,31 @@ impl FileBackend {
         if previous.as_ref().is_some_and(|previous| previous.version > record.version) {
             return Ok(false);
         }
+        let is_new = previous.is_none();
         let same_holder = previous.filter(|previous| previous.version.token == record.version.token);
-        let since = same_holder.map_or_else(now, |previous| previous.since);
+        let since = same_holder.map_or_else(micros_since_1970, |previous| previous.since);
         let content = Content { version: record.version, since, value: record.value.clone() };
         let fail = |errno| failed("can't write the record", &lock_path.path, errno);
         sys::write_at(file.fd(), &content.bytes(), 0).and_then(|()| file.unlock()).map_err(fail)?;
-        flush(&file, lock_path, &self.shared)?;
+        // A start that a power failure loses would let its tick run again. The file is unlocked first, because a busy
+        // disk can take longer than others wait in `lock_briefly`.
+        sys::flush(file.fd()).map_err(fail)?;
+        if is_new {
+            flush_name(lock_path).map_err(fail)?;
+        }
         Ok(true)
+    }
+}
+
+/// Flushes the directory entry of a new record, where that is possible.
+fn flush_name(lock_path: &LockPath) -> Result<(), Errno> {
+    match sys::flush_name(&lock_path.path) {
+        // The user may not read the directory, or its file system can't flush one. Jobs must work there all the same.
+        Err(error) if matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::InvalidInput) => {
+            logs::debug!(path = %lock_path.path.display(), %error, "can't flush the name of a record");
+            Ok(())
+        }
+        flushed => flushed.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO)),
     }
 }
 
@@ -128,7 +143,7 @@ pub(crate) fn read_record_file(shared: &Shared, lock_path: &LockPath) -> Result<
     let Some(file) = open::open_existing(lock_path, shared.trust, Access::Lock)? else { return Ok(None) };
     lock_briefly(&file, lock_path, LockMode::Shared)?;
     let content = read(&file, lock_path)?;
-    let age = |since| Record::age_at(Duration::from_micros(since), Duration::from_micros(now()));
+    let age = |since| Record::age_at(Duration::from_micros(since), Duration::from_micros(micros_since_1970()));
     Ok(content.map(|Content { version, since, value }| Record { version, value, age: age(since) }))
 }
 

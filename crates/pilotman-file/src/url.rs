@@ -30,7 +30,7 @@ pilotman_core::url_options! {
     RECORD_HOLDER = "record-holder", default "`false`";
     /// The command name to store in the holder record.
     HOLDER_COMMAND = "holder-command", default "the program's name";
-    /// Flushes each fencing token to the disk, so that tokens keep increasing after a power failure.
+    /// Flushes each fencing token to the disk, for a machine whose clock may go back in a power failure.
     DURABLE_TOKENS = "durable-tokens", default "`false`";
     /// The share of time for which a contended mutex stays free for programs that poll, such as `20%`.
     LEAVE_FREE = "leave-free", default "0";

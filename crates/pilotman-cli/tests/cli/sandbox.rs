@@ -49,6 +49,14 @@ fn refused_system_call_is_named() {
     }
 }
 
+/// A refusal shows that the call is made.
+#[test]
+fn start_of_a_job_is_flushed_to_the_disk_but_a_token_is_not() {
+    let job = run_with_refused_syscall(libc::SYS_fsync, &["--tick", "a"]);
+    assert!(code(&job) != 0 && err(&job).contains("can't write the record"), "{job:?}");
+    assert_eq!(code(&run_with_refused_syscall(libc::SYS_fsync, &["--token"])), 0);
+}
+
 /// A refused call returns -1, which `kill` takes to mean every process.
 #[test]
 fn refused_process_id_is_an_error() {

@@ -1,7 +1,8 @@
-//! Fencing tokens from a counter in a file next to the lock.
+//! Fencing tokens from a counter in a file next to the lock. They follow the clock, so they also increase over a
+//! counter that is lost or has gone back.
 
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use pilotman_core::{Error, Result};
 
@@ -34,7 +35,7 @@ impl Counter {
 
     /// Returns the next token.
     pub(crate) fn next(&self, shared: &Shared) -> Result<u64> {
-        self.update(shared, |last| last.checked_add(1))
+        self.update(shared, |last| Some(last.checked_add(1)?.max(micros_since_1970())))
     }
 
     /// Ensures that the next token is greater than `token`.
@@ -121,8 +122,8 @@ impl Counter {
         Err(Error::unavailable(format!("{} keeps being removed", self.lock_path.path.display())).no_effect(true))
     }
 
-    /// Creates the counter at zero. The file is written before it is renamed into place, because an empty counter file
-    /// is treated as corrupt.
+    /// Creates the counter at zero. The file is written before it is renamed into place, because releases up to 0.1.11
+    /// refuse an empty one.
     fn create(&self, shared: &Shared) -> Result<()> {
         let directory = directory::open_or_create(&self.lock_path.directory, shared.trust)?;
         let durable = shared.options.durable_tokens;
@@ -139,6 +140,11 @@ impl Counter {
     }
 }
 
+pub(crate) fn micros_since_1970() -> u64 {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(now.as_micros()).unwrap_or(u64::MAX)
+}
+
 /// Locks a file that others lock for only a few microseconds.
 pub(crate) fn lock_briefly(file: &LockFile, lock_path: &LockPath, mode: LockMode) -> Result<()> {
     for _ in 0..MAX_LOCK_RETRIES {
@@ -153,9 +159,9 @@ pub(crate) fn lock_briefly(file: &LockFile, lock_path: &LockPath, mode: LockMode
         .no_effect(true))
 }
 
-/// Flushes a file to the disk if tokens are durable. Unlock the file first: a busy disk can take longer than others
+/// Flushes a counter to the disk if tokens are durable. Unlock the file first: a busy disk can take longer than others
 /// wait in [`lock_briefly`].
-pub(crate) fn flush(file: &LockFile, lock_path: &LockPath, shared: &Shared) -> Result<()> {
+fn flush(file: &LockFile, lock_path: &LockPath, shared: &Shared) -> Result<()> {
     if !shared.options.durable_tokens {
         return Ok(());
     }
@@ -163,6 +169,10 @@ pub(crate) fn flush(file: &LockFile, lock_path: &LockPath, shared: &Shared) -> R
 }
 
 fn parse(content: &[u8]) -> Option<u64> {
+    // A power failure can leave a new file without its content: empty, or filled with zeros.
+    if content.len() <= COUNTER_BYTES && content.iter().all(|byte| *byte == 0) {
+        return Some(0);
+    }
     let (newline, digits) = content.split_last()?;
     let is_valid = content.len() == COUNTER_BYTES && *newline == b'\n' && digits.iter().all(u8::is_ascii_digit);
     std::str::from_utf8(digits).ok().filter(|_| is_valid)?.parse().ok()
@@ -174,16 +184,17 @@ mod tests {
     use crate::FileOptions;
     use pilotman_core::ErrorKind;
 
+    const AHEAD_OF_THE_CLOCK: u64 = 7_000_000_000_000_000;
+
     #[test]
     fn damaged_counter_is_an_error_and_is_not_reset() {
         let directory = tempfile::tempdir().unwrap();
         let shared = Shared::new(FileOptions::new(directory.path()));
         let lock_path = LockPath::new(directory.path(), "a.token".into()).unwrap();
         assert_eq!(Counter::new(lock_path.clone()).last(&shared).unwrap(), None);
-        assert_eq!(Counter::new(lock_path.clone()).next(&shared).unwrap(), 1);
+        Counter::new(lock_path.clone()).next(&shared).unwrap();
         let counter = Counter::new(lock_path.clone());
         for damaged in [
-            "",
             "\n",
             "7",
             "00000000000000000007",
@@ -196,9 +207,9 @@ mod tests {
         }
         std::fs::write(&lock_path.path, format!("{:020}\n", u64::MAX)).unwrap();
         assert_eq!(counter.next(&shared).unwrap_err().kind(), ErrorKind::Misconfigured);
-        std::fs::write(&lock_path.path, format!("{:020}\n", 41)).unwrap();
-        assert_eq!(counter.next(&shared).unwrap(), 42);
-        assert_eq!(counter.last(&shared).unwrap(), Some(42));
+        std::fs::write(&lock_path.path, format!("{AHEAD_OF_THE_CLOCK:020}\n")).unwrap();
+        assert_eq!(counter.next(&shared).unwrap(), AHEAD_OF_THE_CLOCK + 1);
+        assert_eq!(counter.last(&shared).unwrap(), Some(AHEAD_OF_THE_CLOCK + 1));
         let file_names: Vec<_> =
             std::fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         assert_eq!(file_names, ["a.token"]);
@@ -209,6 +220,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let shared = Shared::new(FileOptions::new(directory.path()).durable_tokens(true));
         let lock_path = LockPath::new(directory.path(), "a.token".into()).unwrap();
+        Counter::new(lock_path.clone()).raise(&shared, AHEAD_OF_THE_CLOCK).unwrap();
         let mut tokens: Vec<u64> = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..4)
                 .map(|_| {
@@ -220,6 +232,6 @@ mod tests {
             threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
         });
         tokens.sort_unstable();
-        assert_eq!(tokens, (1..=100).collect::<Vec<_>>());
+        assert_eq!(tokens, Vec::from_iter(AHEAD_OF_THE_CLOCK + 1..=AHEAD_OF_THE_CLOCK + 100));
     }
 }

@@ -149,9 +149,13 @@ fn tokens_increase_whichever_directory_is_ahead() {
     use std::os::unix::fs::DirBuilderExt;
     let root = tempfile::tempdir().unwrap();
     let (main, fallback) = (root.path().join("main"), root.path().join("fallback"));
-    std::fs::DirBuilder::new().mode(0o700).create(&fallback).unwrap();
+    for directory in [&main, &fallback] {
+        std::fs::DirBuilder::new().mode(0o700).create(directory).unwrap();
+    }
     let both = FileBackend::new(FileOptions::new(&main)).unwrap().with_fallback(&fallback).unwrap();
     let (main, fallback, both) = (locks(&main), locks(&fallback), Locks::builder(both).build());
+    let counter = main.physical_name("a", pilotman_core::Primitive::Mutex).unwrap() + ".token";
+    std::fs::write(counter, format!("{:020}\n", crate::common::AHEAD_OF_THE_CLOCK)).unwrap();
     let tokens = [&main, &main, &both, &fallback, &fallback, &both, &main].map(|locks| {
         let guard = block_on(locks.mutex("a").fenced().unwrap().acquire_timeout(TIMEOUT)).unwrap();
         let token = guard.token();

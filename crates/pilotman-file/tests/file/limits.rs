@@ -72,7 +72,7 @@ fn file_size_limit_causes_an_error_not_a_signal() {
         setrlimit(Resource::Fsize, before).unwrap();
         assert_eq!(written.is_ok(), limit > 10, "{written:?}");
         match token {
-            Ok(token) => assert!(limit > 21 && token == Some(1)),
+            Ok(token) => assert!(limit > 21 && token.is_some()),
             Err(error) => {
                 assert!(limit < 21 && error.kind() == ErrorKind::Unavailable, "{error}");
                 assert!(error.advice().unwrap().contains("ulimit -f"), "{error:?}");

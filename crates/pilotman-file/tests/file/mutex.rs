@@ -242,12 +242,13 @@ fn tokens_increase_across_processes() {
         return;
     }
     let directory = tempfile::tempdir().unwrap();
+    set_counter(&fenced(directory.path(), "a", MUTEX), AHEAD_OF_THE_CLOCK);
     let run = || child("mutex::tokens_increase_across_processes", "worker", directory.path()).spawn().unwrap();
     let workers = [run(), run(), run()];
     workers.into_iter().for_each(assert_succeeds);
     let last: u64 = std::fs::read_to_string(directory.path().join("last")).unwrap().parse().unwrap();
     // Three workers acquire 50 times each, and get two tokens for each hold.
-    assert_eq!(last, 3 * 50 * 2);
+    assert_eq!(last, AHEAD_OF_THE_CLOCK + 3 * 50 * 2);
     let lock = fenced(directory.path(), "a", MUTEX);
     let held = lock.take();
     assert_eq!(held.token, Some(last + 1));
@@ -263,7 +264,7 @@ fn damaged_counter_is_refused_and_leaves_the_lock_free() {
     let held = with_token.take();
     with_token.release(&held);
     let counter = format!("{}.token", with_token.backend.physical_name(&with_token.spec.target).unwrap());
-    std::fs::write(&counter, "").unwrap();
+    std::fs::write(&counter, "seven").unwrap();
     let error = with_token.refusal();
     assert_eq!(error.kind(), pilotman_core::ErrorKind::Misconfigured);
     assert!(error.has_no_effect() && error.to_string().contains(".token"), "{error}");
@@ -274,15 +275,38 @@ fn damaged_counter_is_refused_and_leaves_the_lock_free() {
 fn tokens_increase_after_the_counter_is_replaced_by_a_copy() {
     let directory = tempfile::tempdir().unwrap();
     let [one, two] = [(); 2].map(|()| fenced(directory.path(), "a", MUTEX));
-    let next_token = |lock: &Lock| {
-        let held = lock.take();
-        lock.release(&held);
-        held.token.unwrap()
-    };
-    assert_eq!(next_token(&one), 1);
+    set_counter(&one, AHEAD_OF_THE_CLOCK);
+    assert_eq!(next_token(&one), AHEAD_OF_THE_CLOCK + 1);
     let (counter, copy) =
         (one.backend.physical_name(&one.spec.target).unwrap() + ".token", directory.path().join("copy"));
     std::fs::copy(&counter, &copy).unwrap();
     std::fs::rename(&copy, &counter).unwrap();
-    assert_eq!([&two, &one, &two].map(next_token), [2, 3, 4]);
+    assert_eq!([&two, &one, &two].map(next_token), [2, 3, 4].map(|count| AHEAD_OF_THE_CLOCK + count));
+}
+
+#[test]
+fn tokens_increase_over_a_counter_that_is_old_empty_or_lost() {
+    let [directory, new_directory] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let lock = fenced(directory.path(), "a", MUTEX);
+    let counter = lock.backend.physical_name(&lock.spec.target).unwrap() + ".token";
+    let mut tokens = vec![next_token(&lock)];
+    // A power failure can leave each of these.
+    for content in [std::fs::read(&counter).unwrap(), Vec::new(), vec![0; 21]] {
+        tokens.push(next_token(&lock));
+        std::fs::write(&counter, content).unwrap();
+        tokens.push(next_token(&lock));
+    }
+    tokens.push(next_token(&fenced(new_directory.path(), "a", MUTEX)));
+    assert!(tokens.is_sorted_by(|earlier, later| earlier < later), "{tokens:?}");
+}
+
+fn next_token(lock: &Lock) -> u64 {
+    let held = lock.take();
+    lock.release(&held);
+    held.token.unwrap()
+}
+
+fn set_counter(lock: &Lock, token: u64) {
+    let counter = lock.backend.physical_name(&lock.spec.target).unwrap() + ".token";
+    std::fs::write(counter, format!("{token:020}\n")).unwrap();
 }

@@ -259,7 +259,6 @@ fn concurrent_holders_have_different_tokens() {
             threads.into_iter().flat_map(|thread| thread.join().unwrap()).collect()
         });
         assert_eq!(tokens.iter().collect::<HashSet<_>>().len(), 40);
-        assert_eq!(tokens.iter().max(), Some(&40));
     }
 }
 
@@ -301,12 +300,12 @@ fn file_that_was_removed_between_two_holds_grants_nothing() {
 fn token_is_issued_only_while_nobody_else_uses_the_counter() {
     let directory = tempfile::tempdir().unwrap();
     let reader = fenced(directory.path(), "a", Read);
-    assert_eq!(reader.take().token, Some(1));
+    let first = reader.take().token.unwrap();
     let other = std::fs::File::open(reader.backend.physical_name(&reader.spec.target).unwrap() + ".token").unwrap();
     other.lock_shared().unwrap();
     assert_eq!(reader.refusal().kind(), pilotman_core::ErrorKind::Unavailable);
     other.unlock().unwrap();
-    assert_eq!(reader.take().token, Some(2));
+    assert!(reader.take().token > Some(first));
 }
 
 #[test]

@@ -135,7 +135,7 @@ fn directory_may_be_longer_than_260_characters() {
     let directory = tempfile::tempdir().unwrap();
     let long = directory.path().join("d".repeat(150)).join("e".repeat(150));
     let locks = locks_with(FileOptions::new(long).durable_tokens(true));
-    assert_eq!(block_on(locks.mutex("a").fenced().unwrap().acquire()).unwrap().token(), 1);
+    assert!(block_on(locks.mutex("a").fenced().unwrap().acquire()).unwrap().token() > 0);
 }
 
 #[test]

@@ -18,6 +18,8 @@ pub(crate) use pilotman_testkit::wait::eventually;
 
 /// The time limit for operations that are fast on an idle machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
+/// A time in the year 2191, in microseconds. From this token on, only the counter makes tokens increase.
+pub(crate) const AHEAD_OF_THE_CLOCK: u64 = 7_000_000_000_000_000;
 
 pub(crate) fn permits(count: u32) -> Primitive {
     Primitive::Permit(count.try_into().unwrap())

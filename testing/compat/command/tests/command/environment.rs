@@ -25,16 +25,14 @@ fn the_job_finds_its_lock_in_the_environment() {
 #[test]
 fn a_nested_job_finds_its_own_lock_on_the_same_backend() {
     let scratch = Scratch::new();
-    // So that the outer token is 2, which the inner lock can't have.
-    scratch.run(&["run", "--token", "outer", "--", "true"]).expect(0);
-    let nested = "$PILOTMAN run -n outer -- true; echo $?; exec $PILOTMAN run inner -- env";
+    let nested = "$PILOTMAN run -n outer -- true; echo $?; exec $PILOTMAN run inner -- env PILOTMAN_OUTER=$PILOTMAN_TOKEN";
     let mut command = scratch.command(&["run", "--token", "outer", "--", "sh", "-c", nested]);
     command.env("PILOTMAN", crate::command::program());
     let printed = scratch.finish(command).expect(0);
     assert!(printed.starts_with("75\n"), "the outer lock is on another backend: {printed}");
     let found = variables(&printed);
     assert_eq!(found["PILOTMAN_NAME"], "inner");
-    assert_ne!(found.get("PILOTMAN_TOKEN").map(String::as_str), Some("2"), "it is the token of the outer lock");
+    assert_ne!(found.get("PILOTMAN_TOKEN"), Some(&found["PILOTMAN_OUTER"]), "it is the token of the outer lock");
 }
 
 #[test]
