@@ -59,37 +59,44 @@ pub(crate) fn mutex_of(key: &RecordKey) -> Target {
 }
 
 impl FileBackend {
-    /// Returns the paths of a record. `mutex` is the record's lock. With a fallback directory, its name can differ from
-    /// the name in `key`.
-    ///
-    /// If the lock is given by its physical name, the record has two files. The first lies next to the lock file, where
-    /// clients that use the lock's ordinary name find it too. The second is named as if the path were an ordinary name.
-    /// It lies in the backend's directory, so the list of jobs has it wherever the lock file is.
-    fn record_paths(&self, key: &RecordKey, mutex: &Target) -> Result<Vec<LockPath>> {
+    /// Returns the path of a record, which lies next to the file of `mutex`. So the lock's ordinary name and its
+    /// physical name lead to the same record.
+    fn record_path(&self, kind: RecordKind, mutex: &Target) -> Result<LockPath> {
         let FileOptions { directory, names: rule, .. } = &self.shared.options;
-        let suffix = match key.kind {
+        let suffix = match kind {
             RecordKind::Election => names::ELECTION,
             RecordKind::Job => names::JOB,
             _ => return Err(Error::unsupported("the file backend does not support this kind of record")),
         };
-        let mut bases =
-            vec![names::for_target(directory, *rule, mutex)?, names::map(directory, *rule, key.name.as_str())?];
-        bases.dedup();
-        bases.iter().map(|base| slot::lock_path(base, Primitive::Mutex)?.with_suffix(suffix)).collect()
+        slot::lock_path(&names::for_target(directory, *rule, mutex)?, Primitive::Mutex)?.with_suffix(suffix)
     }
 
-    pub(crate) fn read_record(&self, key: &RecordKey, mutex: &Target) -> Result<Option<Record>> {
-        let mut records = Vec::new();
-        for path in self.record_paths(key, mutex)? {
-            records.extend(read_record_file(&self.shared, &path)?);
+    /// Returns where the list of jobs finds a copy of a job's record, if the record itself lies in another directory.
+    fn listed_copy_path(&self, mutex: &Target) -> Result<Option<LockPath>> {
+        let FileOptions { directory, names: rule, .. } = &self.shared.options;
+        if !mutex.name.is_physical() || names::for_target(directory, *rule, mutex)?.directory == *directory {
+            return Ok(None);
         }
-        Ok(records.into_iter().max_by_key(|record| record.version))
+        // No name has a NUL, so no other lock takes the copy for its own record.
+        let base = names::map(directory, NameRule::Strict, &format!("{}\0", mutex.name))?;
+        slot::lock_path(&base, Primitive::Mutex)?.with_suffix(names::JOB).map(Some)
+    }
+
+    /// Reads the record of `mutex`. With a fallback directory, its name can differ from the name in `key`.
+    pub(crate) fn read_record(&self, key: &RecordKey, mutex: &Target) -> Result<Option<Record>> {
+        read_record_file(&self.shared, &self.record_path(key.kind, mutex)?)
     }
 
     /// Writes the record. Returns `false` if a later holder has already written it.
     pub(crate) fn write_record(&self, key: &RecordKey, mutex: &Target, record: &NewRecord) -> Result<bool> {
-        let paths = self.record_paths(key, mutex)?;
-        paths.iter().try_fold(true, |is_latest, path| Ok(is_latest && self.write_record_file(path, record)?))
+        let is_written = self.write_record_file(&self.record_path(key.kind, mutex)?, record)?;
+        if is_written
+            && key.kind == RecordKind::Job
+            && let Some(copy) = self.listed_copy_path(mutex)?
+        {
+            self.write_record_file(&copy, record)?;
+        }
+        Ok(is_written)
     }
 
     pub(crate) fn jobs(&self) -> Result<Vec<ListedJob>> {
@@ -196,7 +203,7 @@ mod tests {
         assert!(backend.write_record(&key, &mutex_of(&key), &record(8, "short")).unwrap());
         assert_eq!(backend.read_record(&key, &mutex_of(&key)).unwrap().unwrap().value, "short");
         assert!(!backend.write_record(&key, &mutex_of(&key), &record(7, "late")).unwrap());
-        let path = backend.record_paths(&key, &mutex_of(&key)).unwrap().remove(0).path;
+        let path = backend.record_path(key.kind, &mutex_of(&key)).unwrap().path;
         std::fs::write(&path, "something else").unwrap();
         assert_eq!(
             backend.write_record(&key, &mutex_of(&key), &record(9, "x")).unwrap_err().kind(),

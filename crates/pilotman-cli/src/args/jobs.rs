@@ -8,10 +8,15 @@ use pilotman::parse_duration;
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("judged").args(["check", "prometheus"]).multiple(true))]
 #[command(group = ArgGroup::new("reported").args(["check", "max_age", "forget"]))]
+#[command(group = ArgGroup::new("named").args(["names", "history", "forget"]).multiple(true))]
 pub(crate) struct Jobs {
     /// Show only these jobs. This works even if the backend can't list its jobs
     #[arg(value_name = "NAME", allow_negative_numbers = true)]
     pub(crate) names: Vec<String>,
+
+    /// Treat each NAME as a physical name, as `run --physical` does
+    #[arg(long, requires = "named")]
+    pub(crate) physical: bool,
 
     /// Exit with 1 if a job is overdue by its schedule, has never run, or has no schedule and failed, or if there is no
     /// job

@@ -12,7 +12,7 @@ use pilotman::blocking::Locks;
 use pilotman::{ErrorKind, JobStatus, LastRun};
 use serde_json::{Value, json};
 
-use crate::args::Jobs;
+use crate::args::{Jobs, Kind};
 use crate::backend::Backend;
 use crate::exit::{Ending, Failure};
 use crate::output::records::add_job;
@@ -42,7 +42,7 @@ impl Checked {
 
 pub(crate) fn jobs(args: &Jobs, backend: Option<String>) -> Result<Ending, Failure> {
     let backend = Backend::choose_and_warn(backend)?;
-    let mut locks = backend.connect()?;
+    let mut locks = backend.connect()?.with_name_mode(Kind { physical: args.physical, ..Kind::default() });
     if let Some(name) = &args.forget {
         return forget(&locks, name, args.quiet);
     }

@@ -163,13 +163,38 @@ fn name_and_physical_name_share_the_last_run() {
     let [x, y, z] = ["x", "y", "z"].map(|name| out(&scratch.run(&["name", name])).trim().to_owned());
     assert_eq!([job(&["x"]), job(&["--physical", &x])], [0, 75]);
     assert_eq!([job(&["--physical", &y]), job(&["y"])], [0, 75]);
-    // The record of `--physical PATH` has a copy under the ordinary name `PATH`, where `jobs` finds it.
-    assert_eq!([job(&[&y]), job(&[&z]), job(&["--physical", &z])], [75, 0, 75]);
+    // As an ordinary name, the path is another lock.
+    assert_eq!([job(&[&y]), job(&[&z]), job(&["--physical", &z])], [0, 0, 0]);
 
     let with_fallback =
         format!("file://{}?fallback={}", scratch.path("home").display(), scratch.path("locks").display());
     let in_home = out(&scratch.run(&["--backend", &with_fallback, "name", "x"]));
     assert_eq!(job(&["--backend", &with_fallback, "--physical", in_home.trim()]), 75);
+}
+
+#[test]
+fn physical_name_shares_no_tick_with_the_ordinary_name_of_the_same_text() {
+    let scratch = Scratch::new();
+    // The first ticks are in pages by then.
+    for lock in [&["--physical", "backup"][..], &["backup"]] {
+        for tick in 0..18 {
+            let output = scratch.run(&[&["run", "--tick", &tick.to_string()], lock, &["echo", "ran"]].concat());
+            assert_eq!(out(&output), "ran\n", "{lock:?} {tick}: {output:?}");
+        }
+    }
+}
+
+#[test]
+fn job_whose_lock_file_is_elsewhere_is_listed_until_it_is_retired() {
+    let scratch = Scratch::new();
+    let path = scratch.write("elsewhere", "");
+    let path = path.to_str().unwrap();
+    let status = |arguments: &[&str]| code(&scratch.run(arguments));
+    assert_eq!(status(&["run", "--tick", "a", "x", "true"]), 0);
+    assert_eq!(status(&["run", "--tick", "a", "--physical", path, "false"]), 1);
+    assert_eq!(status(&["jobs", "--check"]), 1);
+    assert!(out(&scratch.run(&["jobs", "--physical", path])).contains("failed"));
+    assert_eq!([status(&["jobs", "--physical", "--forget", path]), status(&["jobs", "--check"])], [0, 0]);
 }
 
 /// Each reply takes 300 ms, and recording the start needs two: one for the read and one for the write.

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::DirBuilderExt;
 
-use pilotman_core::backend::{Backend, NewRecord, RecordKey, RecordKind, RecordStore, RecordVersion};
+use pilotman_core::backend::{Backend, ListedJob, NewRecord, RecordKey, RecordKind, RecordStore, RecordVersion};
 use pilotman_core::{ErrorKind, Name, Primitive, Result};
 use pilotman_file::{FileBackend, FileOptions};
 use pollster::block_on;
@@ -49,14 +49,29 @@ fn write_is_refused_if_either_directory_has_a_newer_record() {
 }
 
 #[test]
-fn write_by_physical_name_is_refused_if_either_file_has_a_newer_record() {
-    for is_in_second_file in [false, true] {
-        let directory = tempfile::tempdir().unwrap();
-        let store = backend(directory.path());
-        let path = store.physical_name(&target("a", Primitive::Mutex)).unwrap();
-        let key = RecordKey { name: Name::physical(path.as_str()).unwrap(), kind: RecordKind::Job };
-        // The second file is named as if the path were an ordinary name.
-        assert!(write(&*store, &job(if is_in_second_file { &path } else { "a" }), 3).unwrap());
-        assert_eq!((write(&*store, &key, 2).unwrap(), stored_token(&*store, &key)), (false, 3));
+fn physical_name_shares_its_record_only_with_the_name_of_its_own_lock() {
+    let [directory, elsewhere] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let store = backend(directory.path());
+    let physical = |path: &str| RecordKey { name: Name::physical(path).unwrap(), kind: RecordKind::Job };
+    let own = store.physical_name(&target("a", Primitive::Mutex)).unwrap();
+    assert!(write(&*store, &job("a"), 3).unwrap());
+    assert_eq!((write(&*store, &physical(&own), 2).unwrap(), stored_token(&*store, &physical(&own))), (false, 3));
+
+    for text in ["backup", elsewhere.path().join("backup").to_str().unwrap()] {
+        assert!(write(&*store, &physical(text), 3).unwrap());
+        assert_eq!(block_on(store.read(&job(text))).unwrap(), None, "{text}");
+        assert!(write(&*store, &job(text), 4).unwrap());
+        assert_eq!(stored_token(&*store, &physical(text)), 3, "{text}");
     }
+}
+
+/// Later releases must keep writing this file, or `jobs` would show a stale one.
+#[test]
+fn listed_copy_has_its_stored_name() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = backend(directory.path());
+    let key = RecordKey { name: Name::physical("sub/backup").unwrap(), kind: RecordKind::Job };
+    assert!(write(&*store, &key, 1).unwrap());
+    let copy = "sub_backup_-T6PKYV5E4LCC43TCU37T24IH6VVL7CFZQDHOIKGYTPF4XGJTT5JP.lck";
+    assert_eq!(block_on(store.list_jobs()).unwrap(), [ListedJob::Named(Name::physical(copy).unwrap())]);
 }
