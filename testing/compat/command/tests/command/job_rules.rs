@@ -78,7 +78,7 @@ fn prune_keeps_a_scheduled_job_until_it_is_forgotten() {
         scratch.run(&["jobs", "--history", name]).status == 0
     };
     scratch.run(&["run", "--schedule", &daily(), "scheduled", "true"]).expect(0);
-    run(&scratch, "run --tick a newer true").expect(0);
+    run(&scratch, "run --at-least 1ms newer true").expect(0);
     until("the removal of the newer job", || !survives("newer"));
     assert!(survives("scheduled"));
 
