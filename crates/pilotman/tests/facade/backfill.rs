@@ -1,5 +1,7 @@
 //! Tests that a backfill runs each tick once, although it crashes and its backend is pruned.
 
+#![expect(clippy::future_not_send, reason = "a test server stays on the thread of its test")]
+
 use std::future::pending;
 use std::ops::Range;
 use std::time::Duration;
