@@ -456,8 +456,8 @@ impl Locks {
     /// Removes the records and files of locks that were last used at least `older_than` ago, and returns them. Held and
     /// awaited locks, fences, and token counters that could go back are never removed.
     ///
-    /// A job keeps its record for its [`at_least`](crate::Job::at_least) interval, for 100 days after its last tick, and
-    /// for two more periods if it has a schedule. A retired job keeps it only for the ticks that you have named.
+    /// A job keeps its record for its [`at_least`](crate::Job::at_least) interval, for 100 days after its last tick,
+    /// and for two more periods if it has a schedule. A retired job keeps it only for the ticks that you have named.
     ///
     /// # Errors
     ///

@@ -25,7 +25,8 @@ fn the_job_finds_its_lock_in_the_environment() {
 #[test]
 fn a_nested_job_finds_its_own_lock_on_the_same_backend() {
     let scratch = Scratch::new();
-    let nested = "$PILOTMAN run -n outer -- true; echo $?; exec $PILOTMAN run inner -- env PILOTMAN_OUTER=$PILOTMAN_TOKEN";
+    let nested =
+        "$PILOTMAN run -n outer -- true; echo $?; exec $PILOTMAN run inner -- env PILOTMAN_OUTER=$PILOTMAN_TOKEN";
     let mut command = scratch.command(&["run", "--token", "outer", "--", "sh", "-c", nested]);
     command.env("PILOTMAN", crate::command::program());
     let printed = scratch.finish(command).expect(0);
