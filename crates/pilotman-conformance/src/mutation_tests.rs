@@ -154,7 +154,10 @@ impl Backend for BrokenBackend {
     fn renew<'a>(&'a self, holds: &'a [Arc<Holding>]) -> BoxFuture<'a, Vec<Result<Renewal>>> {
         Box::pin(async move {
             match self.defect {
-                Defect::NoRenewal => holds.iter().map(|_| Ok(Renewal::Renewed { valid_from: None })).collect(),
+                // A made-up grant must not give itself away at a hand-off either, here or in `mint`.
+                Defect::NoRenewal | Defect::NoExclusion | Defect::RareDoubleGrant => {
+                    holds.iter().map(|_| Ok(Renewal::Renewed { valid_from: None })).collect()
+                }
                 _ => self.inner.renew(&self.map_holds(holds)).await,
             }
         })
@@ -184,6 +187,7 @@ impl Backend for BrokenBackend {
         Box::pin(async move {
             match self.defect {
                 Defect::SameToken => Ok(7),
+                Defect::NoExclusion | Defect::RareDoubleGrant => Backend::mint(&self.inner, hold).await.or(Ok(1 << 41)),
                 _ => Backend::mint(&self.inner, hold).await,
             }
         })

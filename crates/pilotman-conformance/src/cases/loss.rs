@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use pilotman_core::{ErrorKind, HoldState, LossReason, Release};
+use pilotman_core::{ErrorKind, Fencing, HoldState, LossReason, Release};
 
 use super::{for_kinds, only, test_case};
+use crate::api::Wait;
 use crate::case::{Case, Exclusive, Forms};
 use crate::context::{Ctx, STEP_TIMEOUT};
 
@@ -25,6 +26,7 @@ pub(super) const CASES: &[Case] = &[
         &["mutex", "loss", "lose"],
         a_late_release_spares_the_next_holder,
     ),
+    test_case("loss", "is_told_at_a_hand_off", &["mutex", "loss", "lose"], is_told_at_a_hand_off),
     only(Forms::Async, test_case("loss", "ends_the_work", &["mutex", "loss", "lose"], ends_the_work)),
     only(
         Forms::Blocking,
@@ -126,6 +128,26 @@ fn a_late_release_spares_the_next_holder(ctx: &Ctx) {
         assert_eq!(next.state(), HoldState::Held);
         ctx.client().mutex(&name).assert_contended();
         next.release();
+    }
+}
+
+/// A release reports a loss, also if it would pass the lock to a waiter of the same client.
+fn is_told_at_a_hand_off(ctx: &Ctx) {
+    let other = ctx.long_lease_client();
+    for is_fenced in [false, ctx.capabilities.fencing != Fencing::None] {
+        let client = ctx.long_lease_client();
+        let name = ctx.mutex_name();
+        let lock = if is_fenced { client.mutex(&name).fenced() } else { client.mutex(&name) };
+        let lost_hold = lock.take();
+        assert!(ctx.lose(&lock, &lost_hold));
+        let rival = other.mutex(&name).take();
+
+        let waiter = lock.start(Wait::Forever);
+        std::thread::sleep(Duration::from_millis(50));
+        let release = lost_hold.try_release().unwrap();
+        assert!(matches!(release, Release::AlreadyLost(_)), "a rival has the lock, but the release says {release:?}");
+        rival.release();
+        drop(waiter.hold_within(STEP_TIMEOUT));
     }
 }
 

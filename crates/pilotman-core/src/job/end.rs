@@ -73,8 +73,7 @@ impl RunEnd {
             return reported.cloned();
         }
 
-        // A release that passes the hold to a waiter of this process asks no server, so it can't reveal a loss. The
-        // rejected write does: only a later holder can have replaced the record.
+        // Only a later holder can have replaced the record. That shows the loss even if the release got no answer.
         if self.work == WorkEnd::Succeeded && self.record == (RecordState::Rejected { while_held: true }) {
             return Some(reported.cloned().unwrap_or(LossReason::Gone));
         }
