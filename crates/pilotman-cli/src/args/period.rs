@@ -59,7 +59,29 @@ impl Period {
     }
 
     pub(crate) fn current_tick(self) -> Result<String, Failure> {
-        Ok(self.tick(Timestamp::now(), &local_zone()?))
+        let now = Timestamp::now();
+        let zone = local_zone()?;
+        self.check_clock_changes(now, &zone)?;
+        Ok(self.tick(now, &zone))
+    }
+
+    /// Refuses a period whose runs would all be skipped in an hour that `zone` repeats within a year. Counting it in
+    /// UTC instead would change its ticks, and so repeat runs beside an older release.
+    fn check_clock_changes(self, now: Timestamp, zone: &TimeZone) -> Result<(), Failure> {
+        let length = self.length();
+        if length >= HOUR || divides(length, HOUR) || !sets_clocks_back(zone, now) {
+            return Ok(());
+        }
+        let example = match length.as_secs() {
+            seconds @ ..60 => format!("*/{} * * * * *", seconds.max(1)),
+            seconds => format!("*/{} * * * *", seconds / 60),
+        };
+        let message = format!(
+            "--once-per {} would skip every run in the hour that this time zone repeats in autumn; give the schedule \
+             that starts the job instead, as in --schedule '{example}', or use a period that divides an hour",
+            show_duration(length)
+        );
+        Err(Failure::new(Code::Misconfigured, message))
     }
 
     fn tick(self, now: Timestamp, zone: &TimeZone) -> String {
@@ -80,6 +102,11 @@ impl Period {
             Self::Month => time.strftime("%Y-%m").to_string(),
         }
     }
+}
+
+fn sets_clocks_back(zone: &TimeZone, now: Timestamp) -> bool {
+    let mut changes = zone.following(now).take_while(|change| change.timestamp() < now + DAY * 366);
+    changes.any(|change| change.offset() < zone.to_offset(change.timestamp() - MINUTE))
 }
 
 /// The C library takes an unknown zone for UTC. That would give this machine other days than the rest.

@@ -14,6 +14,8 @@ use crate::common::*;
 const MODES: [&str; 2] = ["", "--skip-if-held"];
 /// Kills the guardian, so that nothing records the end.
 const CRASH: &str = "kill -9 $PPID $$";
+/// A rule instead of a name, because a country may give up its summer time.
+const SUMMER_TIME: &str = "CET-1CEST,M3.5.0,M10.5.0/3";
 
 fn job(scratch: &Scratch, options: &str, script: &str) -> Command {
     let mut command = scratch.pilotman(&["run"]);
@@ -131,6 +133,34 @@ fn holder_without_a_recorded_start_is_no_reason_to_skip() {
         let waiter = waiter(&scratch, &format!("{mode} --tick a"), "exit 3");
         end(holder);
         assert_eq!(waiter.finish().0.code(), Some(3));
+    }
+}
+
+#[test]
+fn period_that_would_skip_the_repeated_hour_is_refused_with_its_schedule() {
+    for (period, schedule) in
+        [("8m", "*/8 * * * *"), ("40m", "*/40 * * * *"), ("45m", "*/45 * * * *"), ("27s", "*/27 * * * * *")]
+    {
+        let scratch = Scratch::new();
+        let mut command = job(&scratch, &format!("--once-per {period}"), "echo ran");
+        let refused = command.env("TZ", SUMMER_TIME).output().unwrap();
+        assert_eq!((code(&refused), out(&refused).as_str()), (78, ""), "{refused:?}");
+        assert!(err(&refused).contains(&format!("--schedule '{schedule}'")), "{refused:?}");
+    }
+}
+
+#[test]
+fn period_that_skips_no_hour_keeps_its_tick() {
+    for (period, zone, ending) in [
+        ("15m", SUMMER_TIME, "Z_15m"),
+        ("2h", SUMMER_TIME, ":00_2h"),
+        ("45m", "UTC", "_45m"),
+        ("8m", "Asia/Tokyo", "_8m"),
+    ] {
+        let scratch = Scratch::new();
+        let ran =
+            job(&scratch, &format!("--once-per {period}"), "echo $PILOTMAN_TICK").env("TZ", zone).output().unwrap();
+        assert!(code(&ran) == 0 && out(&ran).trim_end().ends_with(ending), "{period} in {zone}: {ran:?}");
     }
 }
 
