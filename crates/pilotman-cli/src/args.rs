@@ -220,7 +220,8 @@ pub(crate) struct Run {
     pub(crate) wait_options: WaitOptions,
 
     /// Skip COMMAND and exit with 0 if others hold the lock. An outage is still an error, unless the backend had
-    /// reported a holder before the -w timeout. A job with a tick is skipped only once that tick has started
+    /// reported a holder before the -w timeout. A job with a tick is skipped only once that tick has started. A job
+    /// that is due by --at-least first waits one lease plus 5 s for the holder to start it
     #[arg(long, conflicts_with_all = ["conflict_exit_code"])]
     pub(crate) skip_if_held: bool,
 

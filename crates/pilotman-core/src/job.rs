@@ -231,8 +231,9 @@ impl Mutex {
 impl Job {
     /// Skips the job if it is already running. The default is to wait for that run to finish.
     ///
-    /// With [`at_least`](Self::at_least), a job that is due waits briefly for another process that holds the lock
-    /// without running the job. It waits for 2 s, or until a lease plus 5 s after the interval's end if that is later.
+    /// With [`at_least`](Self::at_least), a job that is due waits for a holder that hasn't started it, because that
+    /// holder may have died. It runs if the lock becomes free within one lease plus 5 s, and skips otherwise. On
+    /// database sessions, 30 s take the place of that lease.
     ///
     /// On a quorum, the job still waits for the end of a [quarantine](Error::is_quarantine).
     #[must_use]

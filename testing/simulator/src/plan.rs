@@ -108,6 +108,8 @@ pub(crate) struct Plan {
     pub(crate) tick_period: Duration,
     /// The interval of a job that doesn't name its ticks.
     pub(crate) at_least: Duration,
+    /// Whether some processes take the lock of such a job without starting it.
+    pub(crate) has_plain_holders: bool,
     /// Pauses, crashes and outages begin before this time.
     pub(crate) faults_end: Duration,
     pub(crate) disruptions: Vec<(Duration, Disruption)>,
@@ -155,6 +157,7 @@ impl Plan {
             ticks: 0,
             tick_period: TICK_PERIOD,
             at_least: AT_LEAST,
+            has_plain_holders: false,
             faults_end: FAULTS_END,
             // The effects of each fault have time to show before the next one begins.
             disruptions: vec![
@@ -223,6 +226,7 @@ impl Plan {
             ticks,
             // A run starts a few messages after it is due.
             at_least: TICK_PERIOD - world.up_to(latency * 4),
+            has_plain_holders: true,
             faults_end,
             disruptions: Vec::new(),
             ..Self::quiet(world)
@@ -366,6 +370,7 @@ impl Plan {
             ticks: 1,
             tick_period: TICK_PERIOD,
             at_least: AT_LEAST,
+            has_plain_holders: false,
             faults_end: FAULTS_END,
             disruptions: (0..world.below(6)).map(|_| (world.up_to(FAULTS_END), world.pick(&kinds))).collect(),
         }

@@ -414,6 +414,7 @@ impl Program {
         let (name, (first_tick, skips_if_held)) = (format!("job-{index}"), self.plan.jobs[index]);
         let job = self.locks.mutex(&name).job();
         let job = if skips_if_held { job.skip_if_held() } else { job };
+        let has_plain_holders = workload == Workload::NamedTicks || self.plan.has_plain_holders;
         let times = (0..self.plan.ticks).map(|tick| first_tick + self.plan.tick_period * tick).chain([self.last_round]);
         for (tick, due) in (0..).zip(times) {
             if self.world.now() > due {
@@ -424,14 +425,14 @@ impl Program {
                 Workload::NamedTicks => (job.clone().tick(tick.to_string()), Duration::ZERO),
                 _ => (job.clone().at_least(self.plan.at_least), self.plan.at_least),
             };
-            match (workload == Workload::NamedTicks && due < self.last_round).then(|| self.world.below(6)) {
+            match (has_plain_holders && due < self.last_round).then(|| self.world.below(6)) {
                 // To the others, this is a winner that dies before its start.
                 Some(0) => {
                     self.acquire_and_hold(&self.locks.mutex(&name), Mode::Exclusive, Some(Duration::ZERO)).await;
                     continue;
                 }
                 // A machine that is so late that the next tick may have run.
-                Some(1) if tick + 2 < u64::from(self.plan.ticks) => {
+                Some(1) if workload == Workload::NamedTicks && tick + 2 < u64::from(self.plan.ticks) => {
                     self.sleep(self.plan.tick_period + self.world.any_up_to(ms(2000))).await
                 }
                 _ => {}

@@ -1,6 +1,5 @@
 //! The first phase: one attempt, which shows whether the backend answers and the lock is held, and then the wait.
 
-use std::cell::Cell;
 use std::io;
 use std::time::Duration;
 
@@ -38,7 +37,7 @@ pub(crate) async fn acquire(
     // The backend keeps the limit too, so one that is still silent at this deadline counts as hung. On a busy machine,
     // the kernel is slow to list its locks. A local backend can have the time that closing a connection would take.
     let deadline = wait.overrun(if client.capabilities.local { 3 } else { 1 });
-    let acquire = Acquire { client, request, deadline, refusals: Cell::new(0) };
+    let acquire = Acquire { client, request, deadline };
 
     let mut holders = None;
     let announce = async {
@@ -63,13 +62,14 @@ pub(crate) async fn acquire(
     }
 
     // The message of a skip names the run instead.
+    let has_claim = claim.is_some();
     let is_skipped = claim.is_some_and(|claim| claim.is_skipped());
     let holders = if is_skipped { None } else { acquire.current_holders(holders, wait.end()).await.map(Box::new) };
     if let Some(nested) = nested {
         client.reporter.warn(nested.warning);
     }
-    // Even without a wait of its own, a job that is due repeats a refused attempt.
-    let has_waited = wait.limit.is_some() || acquire.refusals.get() > 1;
+    // A job that skips for a run on record has not waited, whatever its limit.
+    let has_waited = wait.limit.is_some() && (!has_claim || client.is_contended.get());
     let waited = if has_waited { now().since(wait.start) } else { Duration::ZERO };
     Err(Stop::NotAcquired { waited, holders, ending: wait.conflict })
 }
@@ -78,7 +78,6 @@ struct Acquire<'a> {
     client: &'a Client<'a>,
     request: &'a LockRequest,
     deadline: Time,
-    refusals: Cell<u32>,
 }
 
 impl Acquire<'_> {
@@ -98,10 +97,6 @@ impl Acquire<'_> {
         match request.acquire(&client.locks, limit).await {
             // One lock was lost during the wait for another, and all have been released. So the wait starts over.
             Err(error) if error.kind() == ErrorKind::Lost && request.is_all && !limit.is_zero() => Ok(None),
-            Ok(None) => {
-                self.refusals.set(self.refusals.get().saturating_add(1));
-                Ok(None)
-            }
             result => result,
         }
     }

@@ -185,7 +185,7 @@ struct Round<'a> {
 impl<'a> Round<'a> {
     fn new(setup: &'a Setup<'a>, wait: WaitPlan) -> Self {
         setup.client.is_contended.set(false);
-        let has_own_limit = setup.plan.args.wait_options.wait.is_some();
+        let has_own_limit = setup.plan.args.wait_options.wait.is_some_and(|limit| !limit.is_zero());
         let (listener, notices) = mpsc::channel();
         let claim =
             setup.job.clone().map(|job| JobClaim::new(job.with_listener(listener)).with_own_limit(has_own_limit));
@@ -236,9 +236,7 @@ impl<'a> Round<'a> {
             match notice {
                 JobNotice::Mismatch(warning) => mismatch = Some(warning),
                 JobNotice::Crash(_) => self.crash = Some(notice),
-                JobNotice::HolderUnchecked(ref error) => {
-                    self.setup.client.reporter.warn(&format!("{notice}: {}", Failure::from(error.clone()).message));
-                }
+                JobNotice::HolderUnchecked(_) => self.setup.client.reporter.report(&Event::Notice(&notice.to_string())),
                 // The phases report outages in their own words.
                 _ => {}
             }

@@ -95,12 +95,14 @@ impl Plan {
 
     pub(super) fn wait(&self, start: Time, tick: Option<&Tick>) -> WaitPlan {
         let Run { wait_options, skip_if_held, .. } = self.args;
-        // A winner records its start after its grant. Without a wait, a loser would report a miss in between.
-        let awaits_start = skip_if_held && tick.is_some();
+        // A winner records its start after its grant, and may die in between. Only a wait shows whether the job runs.
+        let awaits_start = skip_if_held && self.args.has_record();
+        // A tick that ends its wait too early is reported as missed. An interval has no such report.
+        let own_limit = wait_options.wait.filter(|limit| !(awaits_start && tick.is_none() && limit.is_zero()));
         // The claim limits that wait, from the refusal on. During an outage, only the period keeps ticks from piling
         // up.
         let period = tick.filter(|_| !skip_if_held || wait_options.retry_unreachable).and_then(|tick| tick.wait);
-        let wait = wait_options.wait.or(period).or(awaits_start.then_some(Duration::MAX));
+        let wait = own_limit.or(period).or(awaits_start.then_some(Duration::MAX));
         let no_wait = wait_options.no_wait && !awaits_start;
         let plan = WaitPlan::new(WaitOptions { wait, no_wait, ..wait_options }, skip_if_held, start);
         WaitPlan { restarts: self.restarts, ..plan }

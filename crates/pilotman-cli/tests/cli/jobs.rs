@@ -218,23 +218,35 @@ fn hold_limit_counts_the_time_to_record_the_start() {
 }
 
 #[test]
-fn due_job_waits_briefly_for_a_holder_that_does_not_run_it() {
+fn due_job_runs_if_the_holder_dies_before_its_start() {
+    for options in [&[][..], &["-n"], &["-w", "0"], &["-w", "1m"]] {
+        let scratch = Scratch::new();
+        let holder = scratch.hold("x", &[]);
+        let job = [&["run", "--at-least", "1h", "--skip-if-held", "--status-fd=1"], options, &["x", "false"]].concat();
+        let waiter = Running::start(scratch.pilotman(&job), r#"{"event":"waiting""#);
+        drop(holder);
+        assert_eq!(waiter.finish().0.code(), Some(1), "{options:?}");
+    }
+}
+
+#[test]
+fn running_job_is_skipped_without_a_wait() {
     let scratch = Scratch::new();
-    let job = |options: &[&str]| {
-        scratch.run(&[&["run", "--at-least", "1ms", "--skip-if-held"], options, &["x", "--", "false"]].concat())
-    };
-    assert_eq!(code(&job(&[])), 1);
-    let _holder = scratch.hold("x", &[]);
-    std::thread::scope(|scope| {
-        for options in [&[][..], &["-n"], &["-w", "0"]] {
-            scope.spawn(move || {
-                // `time_of` subtracts the delays of a busy machine, so it can't show a minimum.
-                let began = std::time::Instant::now();
-                let output = job(options);
-                let took = began.elapsed();
-                assert!(code(&output) == 0 && err(&output).contains("skipped 'x' after "), "{output:?}");
-                assert!(took.as_secs() >= 2, "{options:?} gave up after {took:?}");
-            });
-        }
-    });
+    let _running = scratch.hold("x", &["--at-least", "1h"]);
+    for interval in ["1h", "1ms"] {
+        let output = scratch.run(&["run", "--json", "--at-least", interval, "--skip-if-held", "x", "false"]);
+        let events = events(&err(&output));
+        assert!(code(&output) == 0 && events[0]["waited_ms"] == 0.0 && events.len() == 2, "{output:?}");
+    }
+}
+
+#[test]
+#[cfg(feature = "redis")]
+fn due_job_reports_a_wait_that_is_too_short_to_outlast_a_dead_holder() {
+    let (scratch, name) = (Scratch::new(), pilotman_testkit::unique());
+    let backend = format!("--backend={}", pilotman_testkit::servers::shared("redis").unwrap().url());
+    let _holder = scratch.hold(&name, &[&backend]);
+    let output =
+        scratch.run(&["run", &backend, "-q", "-w", "1s", "--at-least", "1h", "--skip-if-held", &name, "false"]);
+    assert!(code(&output) == 0 && err(&output).contains("if that holder has died"), "{output:?}");
 }

@@ -53,8 +53,8 @@ fn job_is_skipped_for_a_holder_but_not_for_a_split_vote_while_a_node_is_down() {
     let mut nodes = nodes();
     let url = named_url(nodes.iter().map(Node::port));
     assert_ends(start_job(&url, &[], "first"), 0, "ran\n");
-    let _holder =
-        Running::start(command_for(&url, &["run", "held", "--", "sh", "-c", "echo held; exec sleep 600"]), "held");
+    let job = ["run", "--at-least", "30m", "held", "--", "sh", "-c", "echo held; exec sleep 600"];
+    let _holder = Running::start(command_for(&url, &job), "held");
     nodes[2].kill().unwrap();
     assert_ends(start_job(&url, &TICK, "held"), 0, "");
     assert_ends(start_job(&url, &["-n"], "held"), 75, "");

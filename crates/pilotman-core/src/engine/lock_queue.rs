@@ -1,7 +1,7 @@
 //! The per-process state of one lock.
 
 use std::cell::Cell;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -81,8 +81,6 @@ pub(crate) struct LockQueue {
     pub(super) changed: Notify,
     /// Tells the attempts in flight that the last waiter has left.
     pub(super) emptied: Notify,
-    /// How many jobs want the lock only to skip their run. Other jobs must not mistake such a hold for work.
-    pub(crate) skippers: AtomicUsize,
     pub(super) engine: Arc<Engine>,
 }
 
@@ -98,7 +96,6 @@ impl LockQueue {
             yield_until: AtomicU64::new(0),
             changed: Notify::new(),
             emptied: Notify::new(),
-            skippers: AtomicUsize::new(0),
             engine: engine.clone(),
         }
     }

@@ -18,7 +18,6 @@ mod memory;
 mod neighbour;
 mod wait;
 
-use interval::IntervalCheck;
 pub(super) use memory::TickMemory;
 
 const FUTURE_RUN_WARNING: &str =
@@ -58,7 +57,12 @@ pub struct JobClaim {
     has_own_limit: bool,
     /// Whether a scheduler has a gap to report, which must not wait for a slow winner.
     pub(super) is_brief: bool,
-    interval: IntervalCheck,
+    /// Whether a job with an interval has made the read before its attempt.
+    has_read_first: bool,
+    /// The record whose run that read has found outside the interval.
+    old_record: Option<Record>,
+    /// Whether such a job was due, and has waited for a holder.
+    has_waited_while_due: bool,
     /// The run for which the job is skipped without the lock.
     skipped_for: Option<LastRun>,
     retries: StartRetries,
@@ -79,13 +83,19 @@ pub struct JobClaim {
 }
 
 /// What the record has shown to a job that doesn't hold the lock.
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct Reading {
-    version: Option<RecordVersion>,
+    record: Option<Record>,
     /// Whether a run of any tick may hold the lock.
     has_run_in_progress: bool,
     in_the_way: Option<LastRun>,
     is_overtaken: bool,
+}
+
+impl Reading {
+    fn version(&self) -> Option<RecordVersion> {
+        self.record.as_ref().map(|record| record.version)
+    }
 }
 
 impl JobClaim {
@@ -94,13 +104,14 @@ impl JobClaim {
         announce(&job.mutex);
         let retries = StartRetries::new(&job);
         let arrival = job.mutex.engine().clock.now();
-        let interval = IntervalCheck::new(&job);
         Self {
             job,
             arrival,
             has_own_limit: false,
             is_brief: false,
-            interval,
+            has_read_first: false,
+            old_record: None,
+            has_waited_while_due: false,
             skipped_for: None,
             retries,
             loss: None,
@@ -114,7 +125,7 @@ impl JobClaim {
         }
     }
 
-    /// Says whether the caller limits the wait for a tick.
+    /// Says whether the caller limits the wait for the holder to start the job.
     #[must_use]
     pub fn with_own_limit(self, has_own_limit: bool) -> Self {
         Self { has_own_limit, ..self }
@@ -141,7 +152,7 @@ impl JobClaim {
         let (record, mut history) = read_history(&self.job.mutex).await?;
 
         let mut reading = Reading {
-            version: record.as_ref().map(|record| record.version),
+            record: record.clone(),
             has_run_in_progress: history.last.as_ref().is_some_and(LastRun::is_in_progress),
             ..Reading::default()
         };
@@ -200,10 +211,11 @@ impl JobClaim {
             }
         }
 
-        let is_old = record.is_some_and(|record| self.interval.is_known_as_old(record));
+        let is_old = record.is_some_and(|record| self.is_known_as_old(record));
         let recent = history.last.as_ref().filter(|last| !is_old && self.is_within_interval(last.ago, waited));
         // Without its wait, the job would have skipped for that run's hold. Waiting must not add a second run.
-        let may_repeat = |run: &LastRun| self.job.may_repeat(run) && !self.interval.has_waited_for_skipper();
+        let has_waited_for = |run: &LastRun| self.has_waited_while_due && run.ago < waited;
+        let may_repeat = |run: &LastRun| self.job.may_repeat(run) && !has_waited_for(run);
         let Some(run) = of_tick.iter().chain(recent).find(|run| !may_repeat(run)) else {
             let repeated = if self.job.tick.is_some() { of_tick.as_ref() } else { recent };
             let carried_attempts = self.carried_start(history).map(|own| own.attempts);

@@ -46,8 +46,8 @@ pub enum JobNotice {
         /// The due time after it.
         next_tick: String,
     },
-    /// A job that may be due skips for a holder, and this error has kept it from finding out whether that one runs it.
-    HolderUnchecked(Error),
+    /// A job that is due skips for a holder that may have died. It would have had to wait this long to find out.
+    HolderUnchecked(Duration),
 }
 
 impl JobNotice {
@@ -67,11 +67,9 @@ impl JobNotice {
     /// Returns the text of the error behind this notice, which its own text leaves out.
     pub fn error(&self) -> Option<String> {
         match self {
-            Self::StartFails(error)
-            | Self::EndFails(error)
-            | Self::NotWithdrawn(error)
-            | Self::NotWritable(error)
-            | Self::HolderUnchecked(error) => Some(with_causes(error)),
+            Self::StartFails(error) | Self::EndFails(error) | Self::NotWithdrawn(error) | Self::NotWritable(error) => {
+                Some(with_causes(error))
+            }
             _ => None,
         }
     }
@@ -95,7 +93,12 @@ impl fmt::Display for JobNotice {
             Self::Crash(run) => write!(f, "found a crashed run: {run}"),
             Self::NotWithdrawn(_) => f.write_str("the job did not start, but may count as an unfinished run"),
             Self::NotWritable(_) => f.write_str("a scheduled job can't write its record, and won't run until it can"),
-            Self::HolderUnchecked(_) => f.write_str("can't tell whether the lock's holder runs the job"),
+            Self::HolderUnchecked(needed) => write!(
+                f,
+                "the job is due, and the lock's holder has not started it; if that holder has died, the run is lost, \
+                 so wait for more than {}, or set no limit",
+                spell_duration(*needed)
+            ),
             Self::Mismatch(text) => f.write_str(text),
             Self::Forgotten(ticks) => {
                 write!(f, "can't tell whether {ticks} ran elsewhere, because the record doesn't go back that far")

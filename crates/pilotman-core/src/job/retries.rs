@@ -97,7 +97,7 @@ impl StartRetries {
     }
 
     /// Returns whether a failed attempt may have kept other clients out.
-    pub(super) fn may_have_won(&self, job: &Job, error: &Error) -> bool {
+    fn may_have_won(&self, job: &Job, error: &Error) -> bool {
         let has_unanswered = job.mutex.engine().unanswered() > self.unanswered;
         let Some(votes) = error.votes() else { return has_unanswered || !error.has_no_effect() };
         let voters = votes.nodes.iter().filter(|node| match &node.vote {

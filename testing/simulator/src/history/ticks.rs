@@ -1,6 +1,7 @@
 //! The checkers for jobs: each tick runs once. Each returns one message for each violation.
 //!
-//! A job with an interval of zero names its ticks. Neither a late start nor a held lock excuses such a job.
+//! A job with an interval of zero names its ticks. Neither a late start nor another tick excuses such a job.
+//! A plain hold excuses no skip, because a winner that dies before its start looks the same.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -68,6 +69,7 @@ fn doubled_ticks(calls: &Calls<'_>, job: &[Call<'_>]) -> Vec<String> {
             .then(|| format!("{second} repeated the run of {first}"))
     };
     let mut runs = holds(job);
+    runs.retain(|run| run.is_job());
     runs.sort_by_key(|run| named_tick(run));
     runs.windows(2).filter_map(check).collect()
 }
@@ -120,6 +122,9 @@ fn is_stopped_winner(calls: &Calls<'_>, call: &Call<'_>) -> bool {
 
 /// Returns whether the attempt of another tick still had the lock, or had started the interval.
 fn is_in_the_way(calls: &Calls<'_>, other: &Call<'_>, call: &Call<'_>) -> bool {
+    if call.is_contended() && !other.is_job() {
+        return false;
+    }
     let at_least = if let Mode::Job { at_least, .. } = other.mode { at_least } else { Duration::ZERO };
     let may_have_started = other.is_acquired() || is_stopped_winner(calls, other);
     // If the record is lost just as a run ends, the write of that end starts the interval.

@@ -354,6 +354,12 @@ fn only_the_winners_crash_or_pause_excuses_a_missed_tick() {
 }
 
 #[test]
+fn plain_hold_excuses_no_skip() {
+    let skipped = call(0, JOB, None, (1000, 1010), Answer::Contended);
+    expect(Some(Checker::Ticks), &[hold(1, Mode::Exclusive, None, 900, 1100), skipped]);
+}
+
+#[test]
 fn earlier_tick_excuses_a_skip_only_if_it_may_have_run() {
     let earlier = Mode::Job { tick: 7, at_least: ms(5000) };
     let (run, skipped) = (hold(1, earlier, None, 0, 10), |at| call(0, JOB, None, (at, at + 10), Answer::Contended));

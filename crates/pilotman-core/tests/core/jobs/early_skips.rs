@@ -62,16 +62,6 @@ async fn skipper_that_dies_with_the_lock_costs_no_run() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn retries_that_reach_the_window_skip_without_the_lock() {
-    let [flaky, other] = machines(|number, _| (number >= ATTEMPT).then_some(Fault::Reset));
-    assert_eq!(outcome(nightly(&other)).await, "ran");
-    sleep(18 * HOUR - 10 * SECOND).await;
-    let began = Instant::now();
-    assert_eq!(outcome(nightly(&flaky)).await, "recent");
-    assert!((10..=11).contains(&began.elapsed().as_secs()), "{:?}", began.elapsed());
-}
-
-#[tokio::test(start_paused = true)]
 async fn skippers_in_one_process_do_not_mistake_each_other_for_holders() {
     let [slow, other] = machines(|number, _| (number == SECOND_READ).then_some(Fault::Delayed(SECOND)));
     assert_eq!(outcome(nightly(&other)).await, "ran");
@@ -80,7 +70,4 @@ async fn skippers_in_one_process_do_not_mistake_each_other_for_holders() {
         outcome(nightly(&slow)).await
     };
     assert_eq!(tokio::join!(outcome(nightly(&slow)), later), ("recent", "recent"));
-
-    let _holder = slow.mutex("a").acquire().await.unwrap();
-    assert_eq!(outcome(nightly(&slow)).await, "held");
 }
