@@ -57,6 +57,8 @@ const EXAMPLE: &str =
 pub struct Schedule {
     cron: Arc<Cron>,
     expression: String,
+    /// Whether the minute or the hour begins with `*`, so that the schedule has no fixed times of day.
+    follows_clock: bool,
     /// `None` if the text names no zone.
     zone: Option<TimeZone>,
 }
@@ -84,6 +86,21 @@ impl Schedule {
             Error::misconfigured(format!("the schedule '{self}' has no due time near the current date"))
                 .with_advice("check the clock of this machine")
         })
+    }
+
+    /// Returns the due time of `other` that has the same wall-clock time as `due`. Returns `None` unless `other` is the
+    /// same expression in a zone where `due` itself is no due time.
+    pub(crate) fn counterpart_in(&self, other: &Self, due: SystemTime) -> Option<SystemTime> {
+        if self.expression != other.expression || other.latest_at(due) == Some(due) {
+            return None;
+        }
+        let there = other.zone.clone().unwrap_or(TimeZone::UTC).to_timestamp(self.local(due)?.datetime()).ok()?;
+        // A clock change may have moved either due time to the end of its gap.
+        other.latest_at(there.try_into().ok()?)
+    }
+
+    pub(crate) fn follows_clock(&self) -> bool {
+        self.follows_clock
     }
 
     /// Returns the due time to which a start at `time` belongs, and the one after it.
@@ -184,7 +201,7 @@ impl Schedule {
             let error = error.to_string().replace(char::is_control, "?");
             refuse(&format!("is invalid ({})", error.trim_end_matches('.')), EXAMPLE)
         })?;
-        let schedule = Self { cron: Arc::new(cron), expression: expression.clone(), zone: None };
+        let schedule = Self { cron: Arc::new(cron), expression: expression.clone(), follows_clock, zone: None };
         match schedule.next_after(SystemTime::UNIX_EPOCH) {
             Some(_) => Ok(schedule),
             None => Err(refuse("is never due", "check its day and its month")),

@@ -2,7 +2,6 @@
 
 use std::mem::take;
 use std::path::PathBuf;
-use std::pin::pin;
 use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
@@ -326,7 +325,7 @@ impl<'a> Round<'a> {
         interruptible(client.main_loop, checked).await?.transpose()?;
         match no_run {
             NoRun::Held(..) => Ok(stop),
-            NoRun::Recent(run) => Ok(skip(self.setup, self.wait, &run)),
+            NoRun::Recent(run) => Ok(skip(self.setup, self.wait, self.claim.as_ref(), &run)),
             NoRun::Missed(..) => {
                 let tick = tick.as_deref().unwrap_or_default();
                 client.reporter.report(&Event::Missed { tick, waited: *waited, inspection: holders.as_deref() });
@@ -364,7 +363,7 @@ impl<'a> Round<'a> {
         let main_loop = client.main_loop;
         let deadline = client.allow_for_distance(self.wait.end().min(limit_end)).max(now().after(MIN_START_TIMEOUT));
         let write = Record::begin(plan, &client.locks, &self.hold, self.claim.as_mut());
-        let mut write = pin!(record::explain_delay(client, "the start of the command", write));
+        let mut write = Box::pin(record::explain_delay(client, "the start of the command", write));
         let written = match interruptible(main_loop, main_loop.within(deadline, write.as_mut())).await {
             Ok(written) => written.ok_or_else(|| not_started(Code::Unavailable, "timed out recording its start"))??,
             Err(stop) => {
@@ -378,7 +377,8 @@ impl<'a> Round<'a> {
                 return Err(stop);
             }
         };
-        self.record = written.map_err(|run| skip(self.setup, self.wait, &run))?;
+        drop(write);
+        self.record = written.map_err(|run| skip(self.setup, self.wait, self.claim.as_ref(), &run))?;
         Ok(())
     }
 
@@ -541,8 +541,8 @@ impl<'a> Round<'a> {
 }
 
 /// Reports that the job is skipped because of `run`. The success of its own tick counts as the job's.
-fn skip(setup: &Setup<'_>, wait: WaitPlan, run: &LastRun) -> Stop {
-    let is_own_tick = run.tick.is_some() && run.tick == setup.tick;
+fn skip(setup: &Setup<'_>, wait: WaitPlan, claim: Option<&JobClaim>, run: &LastRun) -> Stop {
+    let is_own_tick = claim.is_some_and(|claim| claim.is_run_of_tick(run));
     let ending = if is_own_tick && run.succeeded == Some(true) { Ending::Own(0) } else { wait.conflict };
     let is_failure = is_own_tick && ending.status() != 0;
     let is_exhausted = setup.plan.args.max_attempts.is_some_and(|most| run.attempts >= most);

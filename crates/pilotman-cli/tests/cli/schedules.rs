@@ -57,6 +57,20 @@ fn latest_due_time_runs_once_unless_it_is_forced() {
 }
 
 #[test]
+fn run_in_another_zone_counts_as_that_of_the_tick() {
+    let Daily { expression, tick } = Daily::in_zone(&TimeZone::get("Etc/GMT-1").unwrap());
+    let [east, west] = ["Etc/GMT-1", "UTC"].map(|zone| format!("{expression} {zone}"));
+    let scratch = Scratch::new();
+    expect(&mut job(&scratch, &east, &[]), 0, &tick);
+    let skipped = expect(&mut job(&scratch, &west, &[]), 0, "");
+    assert!(err(&skipped).contains("the same schedule and time zone"), "{skipped:?}");
+
+    let scratch = Scratch::new();
+    expect(&mut scratch.pilotman(&["run", "--schedule", &east, "x", "false"]), 1, "");
+    expect(&mut job(&scratch, &west, &[]), 75, "");
+}
+
+#[test]
 fn failed_due_time_runs_again_only_on_request() {
     let (scratch, (schedule, tick)) = (Scratch::new(), Daily::with_zone("UTC"));
     expect(&mut scratch.pilotman(&["run", "--schedule", &schedule, "x", "false"]), 1, "");
@@ -119,12 +133,10 @@ fn recorded_schedule_with_another_tick_gets_a_warning() {
     let (scratch, Daily { expression, tick }) = (Scratch::new(), Daily::in_zone(&TimeZone::UTC));
     expect(&mut job(&scratch, &format!("{expression} UTC"), &[]), 0, &tick);
     // These zones give the same due time, the one an hour before, and the one an hour after.
-    for (zone, warns, runs) in
-        [("Africa/Abidjan", false, false), ("Africa/Lagos", true, false), ("Atlantic/Cape_Verde", true, true)]
-    {
+    for (zone, warns) in [("Africa/Abidjan", false), ("Africa/Lagos", true), ("Atlantic/Cape_Verde", true)] {
         let output = job(&scratch, &format!("{expression} {zone}"), &["-q"]).output().unwrap();
         let has_warning = err(&output).lines().any(|line| line.contains("same schedule") && line.contains(zone));
-        assert_eq!((has_warning, !out(&output).is_empty()), (warns, runs), "{output:?}");
+        assert_eq!((has_warning, out(&output).as_str()), (warns, ""), "{output:?}");
     }
 }
 

@@ -176,12 +176,27 @@ impl JobClaim {
         self.job.at_least.is_some_and(|interval| ago < interval.saturating_add(waited))
     }
 
+    /// Returns the tick under which `history` has this run, or would have it.
+    #[cfg_attr(not(feature = "schedule"), expect(unused_variables, reason = "only schedules have zones"))]
+    fn tick_on_record<'a>(&'a self, history: &'a History) -> Option<&'a str> {
+        #[cfg(feature = "schedule")]
+        if let Some(run) = self.job.run_in_other_zone(history) {
+            return run.tick.as_deref();
+        }
+        self.job.tick.as_deref()
+    }
+
+    /// Returns whether `run` is that of this job's tick, and not only one within its interval.
+    pub fn is_run_of_tick(&self, run: &LastRun) -> bool {
+        run.tick.is_some() && run.tick.as_deref() == self.tick_on_record(&self.history)
+    }
+
     /// Remembers and reports what the record shows. Returns the run of this job's tick, unless that is its own start.
     fn note_record(&mut self, record: Option<&Record>, history: &History) -> Option<LastRun> {
         self.history = history.clone();
         let clock = &self.job.mutex.engine().clock;
-        let tick = self.job.tick.as_ref().filter(|_| self.carried_start(history).is_none());
-        let of_tick = tick.and_then(|tick| self.memory.run_of(tick, record, history, clock.now()));
+        let tick = self.tick_on_record(history).filter(|_| self.carried_start(history).is_none()).map(str::to_owned);
+        let of_tick = tick.and_then(|tick| self.memory.run_of(&tick, record, history, clock.now()));
         if let Some(run) = of_tick.as_ref().or(history.last.as_ref()) {
             self.memory.log_crash(&self.job, run);
         }

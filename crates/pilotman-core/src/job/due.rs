@@ -18,6 +18,8 @@ impl Job {
     /// `2026-03-29T18:00:00Z`, so a late start can't use up the next run. A start up to 5 s early counts for the due
     /// time ahead. A wait for the lock ends at the next due time.
     ///
+    /// A run is also skipped if the same expression has run for the same wall-clock time in another zone.
+    ///
     /// The job's record keeps the schedule, so `pilotman jobs --check` can tell when a run is overdue. This method and
     /// [`tick`](Self::tick) replace each other.
     #[must_use]
@@ -47,6 +49,21 @@ impl Job {
         let recorded = RecordedSchedule { text, due: tick.clone(), keep: two_gaps + TICK_LIFETIME };
         let due = super::Due { recorded, time, start_by, wait_end: start_by.min(deadline(next)) };
         Ok(Self { tick: Some(tick), due: Some(due), ..self })
+    }
+
+    /// Returns the run that a machine in another zone has made for the same wall-clock time, unless this job's own tick
+    /// has run since. The job can't adopt that zone instead, because a system's cron starts it in its own.
+    pub(super) fn run_in_other_zone<'a>(&self, history: &'a History) -> Option<&'a LastRun> {
+        let schedule = self.schedule.as_ref()?;
+        let own = &self.due.as_ref()?.recorded;
+        let recorded = history.schedule.as_ref().filter(|recorded| recorded.text != own.text)?;
+        let tick = Schedule::tick(schedule.counterpart_in(&recorded.text.parse().ok()?, Schedule::due_of(&own.due)?)?);
+        // A frequent job would otherwise pause for all the hours between the zones, once the other machine is gone.
+        if schedule.follows_clock() && tick != recorded.due {
+            return None;
+        }
+        let (latest, run) = history.runs_with_ticks().find(|(known, _)| *known == tick || *known == own.due)?;
+        (latest == tick).then_some(run)
     }
 
     /// Returns the oldest remembered due time, if this run's is older still. The record may have forgotten that one.

@@ -115,6 +115,16 @@ async fn changed_schedule_makes_up_only_for_a_run_that_the_old_one_still_owes() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn replicas_in_two_zones_run_a_daily_job_once_a_day() {
+    let service = Service::new();
+    let replica = |schedule| service.replica(&service.job(schedule), 48 * 60, MINUTE, false);
+    for replica in ["0 3 * * * UTC", "0 3 * * * Europe/Berlin"].map(replica) {
+        replica.await.unwrap().unwrap();
+    }
+    assert_eq!((service.runs.take(), service.problems.take()), (vec!["02:00".into(); 2], vec![]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn backoff_and_limit_outlast_crashes() {
     for (limit, expected) in [(u32::MAX, 7), (3, 3)] {
         let service = Service::new();

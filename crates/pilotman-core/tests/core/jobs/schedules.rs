@@ -140,8 +140,72 @@ fn machine_in_another_zone_is_warned() {
     };
     assert_eq!(warning("2026-03-02T19:00:00Z", "0 20 * * * Europe/Berlin"), None);
     assert_eq!(warning("2026-03-03T19:00:00Z", "0 20 * * * Europe/Paris"), None);
-    let warning = warning("2026-03-03T20:00:00Z", "0 20 * * * UTC").unwrap();
-    assert!(warning.contains("'0 20 * * * Europe/Paris', which is due at 2026-03-03T19:00:00Z"), "{warning}");
+    let warning = warning("2026-03-04T20:00:00Z", "0 20 * * * UTC").unwrap();
+    assert!(warning.contains("'0 20 * * * Europe/Paris', which is due at 2026-03-04T19:00:00Z"), "{warning}");
+}
+
+/// Each start has its time in 2026 in UTC, the zone of its machine, and whether it runs.
+#[track_caller]
+fn assert_zones(expression: &str, starts: &[(&str, &str, bool)]) {
+    let fleet = Fleet::new();
+    for (now, zone, runs) in starts {
+        let started = fleet.start(&format!("2026-{now}:00Z"), &format!("{expression} {zone}"));
+        assert_eq!(started != "skipped", *runs, "{expression} at {now} in {zone}");
+    }
+}
+
+const BERLIN: &str = "Europe/Berlin";
+
+#[test]
+fn wall_clock_time_runs_once_across_zones() {
+    let day = |berlin, utc| [(berlin, BERLIN, true), (utc, "UTC", false)];
+    assert_zones("0 3 * * *", &[day("03-02T02:00", "03-02T03:00"), day("03-03T02:00", "03-03T03:00")].concat());
+    assert_zones("@daily", &day("03-01T23:00", "03-02T00:00"));
+    assert_zones("0 */6 * * *", &[day("03-02T05:00", "03-02T06:00"), day("03-02T11:00", "03-02T12:00")].concat());
+    // In Berlin, 02:30 doesn't exist, and then it comes twice.
+    assert_zones("30 2 * * *", &[day("03-29T01:00", "03-29T02:30"), day("10-25T00:30", "10-25T02:30")].concat());
+
+    let east = [("03-02T02:00", BERLIN, true), ("03-02T03:00", BERLIN, true)];
+    let west = [("03-02T08:00", "America/New_York", false), ("03-02T09:00", "America/New_York", false)];
+    assert_zones("0 3,4 * * *", &[east, west].concat());
+}
+
+#[test]
+fn machine_in_another_zone_takes_over_and_a_moved_job_runs_on_the_next_day() {
+    let starts = [
+        ("03-02T02:00", BERLIN, true),
+        ("03-03T03:00", "UTC", true),
+        ("03-04T03:00", "UTC", true),
+        ("03-05T02:00", BERLIN, true),
+    ];
+    assert_zones("0 3 * * *", &starts);
+}
+
+#[test]
+fn frequent_job_loses_no_run_to_another_zone() {
+    assert_zones("0 * * * *", &[("03-02T09:00", BERLIN, true), ("03-02T10:00", "UTC", true)]);
+    // The first of these runs is at 10:00 in India.
+    let india = ["03-02T04:30", "03-02T09:30"].map(|now| (now, "Asia/Kolkata", true));
+    assert_zones("0 * * * *", &[&india[..], &[("03-02T10:00", "UTC", true)]].concat());
+}
+
+#[test]
+fn other_expression_in_another_zone_is_another_run() {
+    let fleet = Fleet::new();
+    fleet.start("2026-03-02T02:00:00Z", "0 3 * * * Europe/Berlin");
+    assert_eq!(fleet.start("2026-03-02T04:00:00Z", "0 4 * * * UTC"), "2026-03-02T04:00:00Z");
+}
+
+#[test]
+fn zones_share_the_attempts_of_a_wall_clock_time() {
+    let (fleet, now) = (Fleet::new(), "2026-03-02T09:00:00Z");
+    let attempt = |zone: &str, most, result: Result<(), &'static str>| {
+        !fleet.at(now, &format!("0 3 * * * {zone}")).max_attempts(most).run(|_, _| result).unwrap().is_skipped()
+    };
+    assert!(attempt(BERLIN, 2, Err("no")) && attempt("UTC", 2, Err("no")));
+    assert!(!attempt(BERLIN, 2, Ok(())), "both attempts are used up");
+    assert!(attempt(BERLIN, 9, Ok(())));
+    assert!(!attempt("UTC", 9, Ok(())), "the run has succeeded in Berlin");
 }
 
 #[test]
