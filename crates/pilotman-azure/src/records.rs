@@ -53,7 +53,7 @@ pub(crate) fn parse_record(properties: &Properties) -> Option<Record> {
     let Content { version, since, value } = Content::parse(properties)?;
     // The service reports whole seconds. Round the start up, so that the age is never too high.
     let since = Duration::from_secs(since.saturating_add(1));
-    Some(Record { version, value, age: Record::age_at(since, Duration::from_secs(properties.reported_at)) })
+    Some(Record::on_server(version, value, since, Duration::from_secs(properties.reported_at)))
 }
 
 impl LeaseBackend {

@@ -42,7 +42,7 @@ impl Content {
 
     fn into_record(self, cluster: &Cluster) -> Record {
         let age = Record::age_at(self.since, wall_time(cluster.environment()));
-        Record { version: self.version, value: self.value, age }
+        Record { version: self.version, value: self.value, age, server_time: None }
     }
 }
 

@@ -151,7 +151,7 @@ pub(crate) fn read_record_file(shared: &Shared, lock_path: &LockPath) -> Result<
     lock_briefly(&file, lock_path, LockMode::Shared)?;
     let content = read(&file, lock_path)?;
     let age = |since| Record::age_at(Duration::from_micros(since), Duration::from_micros(micros_since_1970()));
-    Ok(content.map(|Content { version, since, value }| Record { version, value, age: age(since) }))
+    Ok(content.map(|Content { version, since, value }| Record { version, value, age: age(since), server_time: None }))
 }
 
 fn read(file: &LockFile, lock_path: &LockPath) -> Result<Option<Content>> {

@@ -122,10 +122,7 @@ impl Row {
 
     fn record(&self) -> Result<Record> {
         let time = |index: usize| self.numbers[index].map(Duration::from_micros);
-        let record = || {
-            let age = Record::age_at(time(2)?, time(3)?);
-            Some(Record { version: self.version()?, value: self.value.clone()?, age })
-        };
+        let record = || Some(Record::on_server(self.version()?, self.value.clone()?, time(2)?, time(3)?));
         record().ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned an invalid record").no_effect(true))
     }
 

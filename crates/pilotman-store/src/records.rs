@@ -27,8 +27,7 @@ impl Published {
     pub(crate) fn into_record<S: Store>(self, store_time: Stamp) -> Record {
         // The store rounds down. Err on the young side, so that a job never runs twice in its interval.
         let since = Duration::from_micros(self.since.unwrap_or(store_time)) + S::CLOCK_RESOLUTION;
-        let age = Record::age_at(since, Duration::from_micros(store_time));
-        Record { version: self.version(), value: self.value, age }
+        Record::on_server(self.version(), self.value, since, Duration::from_micros(store_time))
     }
 
     fn version(&self) -> RecordVersion {

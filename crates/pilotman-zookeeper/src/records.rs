@@ -76,12 +76,12 @@ impl ZooKeeperBackend {
         let Some((data, stat)) = found.filter(|(data, _)| !data.is_empty()) else { return Ok(None) };
         let Content { version, since, value } = Content::parse(&data, stat.mtime).ok_or_else(|| not_a_record(&node))?;
         let now = match clock {
-            None => return Ok(Some(Record { version, value, age: Duration::ZERO })),
+            None => return Ok(Some(Record { version, value, age: Duration::ZERO, server_time: None })),
             Some(Ok(clock)) => clock.mtime,
             Some(Err(_)) => server_time(client, &self.node_options, &node).await?,
         };
         let now = Duration::from_millis(u64::try_from(now).unwrap_or(0));
-        Ok(Some(Record { version, value, age: Record::age_at(Duration::from_millis(since), now) }))
+        Ok(Some(Record::on_server(version, value, Duration::from_millis(since), now)))
     }
 
     async fn write_record(&self, key: &RecordKey, record: &NewRecord) -> Result<bool> {

@@ -365,7 +365,7 @@ impl RecordStore for Defective {
                 (Ok(_), Defect::JobIgnoresRecord) if key.kind == RecordKind::Job => Ok(None),
                 (Err(_), Defect::JobSkipsOnOutage) if key.kind == RecordKind::Job => {
                     let version = RecordVersion { token: 0, revision: 0 };
-                    Ok(Some(Record { version, value: "succeeded".to_owned(), age: Duration::ZERO }))
+                    Ok(Some(Record { version, value: "succeeded".to_owned(), age: Duration::ZERO, server_time: None }))
                 }
                 (record, _) => record,
             }

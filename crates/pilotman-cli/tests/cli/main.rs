@@ -47,6 +47,8 @@ mod inspection;
 #[cfg(unix)]
 mod job_check;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
+mod job_clocks;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
 mod job_list;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
 mod job_outages;

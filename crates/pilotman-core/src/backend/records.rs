@@ -1,6 +1,6 @@
 //! Small values that the holder of a mutex publishes for other clients to read.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::{BoxFuture, Inspection};
 use crate::{Error, Name, Result, Target};
@@ -57,9 +57,17 @@ pub struct Record {
     /// The time since this version's author first wrote the record, on the server's clock. Later revisions with the
     /// same token don't reset the age. Compute it with [`Self::age_at`].
     pub age: Duration,
+    /// What the server's clock showed at the read, or `None` if the backend has only its client's clock. A job uses it
+    /// to notice that its machine's clock is behind.
+    pub server_time: Option<SystemTime>,
 }
 
 impl Record {
+    /// Returns a record that was first written at `since`, when the server's clock shows `now`. Both count from 1970.
+    pub fn on_server(version: RecordVersion, value: String, since: Duration, now: Duration) -> Self {
+        Self { version, value, age: Self::age_at(since, now), server_time: SystemTime::UNIX_EPOCH.checked_add(now) }
+    }
+
     pub(crate) fn is_placeholder(&self) -> bool {
         self.version == PLACEHOLDER_VERSION && self.value == PLACEHOLDER_VALUE
     }

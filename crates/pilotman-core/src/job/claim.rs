@@ -21,7 +21,7 @@ mod wait;
 pub(super) use memory::TickMemory;
 
 const FUTURE_RUN_WARNING: &str =
-    "the job's last run is dated in the future and was ignored; check the clock of the server that stores it";
+    "the job's last run is dated in the future and was ignored; check the clocks of this machine and its server";
 /// How long a scheduler that had no time to wait gives the holder to record its start.
 const LATE_START_GRACE: Duration = Duration::from_millis(500);
 
@@ -232,6 +232,8 @@ impl JobClaim {
         let has_waited_for = |run: &LastRun| self.has_waited_while_due && run.ago < waited;
         let may_repeat = |run: &LastRun| self.job.may_repeat(run) && !has_waited_for(run);
         let Some(run) = of_tick.iter().chain(recent).find(|run| !may_repeat(run)) else {
+            #[cfg(feature = "schedule")]
+            self.job.check_clock(record, history)?;
             let repeated = if self.job.tick.is_some() { of_tick.as_ref() } else { recent };
             let carried_attempts = self.carried_start(history).map(|own| own.attempts);
             let attempts = repeated.map(|run| run.attempts.saturating_add(1)).or(carried_attempts);
@@ -311,7 +313,7 @@ impl JobClaim {
         let waited = self.waited();
         let record = records.read().await?;
         let is_in_future = record.as_ref().is_some_and(|record| record.age == Duration::MAX);
-        if is_in_future && self.job.at_least.is_some() {
+        if is_in_future && (self.job.at_least.is_some() || self.job.due.is_some()) {
             self.warn(FUTURE_RUN_WARNING.into());
         }
 

@@ -5,10 +5,11 @@ use std::time::{Duration, SystemTime};
 use super::history::{History, RecordedSchedule};
 use super::run::TICK_LIFETIME;
 use super::{Job, JobState, JobStatus, LastRun};
+use crate::backend::Record;
 use crate::clock::Time;
 use crate::error::printable_name;
 use crate::schedule::MAX_LEAD;
-use crate::{Result, Schedule};
+use crate::{Error, Result, Schedule};
 
 impl Job {
     /// Names each run by the time at which `schedule` made it due, so that it happens once on all machines.
@@ -71,6 +72,28 @@ impl Job {
         let own = &self.due.as_ref()?.recorded.due;
         let now = Schedule::tick(self.mutex.engine().clock.wall_time() + MAX_LEAD);
         history.due_runs(&now).min_by_key(|run| &run.tick).filter(|oldest| oldest.tick.as_ref() > Some(own))
+    }
+
+    /// Fails if this machine's clock is behind. The record may have forgotten that its due time has run.
+    ///
+    /// That takes two witnesses: a due time has run that is still ahead here, and the server's clock has passed it. The
+    /// record alone may come from a clock that was ahead, and the server's clock alone may be wrong too. The age of the
+    /// due time shows nothing, because a yearly job's is far back in any case.
+    pub(super) fn check_clock(&self, record: Option<&Record>, history: &History) -> Result<()> {
+        let server_time = record.and_then(|record| record.server_time).filter(|_| self.due.is_some() && !self.force);
+        let Some(server_time) = server_time else { return Ok(()) };
+        let own_time = self.mutex.engine().clock.wall_time();
+        let latest_here = Some(Schedule::tick(own_time + MAX_LEAD));
+        if !history.due_runs(&Schedule::tick(server_time)).any(|run| run.tick > latest_here) {
+            return Ok(());
+        }
+        let message = format!(
+            "this machine's clock shows {}, but the server's shows {}, and a later due time has run; the job could \
+             repeat an old run, so it has not started",
+            Schedule::tick(own_time),
+            Schedule::tick(server_time)
+        );
+        Err(Error::misconfigured(message).with_advice("correct the clock").with_lock(self.mutex.name()))
     }
 
     /// Returns whether this is a scheduler's attempt, and a later due time has started. One in the future doesn't

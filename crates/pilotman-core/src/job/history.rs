@@ -402,7 +402,12 @@ mod tests {
     use crate::backend::RecordVersion;
 
     fn read(value: &str, age: Duration) -> History {
-        History::of(Some(&Record { version: RecordVersion { token: 1, revision: 0 }, value: value.into(), age }))
+        History::of(Some(&Record {
+            version: RecordVersion { token: 1, revision: 0 },
+            value: value.into(),
+            age,
+            server_time: None,
+        }))
     }
 
     /// Later releases must keep reading these texts.

@@ -182,7 +182,7 @@ mod tests {
             let longest =
                 LastRun { attempts: u32::MAX, schema: Some("s".repeat(63).into()), ..run(&"x".repeat(MAX_TICK_BYTES)) };
             let read = |record: &NewRecord, age| {
-                Page::of(Some(Record { version: record.version, value: record.value.clone(), age }))
+                Page::of(Some(Record { version: record.version, value: record.value.clone(), age, server_time: None }))
             };
 
             let mut page = Page::default();

@@ -56,6 +56,7 @@ impl RecordStore for MemoryBackend {
                 version: stored.version,
                 value: stored.value.clone(),
                 age: now.since(stored.since),
+                server_time: None,
             }))
         })
     }

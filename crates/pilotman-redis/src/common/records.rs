@@ -83,11 +83,8 @@ fn parse(record: &[u8], now: &[u8]) -> Option<Record> {
     let revision = number()?;
     let since = number()?;
     let now: u64 = std::str::from_utf8(now).ok()?.parse().ok()?;
-    Some(Record {
-        version: RecordVersion { token, revision: revision.try_into().ok()? },
-        value: parts.next()?.to_owned(),
-        age: Record::age_at(Duration::from_micros(since), Duration::from_micros(now)),
-    })
+    let version = RecordVersion { token, revision: revision.try_into().ok()? };
+    Some(Record::on_server(version, parts.next()?.to_owned(), Duration::from_micros(since), Duration::from_micros(now)))
 }
 
 pub(crate) async fn write(node: &Arc<Node>, key: &RecordKey, record: &NewRecord) -> Result<bool> {

@@ -150,7 +150,12 @@ impl Table {
     pub(super) fn read(&self, key: &RecordKey, now: Duration) -> Option<Record> {
         let StoredRecord { record, first_written, .. } =
             self.records.iter().find(|stored| stored.key == *key && stored.expires > now)?;
-        Some(Record { version: record.version, value: record.value.clone(), age: now - *first_written })
+        Some(Record {
+            version: record.version,
+            value: record.value.clone(),
+            age: now - *first_written,
+            server_time: None,
+        })
     }
 
     pub(super) fn write(&mut self, key: &RecordKey, record: &NewRecord, now: Duration) -> bool {

@@ -185,7 +185,7 @@ impl Backend for Flaky {
     fn prune(&self, _: Duration, _: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
         Box::pin(async {
             let key = RecordKey { name: Name::new("a")?, kind: RecordKind::Job };
-            let Record { version, value, age } = self.inner.read(&key).await?.expect("the job has a record");
+            let Record { version, value, age, .. } = self.inner.read(&key).await?.expect("the job has a record");
             self.inner.write(&key, &NewRecord { version, value, keep: Some(Duration::ZERO) }).await?;
             Ok(vec![Leftover::new(None, key.name.to_string(), age)])
         })
