@@ -18,7 +18,7 @@ pub(crate) struct Jobs {
     #[arg(long, requires = "named")]
     pub(crate) physical: bool,
 
-    /// Exit with 1 if a job is overdue by its schedule, has never run, or has no schedule and failed, or if there is no
+    /// Exit with 1 if a job is overdue by its schedule, has no schedule and has failed or never run, or if there is no
     /// job
     #[arg(long)]
     pub(crate) check: bool,

@@ -13,6 +13,7 @@ use crate::common::*;
 mod check;
 mod due_times;
 mod file;
+mod first_due;
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
 mod holds;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]

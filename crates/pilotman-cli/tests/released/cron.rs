@@ -16,7 +16,7 @@ pub(crate) fn check(first: &Version, second: &Version, url: &str, name: &str) {
     std::fs::write(&crontab, text).unwrap();
     let start = |version: &Version| version.start(url, &["cron", "--json", crontab.path().to_str().unwrap()]);
 
-    // The loop of a new job writes a placeholder, and then reports that it waits for its first due time.
+    // The loop of a new job writes a record without a run, and then reports that it waits for its first due time.
     let mut daemon = start(first);
     wait_for_event(&mut daemon, "the start of the loop", |event| event["event"] == "info" && event["name"] == name);
     assert_eq!(daemon.terminate().expect(0), "");

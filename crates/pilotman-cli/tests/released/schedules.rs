@@ -42,6 +42,32 @@ pub(crate) fn check(url: &str, name: &str) {
     due_time_runs_once(url, name);
     interval_covers_a_switch(url, &format!("{name}-switch"));
     release_reads_translated_schedules(url, &format!("{name}-dialect"));
+    release_runs_a_job_that_awaits_its_first_due_time(url, &format!("{name}-new"));
+}
+
+fn release_runs_a_job_that_awaits_its_first_due_time(url: &str, name: &str) {
+    let [released, current] = both_versions();
+    let crontab = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&crontab, format!("CRON_TZ=UTC\n# pilotman: {name}\n0 0 29 2 * echo ran\n")).unwrap();
+    let start_scheduler = |version: &Version| {
+        let mut daemon = version.start(url, &["cron", "--json", crontab.path().to_str().unwrap()]);
+        daemon.wait_for("the start of the scheduler", |_, events| events.contains("is passed over"));
+        daemon.terminate().expect(0);
+    };
+    let state = |version: &Version| version.json(url, &["jobs", "--json", name])[0]["state"].take();
+
+    for version in [&current, &released] {
+        start_scheduler(version);
+    }
+    assert_eq!([&released, &current].map(state), ["never-ran"; 2]);
+    run(&current, url, "jobs --check NAME", name).expect(0);
+    run(&released, url, "run --tick a NAME true", name).expect(0);
+
+    // The job is retired, and comes back.
+    run(&released, url, "jobs --forget NAME", name).expect(0);
+    start_scheduler(&current);
+    assert_eq!([&released, &current].map(state), ["retired", "succeeded"]);
+    run(&released, url, "run --tick a NAME false", name).expect(0);
 }
 
 /// The release parses the recorded schedule.

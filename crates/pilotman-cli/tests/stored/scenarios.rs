@@ -307,7 +307,7 @@ mod attempts {
     }
 }
 
-/// A scheduler tests its permission with a record that counts as none.
+/// The scheduler of a new job records its first due time. Up to 0.1.11, it writes a record that counts as none.
 mod placeholder {
     use super::*;
 
@@ -318,12 +318,16 @@ mod placeholder {
         let is_first_wait = |event: &str| event.contains(r#""event":"info""#) && event.contains(r#""name":"new""#);
         daemon.wait_for("the start of the scheduler", |_, events| events.lines().any(is_first_wait));
         daemon.terminate().expect(0);
-        Value::Null
+        listed_schedule(client).unwrap_or_default()
     }
 
-    pub(super) fn check(client: &Client<'_>, _: &Value) {
+    fn listed_schedule(client: &Client<'_>) -> Option<Value> {
         let jobs = client.json("jobs --json");
-        assert!(jobs.as_array().unwrap().iter().all(|job| job["name"] != "new"), "{jobs}");
+        jobs.as_array().unwrap().iter().find(|job| job["name"] == "new").map(|job| job["schedule"].clone())
+    }
+
+    pub(super) fn check(client: &Client<'_>, stored: &Value) {
+        assert_eq!(listed_schedule(client).as_ref(), Some(stored).filter(|stored| !stored.is_null()));
         assert!(client.runs(&format!("--at-least {CENTURY}"), "new"));
     }
 }

@@ -43,7 +43,7 @@ pub struct RecordVersion {
     pub revision: u32,
 }
 
-/// A *placeholder* is written only to test the permission, and counts as no record. Any run replaces this version.
+/// Releases up to 0.1.11 write a *placeholder* to test a scheduler's permission. It counts as no record.
 const PLACEHOLDER_VERSION: RecordVersion = RecordVersion { token: 0, revision: 0 };
 const PLACEHOLDER_VALUE: &str = "withdrawn placeholder";
 
@@ -97,11 +97,6 @@ pub struct NewRecord {
 impl NewRecord {
     /// The maximum length of a value, in UTF-8 bytes.
     pub const MAX_BYTES: usize = 2048;
-
-    #[cfg(feature = "schedule")]
-    pub(crate) fn placeholder() -> Self {
-        Self { version: PLACEHOLDER_VERSION, value: PLACEHOLDER_VALUE.into(), keep: Some(Duration::from_secs(1)) }
-    }
 }
 
 /// A job that [`RecordStore::list_jobs`] has found.

@@ -127,6 +127,9 @@ impl JobStatus {
         let Some(text) = self.schedule.as_ref().filter(|_| !self.is_retired) else { return Ok(None) };
         let schedule: Schedule = text.parse()?;
         let Some(due) = now.checked_sub(grace).and_then(|time| schedule.latest_at(time)) else { return Ok(None) };
+        if self.history.first_due.as_ref().is_some_and(|first_due| Schedule::tick(due) < first_due.tick) {
+            return Ok(None);
+        }
         let tick = Some(Schedule::tick(due));
         let now = Schedule::tick(now + MAX_LEAD);
         let is_in_order = self.history.due_runs(&now).filter(|run| run.tick >= tick).any(|run| match run.state {

@@ -7,6 +7,7 @@
 //! succeeded pid 7 on web-1  tick=v2 schema=acme s:86400:v1 @acme
 //! running pid 7 on web-1  tick=2026-03-29T03:00:00Z schedule=@daily%20UTC due=2026-03-29T03:00:00Z keep=8812800000
 //! withdrawn pid 8 on web-2  5000  failed pid 7 on web-1 deploy=blue  tick=c …
+//! withdrawn first=2026-03-29T03:00:00Z,8812800000,@daily%20UTC
 //! ```
 //!
 //! The words after the two spaces are optional, and unknown ones are ignored. A record has an age but no date, so
@@ -19,6 +20,10 @@ use super::run::TICK_LIFETIME;
 use super::{JobState, LastRun};
 use crate::Name;
 use crate::backend::{NewRecord, Record};
+
+mod first_due;
+
+pub(super) use first_due::FirstDue;
 
 /// Ends the owner. Labels never contain two spaces in a row.
 const SEPARATOR: &str = "  ";
@@ -60,6 +65,8 @@ pub(super) struct History {
     /// Whether a withdrawn start has followed the last run.
     pub(super) is_withdrawn: bool,
     pub(super) schedule: Option<RecordedSchedule>,
+    /// What a scheduler expects of a job that has not run on its schedule yet, or not since it was retired.
+    pub(super) first_due: Option<FirstDue>,
     /// The `at_least` of the last run that had one.
     pub(super) interval: Option<Duration>,
     /// The time since the newest tick began that has gone into a page, unless that has expired.
@@ -95,7 +102,8 @@ impl History {
             Some(Self::parse(text, age.saturating_add(parse_millis(offset)?)))
         };
         let is_retired = value.contains(SEPARATOR) && value.ends_with(RETIRED);
-        Self { is_withdrawn: true, is_retired, ..carried().unwrap_or_default() }
+        let first_due = FirstDue::of_withdrawal(value);
+        Self { is_withdrawn: true, is_retired, first_due, ..carried().unwrap_or_default() }
     }
 
     /// Ignores unknown fields, which a later release may add.
@@ -151,6 +159,7 @@ impl History {
             name: field("name=").map(unescape),
             is_withdrawn: false,
             schedule: schedule(),
+            first_due: fields.split(' ').find_map(FirstDue::parse),
             interval: field("interval=").and_then(parse_millis),
             last_paged: field("paged=").and_then(ago).filter(|ago| *ago < TICK_LIFETIME),
             follows_failure: field("after=") == Some("failure"),
@@ -163,7 +172,8 @@ impl History {
     /// Returns this history as it reads after `time`.
     pub(super) fn after(&self, time: Duration) -> Self {
         let later = self.last.as_ref().map(|last| Self::parse(&self.text, last.ago.saturating_add(time)));
-        Self { is_withdrawn: self.is_withdrawn, start_tokens: self.start_tokens.clone(), ..later.unwrap_or_default() }
+        let (first_due, start_tokens) = (self.first_due.clone(), self.start_tokens.clone());
+        Self { is_withdrawn: self.is_withdrawn, first_due, start_tokens, ..later.unwrap_or_default() }
     }
 
     /// Returns whether the run of `tick` has no end, and was started with `token`.
@@ -233,6 +243,7 @@ impl History {
             self.last_success.filter(|_| run.state != JobState::Succeeded).map(|ago| format!("ok={}", millis(ago))),
             previous.filter(|previous| previous.state != JobState::Succeeded).map(|_| "after=failure".into()),
             schedule.map(|it| format!("schedule={} due={} keep={}", escape(&it.text), it.due, millis(it.keep))),
+            self.first_due.as_ref().filter(|_| schedule.is_none()).map(FirstDue::word),
             interval.map(|interval| format!("interval={}", millis(interval))),
         ];
 
@@ -295,6 +306,11 @@ impl History {
 
     /// Returns the record of a start that `owner` withdraws. Writing the old text back would reset its age.
     pub(super) fn text_withdrawn(&self, owner: &str) -> String {
+        let with_first_due = self.first_due.as_ref().and_then(|first_due| self.text_expecting(first_due));
+        with_first_due.unwrap_or_else(|| self.text_withdrawn_by(owner))
+    }
+
+    fn text_withdrawn_by(&self, owner: &str) -> String {
         match self.last.as_ref().filter(|_| self.text.trim_end_matches(RETIRED).len() <= MAX_RUN_BYTES) {
             Some(last) => format!("{WITHDRAWN} {owner}{SEPARATOR}{}{SEPARATOR}{}", millis(last.ago), self.text),
             None => format!("{WITHDRAWN} {owner}"),
@@ -306,7 +322,7 @@ impl History {
         // A run without fields has no separator yet.
         let gap = if self.text.contains(SEPARATOR) { "" } else { " " };
         let mark = if self.text.ends_with(RETIRED) && self.is_retired { "" } else { RETIRED };
-        format!("{}{gap}{mark}", self.text_withdrawn(owner))
+        format!("{}{gap}{mark}", self.text_withdrawn_by(owner))
     }
 }
 

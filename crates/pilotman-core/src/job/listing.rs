@@ -18,7 +18,8 @@ const MAX_ROUNDS: usize = 8;
 
 impl Locks {
     /// Returns the [status](crate::Job::status) of the jobs that have run with a schedule, a tick or an interval,
-    /// sorted by name. It leaves out retired jobs, and those whose records have expired or were pruned.
+    /// or whose scheduler has started. They are sorted by name. It leaves out retired jobs, and those whose records
+    /// have expired or were pruned.
     ///
     /// # Errors
     ///

@@ -13,6 +13,9 @@ pub fn is_job_record_needed(text: &str, age: Duration) -> bool {
         return age < PAGE_LIFETIME;
     }
     let history = History::of_text(text, age);
+    if history.first_due.as_ref().is_some_and(|first_due| age < first_due.keep) {
+        return true;
+    }
     let recent_ticks = || history.runs_with_ticks().map(|(_, run)| run).filter(|run| run.ago < TICK_LIFETIME);
     // Pages are found only through the record.
     let has_named_ticks = history.last_paged.is_some() || recent_ticks().any(|run| run.is_named);

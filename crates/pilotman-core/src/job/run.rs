@@ -206,7 +206,8 @@ impl Job {
         let has_ticks = self.tick.is_some() || history.runs_with_ticks().next().is_some();
         let usual = if has_ticks { TICK_LIFETIME } else { RECORD_LIFETIME };
         let for_schedule = schedule.map_or(Duration::ZERO, |schedule| schedule.keep);
-        usual.max(self.recorded_interval(history).unwrap_or_default()).max(for_schedule)
+        let for_first_run = history.first_due.as_ref().map_or(Duration::ZERO, |first_due| first_due.keep);
+        usual.max(self.recorded_interval(history).unwrap_or_default()).max(for_schedule).max(for_first_run)
     }
 
     /// Returns the interval for this run's record. A run without one, such as a backfill, keeps that of the others.

@@ -117,9 +117,10 @@ pub struct JobStatus {
     pub last_run: Option<LastRun>,
     /// The time since the last successful run ended, by the server's clock, or on etcd by the clients'.
     pub last_success: Option<Duration>,
-    /// The schedule of the last run that had one, with its time zone. `Schedule` parses this text.
+    /// The schedule of the last run that had one, or of the scheduler that awaits the first run. It names its time
+    /// zone, and `Schedule` parses this text.
     pub schedule: Option<String>,
-    /// Whether `pilotman jobs --forget` has retired the job since its last run.
+    /// Whether `pilotman jobs --forget` has retired the job since its last run, and no scheduler has started since.
     pub is_retired: bool,
     pub(super) history: History,
 }
@@ -131,9 +132,17 @@ impl JobStatus {
         self.history.last.iter().chain(&self.history.earlier)
     }
 
+    /// Returns whether a scheduler has recorded the job's schedule, and no run has followed it yet.
+    #[doc(hidden)]
+    pub fn awaits_first_run(&self) -> bool {
+        self.history.first_due.is_some()
+    }
+
     pub(super) fn new(name: String, history: History) -> Self {
-        let schedule = history.schedule.as_ref().map(|schedule| schedule.text.clone());
-        let History { last_success, is_retired, .. } = history;
+        let expected = history.first_due.as_ref().map(|first_due| &first_due.schedule);
+        let schedule = expected.or(history.schedule.as_ref().map(|schedule| &schedule.text)).cloned();
+        let is_retired = history.is_retired && expected.is_none();
+        let last_success = history.last_success;
         Self { name, last_run: history.last.clone(), last_success, schedule, is_retired, history }
     }
 }

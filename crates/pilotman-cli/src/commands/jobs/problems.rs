@@ -14,7 +14,7 @@ pub(super) const DEFAULT_GRACE: Duration = Duration::from_secs(5 * 60);
 /// What is expected of each job.
 #[derive(Clone, Copy)]
 pub(super) enum Rule {
-    /// It follows its schedule. If it has none, its last run hasn't failed. If the jobs `are_named`, it has run.
+    /// It follows its schedule. If it has none, its last run hasn't failed, and if the jobs `are_named`, it has run.
     Check { grace: Duration, are_named: bool },
     /// It has succeeded within this time.
     MaxAge(Duration),
@@ -31,20 +31,22 @@ impl Rule {
         let problem = match self {
             _ if job.is_retired => return None,
             Self::MaxAge(max_age) if job.last_success.is_some_and(|ago| ago <= max_age) => return None,
-            Self::MaxAge(max_age) => format!("has not succeeded within {}", format_duration(max_age)),
-            Self::Check { grace, are_named } => {
-                let Some(last) = &job.last_run else { return are_named.then(|| "has never run".into()) };
-                match job.overdue(grace, now) {
-                    Ok(Some(due)) => describe_overdue(job, &Schedule::tick(due)),
-                    Ok(None)
-                        if job.schedule.is_none() && matches!(last.state, JobState::Failed | JobState::Crashed) =>
-                    {
-                        format!("has {} in its last run; it {}", last.state.as_str(), describe_run(last))
-                    }
-                    Ok(None) => return None,
-                    Err(error) => return Some(format!("can't be checked: {}", escape(&error.to_string()))),
-                }
+            // A deploy of a new job is no alert.
+            Self::MaxAge(_) if job.awaits_first_run() && matches!(job.overdue(DEFAULT_GRACE, now), Ok(None)) => {
+                return None;
             }
+            Self::MaxAge(max_age) => format!("has not succeeded within {}", format_duration(max_age)),
+            Self::Check { are_named, .. } if job.schedule.is_none() => {
+                let Some(last) = &job.last_run else { return are_named.then(|| "has never run".into()) };
+                if !matches!(last.state, JobState::Failed | JobState::Crashed) {
+                    return None;
+                }
+                format!("has {} in its last run; it {}", last.state.as_str(), describe_run(last))
+            }
+            Self::Check { grace, .. } => match job.overdue(grace, now) {
+                Ok(due) => describe_overdue(job, &Schedule::tick(due?)),
+                Err(error) => return Some(format!("can't be checked: {}", escape(&error.to_string()))),
+            },
         };
         Some(format!("{problem}; last success: {}", job.last_success.map_or("none on record".into(), describe_ago)))
     }

@@ -89,8 +89,9 @@ impl Job {
     /// number. A run that is still going when the next due time can no longer start gets one warning in the log.
     ///
     /// If due times have passed while all replicas were down or the backend was away, the scheduler catches up on the
-    /// latest one. [`start_within`](Self::start_within) limits how late that may be. A job that has never run waits for
-    /// its first due time. A change of the schedule causes no extra run.
+    /// latest one. [`start_within`](Self::start_within) limits how late that may be. A new job waits for its first due
+    /// time. The scheduler records that time at its start, so that a restart can't lose the run. A change of the
+    /// schedule causes no extra run.
     ///
     /// A failed run is repeated only with [`retry_failed`](Self::retry_failed), until the next due time. The pause
     /// before that doubles from one second to five minutes. [`max_attempts`](Self::max_attempts) sets a limit.

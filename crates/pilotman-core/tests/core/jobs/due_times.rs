@@ -99,8 +99,8 @@ async fn replica_that_was_cut_off_runs_no_older_tick_after_a_newer() {
     let [flaky, healthy] = with_outage(4..22, Fault::RequestLost);
     let fleet = Fleet::default();
     let later_replica = async {
-        sleep(7 * SECOND).await;
-        fleet.serve(job(&healthy), 22, 1).await
+        sleep(12 * SECOND).await;
+        fleet.serve(job(&healthy), 17, 1).await
     };
     let (missed, _) = tokio::join!(fleet.serve(job(&flaky), 29, 1), later_replica);
     assert_eq!(fleet.runs(), [10, 15, 20, 25]);

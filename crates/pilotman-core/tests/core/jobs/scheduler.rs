@@ -202,11 +202,11 @@ async fn spawned_work_may_return_a_boxed_error() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn start_of_a_loop_changes_no_status() {
+async fn start_of_a_loop_changes_no_run_on_record() {
     let service = Service::new();
     let job = service.job("30 * * * *");
     job.run_on_schedule(sleep(Duration::from_millis(1)), async |_| (), |_, _| ()).await.unwrap();
-    assert_eq!(service.test.locks().jobs().await.unwrap(), []);
+    assert_eq!(job.last_run().await.unwrap(), None);
 
     assert_eq!(service.serve(&job, 40).await, ["00:30"]);
     let before = job.last_run().await.unwrap().unwrap();

@@ -164,9 +164,9 @@ fn daemon_starts_neither_a_new_job_nor_one_that_has_run() {
     signal("TERM", daemon.id());
     assert_eq!(daemon.wait().expect(0), "");
 
-    // The new job has left a placeholder, which counts as no record.
+    // The new job has left only its schedule.
     let jobs = document("array of job", &run(&scratch, "jobs --json").expect(0));
-    assert_eq!(json!([jobs[0]["name"], jobs[1]]), json!(["old", null]));
+    assert_eq!(json!([jobs[0]["name"], jobs[0]["state"], jobs[1]["name"]]), json!(["new", "never-ran", "old"]));
 }
 
 #[test]
