@@ -152,6 +152,10 @@ pub struct Capabilities {
     /// How often to make an attempt during a queued wait, if the backend can't notice that the wait has fallen silent.
     #[doc(hidden)]
     pub wait_probe_interval: Option<Duration>,
+    /// A release may miss a recent loss, so the engine [verifies](crate::backend::Backend::verify) a hold first if its
+    /// caller awaits the result. A dropped guard is spared that cost.
+    #[doc(hidden)]
+    pub verifies_awaited_release: bool,
     /// Advice that names the URL option with which this service has the locks or the holds that it lacks now.
     #[doc(hidden)]
     pub way_out: Option<&'static str>,

@@ -136,6 +136,7 @@ impl Backend for FileBackend {
         capabilities.rw_lock = true;
         capabilities.semaphore = true;
         capabilities.writer_preference = true;
+        capabilities.verifies_awaited_release = true;
         capabilities.fencing = Fencing::OnRequest;
         capabilities.fencing_scope = "Tokens follow the clock, so they also increase over a lost counter file and a \
                                       power failure, unless the clock goes back. Durable tokens cover a power failure \

@@ -151,11 +151,17 @@ impl Hold {
                 return (HoldState::Lost, Some(reason.clone()));
             }
         }
-        if let Some(reason) = self.lock_queue.engine.backend.verify(&self.holding) {
-            self.lose(reason.clone(), None);
+        if let Some(reason) = self.verify() {
             return (HoldState::Lost, Some(reason));
         }
         if self.lease.is_at_risk() { (HoldState::AtRisk, None) } else { (HoldState::Held, None) }
+    }
+
+    /// Marks the hold lost if the backend knows that without a request, and returns the reason.
+    fn verify(self: &Arc<Self>) -> Option<LossReason> {
+        let reason = self.engine().backend.verify(&self.holding)?;
+        self.lose(reason.clone(), None);
+        Some(reason)
     }
 
     /// Marks the hold lost if its deadline has passed, even if the timer hasn't fired yet.

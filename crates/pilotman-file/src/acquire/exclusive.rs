@@ -141,7 +141,7 @@ impl ExclusiveFile {
         let Some(open) = &state.open else { return Ok(Released::Gone(LossReason::Gone)) };
         let file = &*open.file;
         let now = shared.now();
-        let loss = file.loss(&self.lock_path.raw);
+        let loss = if file.is_path_check_due(now) { file.loss(&self.lock_path.raw) } else { None };
         if let Some(marker) = &self.free_turn_marker {
             marker.begin_if_due(shared, || open.waiters.peek(self.key) != OtherWaiters::Nobody);
         }

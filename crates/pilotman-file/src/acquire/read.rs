@@ -108,7 +108,7 @@ impl Readers {
     }
 
     pub(crate) fn release(&self, shared: &Shared, hold: &OpenFileHold) -> Result<Released> {
-        let lost = hold.verify();
+        let lost = if hold.file.is_path_check_due(shared.now()) { hold.verify() } else { None };
         if !hold.end() {
             return Ok(Released::Gone(LossReason::Gone));
         }

@@ -213,7 +213,7 @@ impl Permits {
     }
 
     pub(crate) fn release(&self, shared: &Shared, hold: &OpenFileHold) -> Result<Released> {
-        let lost = hold.verify();
+        let lost = if hold.file.is_path_check_due(shared.now()) { hold.verify() } else { None };
         if !hold.end() {
             return Ok(Released::Gone(LossReason::Gone));
         }

@@ -18,8 +18,8 @@ pub(crate) struct FileId {
     pub(crate) inode: u64,
 }
 
-/// How often an attempt checks the path of an open file. In between, it only checks the file's link count, which costs
-/// a third as much. A release always checks the path.
+/// How often an attempt, or the release of a dropped guard, checks the path of an open file. In between, an attempt only
+/// checks the file's link count, which costs half as much. An awaited release always checks the path.
 const PATH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When a check last succeeded.

@@ -186,6 +186,10 @@ impl Ownership {
     /// Ends this ownership, and decides what becomes of the hold.
     fn choose_ending(&self, hold: &Arc<Hold>, is_awaited: bool) -> (Ending, Watchers) {
         let lock_queue = hold.lock_queue();
+        let is_verified = is_awaited && hold.engine().capabilities.verifies_awaited_release;
+        if is_verified {
+            hold.verify();
+        }
         let mut can_hand_off = !hold.lease.is_at_risk() && !hold.is_hand_off_disabled.load(Ordering::Acquire);
         // When the hand-off started. `Some` also means that the hold has already been verified.
         let mut hand_off_start = None;
@@ -204,8 +208,8 @@ impl Ownership {
             // There is a waiter, so verify the hold: a lost hold must never be handed off. Without waiters this check
             // is unnecessary, because the release itself detects a loss.
             hand_off_start = Some(Stopwatch::start(&*hold.engine().clock));
-            if let Some(reason) = hold.engine().backend.verify(&hold.holding) {
-                hold.lose(reason, None);
+            if !is_verified {
+                hold.verify();
             }
             can_hand_off = can_hand_off && !hold.engine().backend.is_left_free(&lock_queue.spec);
         };
@@ -405,10 +409,11 @@ fn finish_hand_off(mut ownership: Ownership, next: Ticketed<Waiter>, token: Resu
     let error = match loss.map_or(token, |reason| Err(Error::lost(reason))) {
         Ok(token) => {
             // The server issues a token only for a hold that exists.
-            let former_owners = ownership.hold().lease.status().take_former_owners();
-            former_owners.tell_held(ownership.hold());
+            let hold = ownership.hold().clone();
+            let former_owners = hold.lease.status().take_former_owners();
             ownership.set_token(token);
-            return next.1.send(Ok(Some(ownership)));
+            next.1.send(Ok(Some(ownership)));
+            return former_owners.tell_held(&hold);
         }
         Err(error) => error,
     };
