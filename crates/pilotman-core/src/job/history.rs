@@ -102,8 +102,9 @@ impl History {
             Some(Self::parse(text, age.saturating_add(parse_millis(offset)?)))
         };
         let is_retired = value.contains(SEPARATOR) && value.ends_with(RETIRED);
-        let first_due = FirstDue::of_withdrawal(value);
-        Self { is_withdrawn: true, is_retired, first_due, ..carried().unwrap_or_default() }
+        let carried = carried().unwrap_or_default();
+        let (first_due, name) = FirstDue::of_withdrawal(value);
+        Self { is_withdrawn: true, is_retired, first_due, name: name.or(carried.name), ..carried }
     }
 
     /// Ignores unknown fields, which a later release may add.
@@ -172,8 +173,8 @@ impl History {
     /// Returns this history as it reads after `time`.
     pub(super) fn after(&self, time: Duration) -> Self {
         let later = self.last.as_ref().map(|last| Self::parse(&self.text, last.ago.saturating_add(time)));
-        let (first_due, start_tokens) = (self.first_due.clone(), self.start_tokens.clone());
-        Self { is_withdrawn: self.is_withdrawn, first_due, start_tokens, ..later.unwrap_or_default() }
+        let Self { is_withdrawn, first_due, name, start_tokens, .. } = self.clone();
+        Self { is_withdrawn, first_due, name, start_tokens, ..later.unwrap_or_default() }
     }
 
     /// Returns whether the run of `tick` has no end, and was started with `token`.
@@ -306,7 +307,8 @@ impl History {
 
     /// Returns the record of a start that `owner` withdraws. Writing the old text back would reset its age.
     pub(super) fn text_withdrawn(&self, owner: &str) -> String {
-        let with_first_due = self.first_due.as_ref().and_then(|first_due| self.text_expecting(first_due));
+        let with_first_due =
+            self.first_due.as_ref().and_then(|first_due| self.text_expecting(first_due, self.name.as_deref()));
         with_first_due.unwrap_or_else(|| self.text_withdrawn_by(owner))
     }
 

@@ -51,7 +51,8 @@ fn prune_keeps_a_new_job_until_it_is_retired() {
     let scratch = with_leap_day_job();
     start_and_stop(&scratch);
     assert_eq!(code(&scratch.run(&["prune", "--yes", "--older-than", "0s"])), 0);
-    assert!(out(&scratch.run(&["jobs"])).contains(LEAP_DAY));
+    let jobs: serde_json::Value = out(&scratch.run(&["jobs", "--json"])).parse().unwrap();
+    assert!(jobs[0]["name"] == "job" && jobs[0]["schedule"] == format!("{LEAP_DAY} UTC"), "{jobs}");
     assert_eq!(code(&scratch.run(&["jobs", "--check", "job"])), 0);
 
     assert_eq!(code(&scratch.run(&["jobs", "--forget", "job"])), 0);

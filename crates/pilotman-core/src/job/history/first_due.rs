@@ -25,10 +25,13 @@ impl FirstDue {
         Some(Self { tick: tick.to_owned(), keep: parse_millis(keep)?, schedule: unescape(schedule) })
     }
 
-    /// Ignores the run that the record preserves, so that a retirement ends what that run has carried.
-    pub(super) fn of_withdrawal(text: &str) -> Option<Self> {
+    /// Also returns the job's name, if that follows. Ignores the run that the record preserves, so that a retirement
+    /// ends what that run has carried.
+    pub(super) fn of_withdrawal(text: &str) -> (Option<Self>, Option<String>) {
         let head = text.split_once(SEPARATOR).map_or(text, |(head, _)| head);
-        Self::parse(head.split(' ').nth(1)?)
+        let mut words = head.split(' ').skip(1);
+        let Some(first_due) = words.next().and_then(Self::parse) else { return (None, None) };
+        (Some(first_due), words.next().and_then(|word| word.strip_prefix("name=")).map(unescape))
     }
 
     pub(super) fn word(&self) -> String {
@@ -38,8 +41,13 @@ impl FirstDue {
 
 impl History {
     /// Returns a withdrawn record that has `first_due`, and preserves the last run. Returns `None` if both don't fit.
-    pub(in crate::job) fn text_expecting(&self, first_due: &FirstDue) -> Option<String> {
-        Some(self.text_withdrawn_by(&first_due.word())).filter(|text| text.len() <= NewRecord::MAX_BYTES)
+    ///
+    /// The record of a job without a run gets its `name` too. A backend may learn that only when the lock is taken.
+    pub(in crate::job) fn text_expecting(&self, first_due: &FirstDue, name: Option<&str>) -> Option<String> {
+        let word = first_due.word();
+        let with_name = name.filter(|_| self.last.is_none()).map(|name| format!("{word} name={}", escape(name)));
+        let mut texts = with_name.iter().chain([&word]).map(|words| self.text_withdrawn_by(words));
+        texts.find(|text| text.len() <= NewRecord::MAX_BYTES)
     }
 }
 
@@ -63,12 +71,12 @@ mod tests {
     /// Later releases must keep reading these texts.
     #[test]
     fn first_due_time_is_read_and_written() {
-        let new = History::default().text_expecting(&first_due()).unwrap();
-        assert_eq!(new, format!("withdrawn {WORD}"));
+        let new = History::default().text_expecting(&first_due(), Some("a b")).unwrap();
+        assert_eq!(new, format!("withdrawn {WORD} name=a%20b"));
         assert_eq!(read(&new).after(Duration::from_secs(1)).text_withdrawn("pid 8 on b"), new);
 
         let retired = "withdrawn pid 8 on b  2000  succeeded pid 7 on a  retired=1";
-        let back = read(retired).text_expecting(&first_due()).unwrap();
+        let back = read(retired).text_expecting(&first_due(), Some("a b")).unwrap();
         assert_eq!(back, format!("withdrawn {WORD}  2000  succeeded pid 7 on a  retired=1"));
         assert_eq!(read(&back).text_retired("pid 8 on b"), retired);
 

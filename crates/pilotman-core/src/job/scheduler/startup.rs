@@ -11,7 +11,7 @@ use crate::job::run::TICK_LIFETIME;
 use crate::job::status::read_history;
 use crate::records::Records;
 use crate::schedule::MAX_LEAD;
-use crate::{Job, JobState, Result, Schedule, logs};
+use crate::{Job, JobState, Name, Result, Schedule, logs};
 
 /// How far back the catch-up goes. It counts in ages, because a step of the clock would falsify a date.
 #[derive(Debug, Clone, Copy)]
@@ -38,7 +38,8 @@ impl Scheduler {
         self.job.metrics().last_success(&*self.clock, history.last_success);
 
         let first_due = self.first_due(record.as_ref(), &history)?;
-        let changed = first_due.as_ref().and_then(|first_due| record_expecting(first_due, record.as_ref(), &history));
+        let name = &records.key.name;
+        let changed = first_due.as_ref().and_then(|it| record_expecting(it, name, record.as_ref(), &history));
         match (changed, record) {
             (Some(changed), _) => self.job.write_at_start(&records, changed).await?,
             (None, Some(found)) => self.job.check_write_access(&records, found, &history).await,
@@ -85,7 +86,7 @@ impl Scheduler {
 ///
 /// It needs no lock, because the token of any later holder beats it. It follows only a withdrawal, which is the last
 /// write of its token. After any other record, it could keep a run from recording its end.
-fn record_expecting(first_due: &FirstDue, found: Option<&Record>, history: &History) -> Option<NewRecord> {
+fn record_expecting(first_due: &FirstDue, name: &Name, found: Option<&Record>, history: &History) -> Option<NewRecord> {
     if history.first_due.as_ref() == Some(first_due) || found.is_some() && !history.is_withdrawn {
         return None;
     }
@@ -93,7 +94,8 @@ fn record_expecting(first_due: &FirstDue, found: Option<&Record>, history: &Hist
     let RecordVersion { token, revision } =
         found.map_or(RecordVersion { token: 0, revision: 0 }, |found| found.version);
     let version = RecordVersion { token, revision: revision.saturating_add(1) };
-    Some(NewRecord { version, value: history.text_expecting(first_due)?, keep: Some(first_due.keep) })
+    let value = history.text_expecting(first_due, (!name.is_physical()).then(|| name.as_str()))?;
+    Some(NewRecord { version, value, keep: Some(first_due.keep) })
 }
 
 /// Returns whether a run that another schedule has not made at `unserved` moves to `due` rather than to `next`.
