@@ -35,6 +35,8 @@ pub(super) struct Daemon<'a> {
     pub(super) slots: RefCell<Slots>,
     pub(super) client: Client<'a>,
     pub(super) runners: Runners<'a>,
+    /// The runs that have been reported as started, but have no runner yet.
+    pub(super) starting: Cell<usize>,
     /// Takes what the schedulers have to say, with the name of the job.
     pub(super) notices: Sender<(String, JobNotice)>,
     is_stopping: watch::Sender<bool>,
@@ -66,6 +68,7 @@ pub(super) async fn run(
         slots: RefCell::new(slots),
         client,
         runners: Runners::new(&main_loop.host),
+        starting: Cell::new(0),
         notices: sender,
         is_stopping: watch::Sender::new(false),
         first_signal: Cell::new(None),
@@ -178,7 +181,8 @@ impl Daemon<'_> {
     fn stop(&self) {
         let was_stopping = self.is_stopping.send_replace(true);
         if !was_stopping {
-            self.client.reporter.report(&Event::Cron(CronEvent::Stopping { running: self.runners.count() }));
+            let running = self.runners.count() + self.starting.get();
+            self.client.reporter.report(&Event::Cron(CronEvent::Stopping { running }));
         }
     }
 }

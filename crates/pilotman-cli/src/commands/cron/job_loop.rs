@@ -149,16 +149,23 @@ impl JobLoop<'_> {
 
     /// Lets the log's lines precede the job's output. Blocking would keep the renewals from all running jobs.
     async fn await_log(&self) {
+        let Daemon { client, starting, .. } = self.daemon;
         let start = Instant::now();
-        while self.daemon.client.reporter.is_flushing(start) {
+        starting.update(|count| count + 1);
+        while client.reporter.is_flushing(start) {
             sleep(LOG_INTERVAL).await;
         }
+        starting.update(|count| count - 1);
     }
 
     fn start_runner(&self, hold: &Hold, tick: &str, acquired: Time) -> Result<(Runner, ReportSender), Failure> {
         let Daemon { client, runners, .. } = self.daemon;
         if let Some(reason) = hold.loss() {
             return Err(Failure::new(Code::Lost, format!("the command was not started: {reason}")));
+        }
+        // That signal was for all jobs, and this one would never get it.
+        if self.daemon.second_signal().now_or_never().is_some() {
+            return Err(Failure::new(Code::Unavailable, "the command was not started: the scheduler is stopping"));
         }
 
         let assignment = Assignment {
