@@ -45,10 +45,8 @@ struct Service {
 
 #[tokio::main]
 async fn main() -> Result<(), Error> {
-    // The log shows lost locks and failed campaigns. A writer that blocks on a full pipe would hold up the renewals.
-    // The guard writes the last lines when `main` returns, which is after `close`.
-    let (writer, _log_guard) = tracing_appender::non_blocking(std::io::stdout());
-    tracing_subscriber::fmt().with_env_filter("warn").with_writer(writer).init();
+    // The log shows lost locks and failed campaigns.
+    tracing_subscriber::fmt().with_env_filter("warn").init();
 
     let (database_url, locks_url) = examples::service_urls()?;
     // Otherwise the open transaction of a copy that has frozen or vanished would block its successor.
