@@ -169,7 +169,7 @@ fn bad_redis_addresses_are_clear_errors_without_secrets() {
         (url_with_file("password-file", &absent), "'password-file' names a file that can't be read"),
         (url_with_file("password-file", &directory.path().display().to_string()), "can't be read"),
         (url_with_file("password-file", &empty), "'password-file' names a file that is empty"),
-        (url_with_file("password-file", &binary), "is not UTF-8"),
+        (url_with_file("password-file", &binary), "is not valid UTF-8"),
         (url_with_file("password-file", &long), "is too long"),
         (url_with_file("password=s3cret&password-file", &existing), "the password is given 2 times"),
         (url_with_file("ca-file", &absent), "'ca-file' names a file that can't be read"),
