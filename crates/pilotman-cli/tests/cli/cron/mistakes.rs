@@ -46,6 +46,11 @@ fn healthy_neighbours_of_the_mistakes_are_accepted() {
         "HOME=/\n@daily cd && /x",
         "HOME=/\n@daily cd; /x",
         "HOME=/\n@daily (cd /srv && /x)",
+        "HOME=/\n@daily /bin/bash -l -c 'cd /app && bin/rails runner x'",
+        "HOME=/\n@daily . $HOME/.profile; cd /app && ./x",
+        "HOME=/\n@daily . /etc/profile && cd /app && ./x",
+        "# * * * * * command to be executed\n# 0 3 * * * = every night at three\n0 3 * * * /x",
+        "#0 3 * * * /same >/dev/null\n0 3 * * * /same 2>&1 | logger",
         "@daily /x\nHOME=/",
     ] {
         let output = check(lines);
@@ -125,6 +130,7 @@ fn start_refuses_a_job_with_an_impossible_lease() {
 fn home_is_refused_for_a_job_that_would_start_elsewhere() {
     let cause = "line 3: cron would start this job in the HOME";
     assert_refused(&[("HOME=/\n@daily rm -r cache", cause), ("HOME=/no/such\n@daily /cdrom/x", cause)]);
+    assert_refused(&[("HOME=/\n@daily sh -c 'rm -r cache; cd /'", cause), ("HOME=/\n@daily . /x; rm -r cache", cause)]);
 }
 
 #[test]

@@ -225,9 +225,26 @@ fn check_backslash(rest: &str, quoting: &Quoting) -> Result<(), &'static str> {
          program should get, or move the command into a script")
 }
 
-/// Returns whether the first thing that a command does is to change its directory.
+/// Returns whether the first thing that a command does is to change its directory. It may load a profile before that,
+/// or start a shell that does, as in `bash -l -c 'cd /app && …'`.
 pub(super) fn begins_with_cd(command: &str) -> bool {
-    command.trim_start_matches(['(', '{', ' ', '\t']).split([' ', '\t', ';', '&']).next() == Some("cd")
+    let command = command.trim_start_matches(['(', '{', '\'', '"', ' ', '\t']);
+    let (program, rest) = split_word(command);
+    match program.rsplit('/').next().unwrap_or_default() {
+        "." | "source" => {
+            rest.split_once([';', '&']).is_some_and(|(_, next)| begins_with_cd(next.trim_start_matches('&')))
+        }
+        "sh" | "bash" | "dash" | "zsh" => {
+            rest.split_once(['\'', '"']).is_some_and(|(flags, script)| flags.starts_with('-') && begins_with_cd(script))
+        }
+        _ => program.split([';', '&']).next() == Some("cd"),
+    }
+}
+
+/// Returns a command without the redirections and pipes that say where its output goes.
+pub(super) fn without_output(command: &str) -> &str {
+    let work = command.split(['>', '|']).next().unwrap_or_default();
+    work.trim_end_matches('&').trim_end_matches(" 2").trim_end()
 }
 
 /// The characters that will close the open quotes and substitutions.

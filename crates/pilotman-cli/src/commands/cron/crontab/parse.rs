@@ -18,6 +18,8 @@ const SHELL_WORDS: [&str; 18] = [
     "case", "cd", "command", "eval", "exec", "exit", "export", "for", "if", "kill", "set", "source", "time", "trap",
     "ulimit", "umask", "until", "while",
 ];
+/// Words with which a comment explains a schedule, as in `* * * * * command to be executed`.
+const LEGEND_WORDS: [&str; 3] = ["=", "->", "command"];
 const NAME_EXAMPLE: &str = "'# pilotman: backup'";
 
 /// What the parser can't know by itself. Errors include their remedy.
@@ -179,7 +181,8 @@ impl<C: Context> Parser<C> {
         let Some((schedule, command)) = self.heading.as_ref().and_then(|_| line::commented_job(text)) else { return };
         // Prose may begin with a schedule too, as in "@daily is often enough".
         let (first, rest) = line::split_word(command);
-        let is_prose = !rest.is_empty() && !rest.contains(['/', '-']) && self.is_unknown_program(first);
+        let has_plain_words = !rest.is_empty() && !rest.contains(['/', '-']);
+        let is_prose = has_plain_words && (LEGEND_WORDS.contains(&first) || self.is_unknown_program(first));
         let is_job = !is_prose && Schedule::without_zone(&schedule).is_ok();
         if is_job && let Some(heading) = &mut self.heading {
             heading.commented_job = Some((self.line, command.to_owned()));
@@ -247,9 +250,9 @@ impl<C: Context> Parser<C> {
         let heading = self.take_heading();
         let (schedule, command) = line::split_job(text)?;
 
-        // With the same command, it is the same job on a new schedule.
+        // With the same command, it is the same job with a new schedule or log.
         if let (Some((name, _)), Some((line, old_command))) = (&heading, commented_job)
-            && old_command.trim_end() != command.trim_end()
+            && line::without_output(&old_command) != line::without_output(command)
         {
             return Err(format!(
                 "this job would take the name '{name}' from the one that is commented out in line {line}; give it its \
