@@ -122,9 +122,8 @@ pub(crate) enum Command {
     Release(Release),
     /// Remove the records and files of locks that are no longer used
     ///
-    /// Held and awaited locks and fences always stay, and fencing tokens keep increasing. A job with a schedule keeps
-    /// its record for two periods and 100 days, unless it is retired. Any other job can run again once its record is
-    /// pruned, so DURATION must be longer than its period or --at-least.
+    /// Held and awaited locks and fences always stay, and fencing tokens keep increasing. A job keeps its record for as
+    /// long as its schedule, its ticks or its --at-least need it, unless it is retired.
     Prune(Prune),
     /// Check that the backend is configured safely, and suggest fixes
     ///
@@ -219,9 +218,9 @@ pub(crate) struct Run {
     #[command(flatten, next_help_heading = "If the lock is held")]
     pub(crate) wait_options: WaitOptions,
 
-    /// Skip COMMAND and exit with 0 if others hold the lock. An outage is still an error, unless the backend had
-    /// reported a holder before the -w timeout. A job with a tick is skipped only once that tick has started. A job
-    /// that is due by --at-least first waits one lease plus 5 s for the holder to start it
+    /// Skip COMMAND and exit with 0 if others hold the lock. An outage is still an error. A job with a tick
+    /// is skipped only once that tick has started. A job that is due by --at-least first waits one lease plus 5 s for
+    /// the holder to start it
     #[arg(long, conflicts_with_all = ["conflict_exit_code"])]
     pub(crate) skip_if_held: bool,
 

@@ -18,7 +18,7 @@ use mysql_async::{Conn, Row};
 use pilotman_core::clock::Sleep;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::ConnectionLimit;
+use pilotman_session::{ConnectionLimit, Stop};
 
 use self::shared::Purpose;
 use crate::connect::{Connector, Identity, ProcessList, SET_NO_ROW_LIMIT, Server};
@@ -124,7 +124,7 @@ async fn to_completion<T: Send + 'static>(work: impl Future<Output = Result<T>> 
 /// Completes when a waiting session no longer exists, when the reply to its `GET_LOCK` has been lost, or when the
 /// server can't be checked. A waiting session sends nothing, so without these checks a broken connection would go
 /// unnoticed.
-pub(crate) async fn until_wait_is_broken(connector: &Arc<Connector>, server: &Server, identity: &Identity) {
+pub(crate) async fn until_wait_is_broken(connector: &Arc<Connector>, server: &Server, identity: &Identity, stop: Stop) {
     let Ok(clock) = connector.environment.get().map(|environment| environment.clock.clone()) else {
         return std::future::pending().await;
     };
@@ -133,6 +133,7 @@ pub(crate) async fn until_wait_is_broken(connector: &Arc<Connector>, server: &Se
     let mut pause = heartbeat;
     let mut max_age = heartbeat / 4;
     let mut failed_checks = 0;
+    stop.still_waiting(heartbeat);
     while failed_checks < MAX_FAILED_CHECKS {
         Sleep::new(clock.clone(), pause).await;
         if !connector.control.has_connection() && shared::standing_refusal(connector, Purpose::Check).is_some() {
@@ -145,7 +146,10 @@ pub(crate) async fn until_wait_is_broken(connector: &Arc<Connector>, server: &Se
             // The previous check found the session idle, and this fresh snapshot confirms it. So the reply to its
             // `GET_LOCK` was lost.
             Ok(Some(_)) if is_idle && max_age.is_zero() => return,
-            Ok(Some(_)) => failed_checks = 0,
+            Ok(Some(_)) => {
+                failed_checks = 0;
+                stop.still_waiting(heartbeat);
+            }
             // The password may have changed. More failed logins could make the server lock the account.
             Err(error) if is_final(connector, &error) => {
                 logs::warn!(lock.backend = "mysql", %error, "a wait continues without checks of its connection");

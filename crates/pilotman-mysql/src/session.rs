@@ -187,12 +187,11 @@ impl MySqlSession {
     /// Runs a statement that waits for a lock, and ends the wait when `stop` is requested.
     async fn wait_unless_stopped(&mut self, sql: &str, stop: &mut Stop) -> Ended<mysql_async::Result<Option<String>>> {
         let statement = catch_panic(self.conn.query_first::<Row, _>(sql));
+        let broken = control::until_wait_is_broken(&self.connector, &self.server, &self.identity, stop.clone());
         let ended = tokio::select! {
             biased;
             ended = cancel::run_until_stopped(&self.connector, &self.server, &self.identity, statement, stop) => ended,
-            () = control::until_wait_is_broken(&self.connector, &self.server, &self.identity) => {
-                Err(Error::unavailable("the waiting session doesn't respond"))
-            }
+            () = broken => Err(Error::unavailable("the waiting session doesn't respond")),
         };
         let Ended { answer, was_killed } = ended.unwrap_or_else(|error| {
             self.has_left_full_server = ConnectionLimit::is_cause_of(&error);

@@ -199,7 +199,7 @@ impl PostgresSession {
     ) -> Result<(), WaitFailure> {
         let sql = statements::on_primary(sql);
         let mut work = pin!(self.connection.client.simple_query(&sql));
-        let mut silence = pin!(self.notices_stopped());
+        let mut silence = pin!(self.notices_stopped(stop.clone()));
         loop {
             let done = tokio::select! {
                 biased;
@@ -266,11 +266,12 @@ impl PostgresSession {
 
     /// Completes when the notices of a wait stop. The connection may be open but silent, and a grant would then go
     /// unnoticed.
-    async fn notices_stopped(&self) {
+    async fn notices_stopped(&self, stop: Stop) {
         let Ok(environment) = self.connector.environment.get() else { return std::future::pending().await };
         let heartbeat = self.connector.postgres.sessions.heartbeat;
         let mut notice_interval = self.connection.notice_interval.clone();
         notice_interval.mark_unchanged();
+        stop.still_waiting(statements::FIRST_NOTICE_DELAY);
         // A pooler's settings may suppress notices, so behind a pooler the limit applies only after the first notice.
         let mut limit = if self.is_behind_trusted_pooler() {
             Duration::MAX
@@ -282,7 +283,11 @@ impl PostgresSession {
             tokio::select! {
                 biased;
                 notice = notice_interval.changed() => match notice {
-                    Ok(()) => limit = heartbeat.saturating_add(*notice_interval.borrow_and_update()),
+                    Ok(()) => {
+                        let interval = *notice_interval.borrow_and_update();
+                        stop.still_waiting(interval);
+                        limit = heartbeat.saturating_add(interval);
+                    }
                     // The session's task handles the end of the connection.
                     Err(_) => std::future::pending().await,
                 },

@@ -1,5 +1,8 @@
 //! The signal that ends a wait on the server.
 
+use std::time::Duration;
+
+use pilotman_core::backend::{AttemptId, Events};
 use tokio::sync::watch;
 
 /// Why a wait should end.
@@ -13,12 +16,29 @@ pub(crate) enum StopReason {
 
 /// A signal to cancel a wait, because its caller no longer wants the lock or has to make room for another waiter.
 #[derive(Debug, Clone)]
-pub struct Stop(watch::Sender<Option<StopReason>>);
+pub struct Stop {
+    reason: watch::Sender<Option<StopReason>>,
+    /// Where to report the wait's signs of life. An upgrade has no attempt.
+    attempt: Option<(Events, AttemptId)>,
+}
 
 impl Stop {
     pub(crate) fn new() -> (Stopper, Self) {
         let reason = watch::Sender::new(None);
-        (Stopper(reason.clone()), Self(reason))
+        (Stopper(reason.clone()), Self { reason, attempt: None })
+    }
+
+    pub(crate) fn reporting_to(self, events: Events, id: AttemptId) -> Self {
+        Self { attempt: Some((events, id)), ..self }
+    }
+
+    /// Reports a sign that the server still keeps this session waiting, and when the next one is due. Without such
+    /// signs, a wait with a timeout takes a second session near its end, to tell a holder from a silent server.
+    #[doc(hidden)]
+    pub fn still_waiting(&self, next_within: Duration) {
+        if let Some((events, id)) = &self.attempt {
+            events.still_waiting(*id, next_within);
+        }
     }
 
     /// Completes when cancellation is requested.
@@ -36,25 +56,25 @@ impl Stop {
     /// None.
     pub async fn requested(&mut self) {
         // This can't fail, because `self` is a sender.
-        let _ = self.0.subscribe().wait_for(Option::is_some).await;
+        let _ = self.reason.subscribe().wait_for(Option::is_some).await;
     }
 
     /// Returns whether cancellation was requested.
     pub fn is_requested(&self) -> bool {
-        self.0.borrow().is_some()
+        self.reason.borrow().is_some()
     }
 
     /// Returns whether only the waiter's turn is over.
     #[doc(hidden)]
     pub fn is_displacement(&self) -> bool {
-        *self.0.borrow() == Some(StopReason::Displaced)
+        *self.reason.borrow() == Some(StopReason::Displaced)
     }
 
     /// Withdraws a displacement, for a driver that can't reach the server to cancel the wait. The pool asks again
     /// later. Returns `false` if the wait must end all the same, because nobody wants the lock.
     #[doc(hidden)]
     pub fn decline(&self) -> bool {
-        self.0.send_if_modified(|reason| reason.take_if(|reason| *reason == StopReason::Displaced).is_some())
+        self.reason.send_if_modified(|reason| reason.take_if(|reason| *reason == StopReason::Displaced).is_some())
     }
 }
 

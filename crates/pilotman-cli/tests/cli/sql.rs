@@ -357,13 +357,19 @@ fn wait_that_ends_in_silence_skips_nothing_but_a_distant_holder_is_reported_in_r
             let url = server.url().replace(&format!(":{port}"), &format!(":{}", proxy.port()));
             let url = if option.is_empty() { url } else { with_option(&url, option) };
             proxy.delay(Duration::from_millis(50), Duration::from_millis(50));
-            let mut command = command_for(&url, &["run", "-w", "8s", &server.name, "--", "true"]);
+            let mut command = command_for(&url, &["run", "-w", "12s", &server.name, "--", "true"]);
             (command.stderr(Stdio::piped()).spawn().unwrap(), proxy, falls_silent)
         });
         std::thread::sleep(Duration::from_secs(4));
         for (_, proxy, _) in waiters.iter().filter(|(.., falls_silent)| *falls_silent) {
             proxy.replies(Flow::Hold);
         }
+        // A fleet of waiters must not fill the server with second sessions. On MariaDB, a control connection
+        // checks the wait.
+        let earlier = waiters[1].1.connections();
+        std::thread::sleep(Duration::from_secs(7));
+        let opened = waiters[1].1.connections() - earlier;
+        assert!(opened <= usize::from(server.kind == "mysql"), "{opened} more connections to {}", server.kind);
         for (waiter, _proxy, falls_silent) in waiters {
             let output = waiter.wait_with_output().unwrap();
             assert_eq!(output.status.code(), Some(if falls_silent { 69 } else { 75 }), "{output:?}");

@@ -31,6 +31,8 @@ pub(crate) enum Report {
     RivalShown,
     Failed,
     Crowded,
+    /// The wait is alive, and expects its next sign of life within this time.
+    StillWaiting(Duration),
 }
 
 pub(crate) trait Sink: Send + Sync {
@@ -124,6 +126,13 @@ impl Events {
     #[doc(hidden)]
     pub fn crowded(&self, id: AttemptId) {
         self.report(id, Report::Crowded);
+    }
+
+    /// Reports a sign that the server still keeps an attempt waiting, and when the next one is due. While these signs
+    /// come on time, the engine sends no extra attempt to tell a holder from a silent server.
+    #[doc(hidden)]
+    pub fn still_waiting(&self, id: AttemptId, next_within: Duration) {
+        self.report(id, Report::StillWaiting(next_within));
     }
 
     /// Returns the earliest timeout of the callers for which an attempt waits, or [`Time::NEVER`].

@@ -226,7 +226,7 @@ impl<'a> Contention<'a> {
     /// Returns whether the enqueued attempt has had an answer after `since`, and is asking again, as after a lost race.
     /// A probe would only be one more rival. Nor would it overtake an attempt that waits inside this process.
     pub(super) fn is_racing_since(self, since: Time) -> bool {
-        self.wait().is_some_and(|QueuedAttempt { id, call, state }| {
+        self.wait().is_some_and(|QueuedAttempt { id, call, state, .. }| {
             let is_asking_again = call.is_answered_since(since) && self.state().is_asking(id);
             call.is_in_line() || state == WaitState::Unreported && is_asking_again
         })

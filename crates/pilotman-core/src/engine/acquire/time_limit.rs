@@ -3,6 +3,8 @@
 //!
 //! A waiter in a server's queue hears nothing until its turn comes, so a silent server looks just like a long hold. A
 //! refusal is therefore evidence of a holder only for a while, and a long wait sends a *last probe* before its end.
+//! A backend that gets signs of life during its wait needs none. That matters on sessions, where a probe takes a second
+//! connection.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -101,15 +103,21 @@ impl TimeLimit {
         Self { limit, since, ends, grace_ends, timer, probe_interval, evidence, evidence_counts_from, last_probe }
     }
 
+    /// Returns whether a rival has been seen, or the wait behind it has been alive, late enough to explain the timeout.
+    fn has_recent_evidence(&self, lock_queue: &LockQueue) -> bool {
+        let contention = lock_queue.contention();
+        contention.is_contended_since(self.evidence_counts_from)
+            || contention.wait().is_some_and(|wait| wait.sign_of_life_due > self.evidence_counts_from)
+    }
+
     /// Returns the result of a wait that has met a rival, and has reached its timeout.
     fn end_behind_rival(&self, lock_queue: &LockQueue) -> Result<()> {
-        let contention = lock_queue.contention();
-        if contention.is_contended_since(self.evidence_counts_from) {
+        if self.has_recent_evidence(lock_queue) {
             return Ok(());
         }
 
         // The last probe has shown no rival. But a server that is alive would have told the waiter of its turn.
-        let failure = contention.failure_since(self.evidence_counts_from);
+        let failure = lock_queue.contention().failure_since(self.evidence_counts_from);
         let is_server_alive = match &failure {
             Some(error) if error.is_outage() => {
                 matches!(error.known_cause(), Some(Cause::PoolFull | Cause::Unsettled | Cause::Crowded))
@@ -183,7 +191,7 @@ impl TimeLimit {
             self.update_evidence(lock_queue);
             if now >= self.last_probe {
                 self.last_probe = Time::NEVER;
-                if now < self.ends && !lock_queue.contention().is_contended_since(self.evidence_counts_from) {
+                if now < self.ends && !self.has_recent_evidence(lock_queue) {
                     lock_queue.probe_in_background();
                 }
             }

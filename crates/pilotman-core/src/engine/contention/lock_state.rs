@@ -17,6 +17,8 @@ pub(crate) struct QueuedAttempt {
     pub(crate) id: AttemptId,
     pub(crate) call: Arc<Call>,
     pub(crate) state: WaitState,
+    /// When the backend expects the next sign that this wait is alive, or zero if it gets none.
+    pub(crate) sign_of_life_due: Time,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -123,12 +125,19 @@ impl LockState {
         }
     }
 
+    pub(super) fn expect_sign_of_life(&mut self, due: Time) {
+        if let Some(wait) = &mut self.wait {
+            wait.sign_of_life_due = due;
+        }
+    }
+
     pub(super) fn wait(&self) -> Option<QueuedAttempt> {
         self.wait.as_deref().cloned()
     }
 
     pub(super) fn begin_wait(&mut self, id: AttemptId, call: Arc<Call>) {
-        self.wait = Some(Box::new(QueuedAttempt { id, call, state: WaitState::Unreported }));
+        self.wait =
+            Some(Box::new(QueuedAttempt { id, call, state: WaitState::Unreported, sign_of_life_due: Time::ZERO }));
     }
 
     /// Returns the wait, so that the caller can drop it outside the mutex.

@@ -28,17 +28,21 @@ impl LockQueue {
     pub(crate) fn wait_reported(self: &Arc<Self>, id: AttemptId, report: Report) {
         let Some(QueuedAttempt { call, .. }) = self.contention().wait().filter(|wait| wait.id == id) else { return };
         let now = self.engine.clock.now();
-        if !matches!(report, Report::Asking) {
+        if !matches!(report, Report::Asking | Report::StillWaiting(_)) {
             // What follows is a wait for a rival, or a pause.
             call.free_slot(!matches!(report, Report::Failed));
         }
 
         match report {
             Report::Asking => self.name_state.record(|state| state.sent(id, true, now)),
+            Report::StillWaiting(next_within) => {
+                self.contention().with_state(|lock| lock.expect_sign_of_life(now.after(next_within)));
+            }
             Report::RivalShown => self.contention().note_rival(),
             Report::Crowded => self.contention().note_failure(self.add_context(Error::crowded())),
             Report::Failed => {
                 self.name_state.record(|state| state.failed(id));
+                self.contention().with_state(|lock| lock.expect_sign_of_life(Time::ZERO));
                 self.contention().with_state(|lock| lock.set_wait(WaitState::Unexplained));
                 if self.contention().with_state(LockState::forget_rivals) {
                     self.probe_in_background();

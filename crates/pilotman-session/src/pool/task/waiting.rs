@@ -101,6 +101,7 @@ impl<S: Session> Task<S> {
             return outcome;
         }
         let (stopper, stop) = Stop::new();
+        let stop = stop.reporting_to(self.watchdog.guard.environment.events.clone(), id);
         let inbox = Inbox { id, commands: &mut self.commands, backlog: &mut self.backlog, handle: &self.handle };
         let overdue = inbox.until_overdue(stopper, self.watchdog.stop_timer());
 
