@@ -425,7 +425,7 @@ impl Job {
     ///
     /// # Cost
     ///
-    /// A read and a durable write; nothing without a tick or `at_least`. Many ticks add [more](Self::run#cost).
+    /// A read and a durable write; nothing without a tick or `at_least`. Many ticks add [more](Self::run).
     pub async fn start(&self, guard: &FencedGuard) -> Result<JobStart> {
         let mut claim = JobClaim::new(self.for_run()?);
         self.mutex.check_guard(guard)?;

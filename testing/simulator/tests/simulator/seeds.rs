@@ -47,6 +47,12 @@ fn known_failures_fail_as_listed() {
     }
 }
 
+/// A cancelled request must not make a wait blame the server for its own late polls.
+#[test]
+fn seeds_with_a_cancelled_request_beside_a_late_wait_pass() {
+    assert_clean([90_003_225, 90_004_605].map(Run::new));
+}
+
 #[test]
 fn seeds_with_an_unanswered_ping_pass() {
     // The session ends while its last answer is on the way.

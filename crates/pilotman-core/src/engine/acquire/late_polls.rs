@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::time_limit::GRACE;
 use crate::Result;
-use crate::calls::lateness::{PollDelays, is_late, unpolled_error};
+use crate::calls::lateness::{LATE, PollDelays, is_late, unpolled_error};
 use crate::clock::{Clock, Time};
 use crate::engine::Engine;
 use crate::error::Cause;
@@ -61,8 +61,10 @@ impl Engine {
         let lacked_time = last_late_poll.is_some_and(|polled| polled.after(request_time) > ends);
         // A process that was suspended gets its wakeups late too.
         let has_overslept = is_late(ends.after(GRACE), self.clock.now());
-        // A request that got no answer is silence, however late its caller learns of that.
-        let is_silent = self.admission.as_ref().is_some_and(|admission| admission.line().is_silent_for(request_time));
+        // A request that got no answer is silence, however late its caller learns of that. One that was cancelled after
+        // a moment is not.
+        let patience = request_time.max(LATE * 2);
+        let is_silent = self.admission.as_ref().is_some_and(|admission| admission.line().is_silent_for(patience));
         Err(if (lacked_time || has_overslept) && !is_silent { error.reworded(&unpolled_error()) } else { error })
     }
 }

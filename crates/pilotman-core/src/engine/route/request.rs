@@ -241,6 +241,11 @@ impl<C, T: 'static> Drop for CancelOnDrop<'_, C, T> {
         }
         drop(work);
         self.engine.request_deadlines.forget(self.id);
+        // Otherwise the time for which nobody has read the answer would count as the server's silence.
+        let is_unread = lock(&self.request.delays).is_poll_overdue(self.engine.clock.now());
+        if is_unread {
+            self.request.call.free_slot_after(Reply::Unread);
+        }
         // Clean up explicitly: a backend might hold the waker until the server answers, which keeps the request alive.
         self.request.give_up();
         let task = lock(&self.request.task).take();
