@@ -175,9 +175,11 @@ fn name_and_physical_name_share_the_last_run() {
 #[test]
 fn physical_name_shares_no_tick_with_the_ordinary_name_of_the_same_text() {
     let scratch = Scratch::new();
-    // The first ticks are in pages by then.
-    for lock in [&["--physical", "backup"][..], &["backup"]] {
-        for tick in 0..18 {
+    // The first job's earliest ticks go into pages. The second job reads pages only once its own record is full, so it
+    // runs those ticks last.
+    let (rising, falling) = (Vec::from_iter(0..18), Vec::from_iter((0..18).rev()));
+    for (lock, ticks) in [(&["--physical", "backup"][..], rising), (&["backup"], falling)] {
+        for tick in ticks {
             let output = scratch.run(&[&["run", "--tick", &tick.to_string()], lock, &["echo", "ran"]].concat());
             assert_eq!(out(&output), "ran\n", "{lock:?} {tick}: {output:?}");
         }
