@@ -44,7 +44,8 @@ pub(crate) struct Jobs {
     #[arg(long, conflicts_with_all = ["json", "max_age", "quiet"])]
     pub(crate) prometheus: bool,
 
-    /// Print the last 16 ticks of this job, newest first. Exit with 1 if it has never run
+    /// Print the last 16 ticks of this job, newest first, with exit status, duration and host. Exit with 1 if it has
+    /// never run
     #[arg(long, value_name = "NAME", allow_negative_numbers = true)]
     #[arg(conflicts_with_all = ["names", "reported", "prometheus", "grace", "quiet"])]
     pub(crate) history: Option<String>,

@@ -7,7 +7,6 @@ mod text;
 
 use std::time::{Instant, SystemTime};
 
-use pilotman::backend::Holder;
 use pilotman::blocking::Locks;
 use pilotman::{ErrorKind, JobStatus, LastRun};
 use serde_json::{Value, json};
@@ -128,14 +127,8 @@ fn state(job: &JobStatus) -> &'static str {
     if job.is_retired { "retired" } else { job.last_run.as_ref().map_or("never-ran", |last| last.state.as_str()) }
 }
 
-fn host(run: &LastRun) -> Option<String> {
-    let mut holder = Holder::default();
-    holder.set_process(&run.owner);
-    holder.host
-}
-
 fn as_json(Checked { job, problem, .. }: &Checked, has_rule: bool) -> Value {
-    let host = job.last_run.as_ref().and_then(host);
+    let host = job.last_run.as_ref().and_then(LastRun::host);
     let is_overdue = has_rule.then_some(problem.is_some());
     let mut value = json!({ "name": job.name, "state": state(job), "host": host, "overdue": is_overdue });
     add_job(Some(job), &mut value);

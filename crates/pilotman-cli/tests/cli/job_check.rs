@@ -320,6 +320,48 @@ fn history_lists_the_ticks_newest_first() {
 }
 
 #[test]
+fn history_keeps_the_status_duration_and_host_of_earlier_runs() {
+    let scratch = Scratch::new();
+    scratch.run(&["run", "--tick", "a", "x", "sh", "-c", "sleep 0.1; exit 3"]);
+    let failed = json_of(&scratch, "jobs --json --history x")[0].take();
+    for line in ["run --tick b x true", "run --tick c x true"] {
+        assert_eq!(code(&run(&scratch, line)), 0);
+    }
+
+    let host = pilotman::backend::host_name();
+    let runs = json_of(&scratch, "jobs --json --history x");
+    let details = |run: &Value| json!([run["tick"], run["exit_status"], run["duration_ms"], run["host"]]);
+    assert!(failed["duration_ms"].as_f64().unwrap() >= 100.0, "{failed}");
+    assert_eq!(details(&runs[2]), json!(["a", 3, failed["duration_ms"], host]));
+    assert_eq!(runs[1]["exit_status"], 0);
+
+    let table = out(&run(&scratch, "jobs --history x"));
+    let row = Vec::from_iter(table.lines().last().unwrap().split_whitespace());
+    assert!(matches!(row[..], ["a", "failed", "(3)", .., took, on] if took.ends_with('s') && on == host), "{table}");
+}
+
+#[test]
+fn details_of_earlier_runs_leave_room_for_the_name() {
+    let scratch = Scratch::new();
+    let name = "n".repeat(250);
+    let name_in_record = format!("name={name}");
+    let record = format!("{}.pm-job", out(&scratch.run(&["name", &name])).trim());
+    assert_eq!(code(&run(&scratch, &format!("run --tick a {name} true"))), 0);
+    let earlier: String = (1..16).map(|tick| format!(" s:1:{tick:040} r=0,1,{}", "h".repeat(64))).collect();
+    let text = format!("succeeded pid 7 on web-1  tick=a{earlier}");
+    std::fs::write(
+        &record,
+        format!("{:020} {:010} {:020} {:04}\n{text}", 1, 1, Timestamp::now().as_microsecond(), text.len()),
+    )
+    .unwrap();
+
+    assert_eq!(code(&run(&scratch, &format!("run --tick b {name} true"))), 0);
+    assert!(std::fs::read_to_string(&record).unwrap().contains(&name_in_record));
+    let runs = json_of(&scratch, &format!("jobs --json --history {name}"));
+    assert!(runs[2]["host"].is_string() && runs[15]["host"].is_null() && runs[15]["tick"].is_string(), "{runs}");
+}
+
+#[test]
 fn prometheus_gets_the_start_only_of_a_running_job() {
     let scratch = Scratch::new();
     let before = Timestamp::now().as_second();

@@ -97,6 +97,7 @@ pub(crate) fn check_without_lease_ids(kind: &str, url: &str, inspection: Inspect
         jobs::check_records(url, &name("ticks"), inspection != InspectionSupport::OneLock);
         schedules::check(url, &name("schedule"));
         ticks::check_attempts(url, &name("attempts"));
+        ticks::check_details(url, &name("details"));
         ticks::check_pages(url, &name("pages"));
     }
     no_update_is_lost([&released, &current], url, &name("counter"));

@@ -1,6 +1,6 @@
 //! Checks that two versions run each tick once between them.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::command::{Version, both_versions};
 use crate::jobs::run;
@@ -87,6 +87,37 @@ pub(crate) fn check_crash(first: &Version, second: &Version, url: &str, name: &s
     run(first, url, "run --tick a NAME true", name).expect(75);
     run(second, url, "run --tick a --retry-failed NAME true", name).expect(0);
     run(first, url, "run --tick a --retry-failed NAME false", name).expect(0);
+}
+
+/// Checks that the release reads a record with the details of earlier runs, and that its own run misplaces none.
+pub(crate) fn check_details(url: &str, name: &str) {
+    let [released, current] = both_versions();
+    let fail = |version: &Version, tick, status: i32| {
+        version
+            .run(url, &["run", "--tick", tick, "--retry-failed", name, "sh", "-c", &format!("exit {status}")])
+            .expect(status);
+    };
+    let history = |version: &Version, field: &str| {
+        let runs = version.json(url, &["jobs", "--json", "--history", name]);
+        Value::from_iter(runs.as_array().unwrap().iter().map(|run| json!([run["tick"], run[field]])))
+    };
+
+    for (tick, status) in [("a", 0), ("b", 2), ("b", 3), ("c", 4)] {
+        fail(&current, tick, status);
+    }
+    assert_eq!(history(&current, "exit_status"), json!([["c", 4], ["b", 3], ["a", 0]]));
+    assert_eq!(history(&released, "state"), history(&current, "state"));
+    run(&released, url, "run --tick a NAME false", name).expect(0);
+    run(&released, url, "run --tick b --max-attempts 2 NAME true", name).expect(75);
+
+    // The release drops the details, and moves the tick that it repeats to the front.
+    fail(&released, "b", 5);
+    fail(&current, "d", 6);
+    assert_eq!(history(&current, "exit_status"), json!([["d", 6], ["b", 5], ["c", null], ["a", null]]));
+    for version in [&released, &current] {
+        run(version, url, "run --tick a NAME false", name).expect(0);
+        run(version, url, "run --tick c NAME true", name).expect(75);
+    }
 }
 
 /// Checks that the release reads and replaces a record whose older ticks are in pages, and lists no page as a job.

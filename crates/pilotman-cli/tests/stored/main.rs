@@ -61,6 +61,19 @@ fn open_all(backend: &str, first_release: &str, place: &mut dyn Place) {
     }
 }
 
+/// The text of a record is the same on every backend, so one dump pins the word `r=` until its release is frozen.
+#[test]
+fn details_of_earlier_runs() {
+    if is_skipped("redis") {
+        return;
+    }
+    let lines = read(&data_directory().join("details/redis.jsonl"));
+    let (stored, entries) = lines.split_first().unwrap();
+    let mut place = places::Redis::with_nodes(1);
+    place.restore(entries);
+    scenarios::details::check(&Client { version: &Version::current(), url: place.url() }, stored);
+}
+
 /// A line has the backend, the server that it needs, the first release that has it, and its place.
 macro_rules! backends {
     ($($backend:ident $(on $server:literal)? since $release:literal: $place:expr;)*) => {$(

@@ -91,6 +91,7 @@ scenarios! {
     placeholder: |backend| with_records(backend, "0.1.5"),
     crash: |backend| with_records(backend, "0.1.6"),
     lost_start: |backend| (backend == "redis").then_some("0.1.6"),
+    details: |backend| with_records(backend, "0.2.0"),
     pages: |backend| with_records(backend, "0.2.0"),
     // The last, because its check prunes the records.
     tokens: |_| Some("0.1.0"),
@@ -349,6 +350,33 @@ mod crash {
         assert_eq!(json!([runs[1]["tick"], runs[1]["state"]]), json!(["a", "crashed"]));
         client.expect(NOT_ACQUIRED, "run --tick a crashed true");
         assert!(!client.runs("--tick b", "crashed"));
+    }
+}
+
+/// Earlier ticks keep their exit status, duration and host.
+pub(crate) mod details {
+    use super::*;
+
+    pub(super) fn store(client: &Client<'_>) -> Value {
+        let mut runs = Vec::new();
+        for (tick, status) in [("a", 3), ("b", 0), ("c", 0)] {
+            client.call("run --tick", &[tick, "detailed", "--", "sh", "-c", &format!("exit {status}")]).expect(status);
+            runs.insert(0, history(client).remove(0));
+        }
+        runs.into()
+    }
+
+    fn history(client: &Client<'_>) -> Vec<Value> {
+        let details = |run: &Value| json!([run["tick"], run["exit_status"], run["duration_ms"], run["host"]]);
+        client.json("jobs --json --history detailed").as_array().unwrap().iter().map(details).collect()
+    }
+
+    pub(crate) fn check(client: &Client<'_>, stored: &Value) {
+        assert_eq!(json!(history(client)), *stored);
+
+        // They must also be in the record that the current command writes.
+        assert!(client.runs("--tick d", "detailed"));
+        assert_eq!(json!(history(client)[1..]), *stored);
     }
 }
 

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! failed pid 7 on web-1 deploy=blue  tick=c took=1200 exit=3 attempts=2 ok=85000 s:86400:b c:172800:a x5 t41
+//! succeeded pid 7 on web-1  tick=c took=1200 exit=0 f:86400:b x2 r=3,900,web-2 c:172800:a t41 r=,,web-3
 //! succeeded pid 7 on web-1  took=1200 interval=3600000 before=9000
 //! succeeded pid 7 on web-1  tick=2026-03-29 named=0 s:86400:2026-03-28 n0 s:90000:v17 paged=95000
 //! succeeded pid 7 on web-1  tick=v2 schema=acme s:86400:v1 @acme
@@ -21,6 +22,7 @@ use super::{JobState, LastRun};
 use crate::Name;
 use crate::backend::{NewRecord, Record};
 
+mod details;
 mod first_due;
 
 pub(super) use first_due::FirstDue;
@@ -138,6 +140,7 @@ impl History {
             match (field.split_at_checked(1), earlier.last_mut()) {
                 (Some(("@", schema)), Some(run)) => run.schema = Some(unescape(schema).into()),
                 (Some(("n", digit @ ("0" | "1"))), Some(run)) => run.is_named = digit == "1",
+                (Some(("r", _)), Some(run)) => details::read(field, run),
                 _ => earlier.extend(earlier_tick((field, next))),
             }
         }
@@ -252,14 +255,22 @@ impl History {
         text.extend(own.into_iter().flatten().map(|field| field + " "));
         // Only a start writes pages, so the longer record of the end must not push out another tick.
         let reserved = if run.state == JobState::Running { END_BYTES } else { 0 };
-        text.extend(self.earlier_fields(run, schedule, MAX_RUN_BYTES.saturating_sub(text.len() + reserved)));
-        text.extend(name_field(name).filter(|field| text.len() + field.len() <= MAX_RUN_BYTES));
+        let room = MAX_RUN_BYTES.saturating_sub(text.len() + reserved);
+        let name = name_field(name);
+        text.extend(self.earlier_fields(run, schedule, room, name.as_ref().map_or(0, String::len)));
+        text.extend(name.filter(|field| text.len() + field.len() <= MAX_RUN_BYTES));
         text.trim_end_matches(' ').to_owned()
     }
 
     /// Returns the fields of the ticks before `run`, in at most `room` bytes. Beside the latest ticks, they include the
     /// schedule's last run and its last success, which a long backfill would otherwise push out.
-    fn earlier_fields(&self, run: &LastRun, schedule: Option<&RecordedSchedule>, room: usize) -> Vec<String> {
+    fn earlier_fields(
+        &self,
+        run: &LastRun,
+        schedule: Option<&RecordedSchedule>,
+        room: usize,
+        name_bytes: usize,
+    ) -> Vec<String> {
         let due_runs = || self.due_runs(schedule.map_or("", |schedule| &schedule.due));
         let successes = due_runs().filter(|run| run.state == JobState::Succeeded);
         let pinned = [due_runs().max_by_key(|run| &run.tick), successes.max_by_key(|run| &run.tick)];
@@ -301,6 +312,15 @@ impl History {
         for (field, tick, _) in &mut fields {
             let schema = self.run_of(tick).and_then(|run| run.schema.as_deref());
             append(field, schema.map(schema_field));
+        }
+
+        // Details only inform, so they come after all else, even after the name that lists the job.
+        let mut spare = spare.saturating_sub(name_bytes);
+        for (field, tick, _) in &mut fields {
+            let word = self.run_of(tick).and_then(details::word).unwrap_or_default();
+            let Some(rest) = spare.checked_sub(word.len()) else { break };
+            spare = rest;
+            field.push_str(&word);
         }
         fields.into_iter().map(|(field, ..)| field).chain(paged).collect()
     }
@@ -440,7 +460,7 @@ mod tests {
         let next = LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some("d"));
         assert_eq!(
             history.text_with(&next, None, None, &Name::new(history.name.as_deref().unwrap()).unwrap()),
-            "running pid 9 on c  tick=d ok=6085 f:6000:c s:6086:b:1 c:?:a name=a%20%25"
+            "running pid 9 on c  tick=d ok=6085 f:6000:c r=3,12,a s:6086:b:1 c:?:a name=a%20%25"
         );
     }
 
@@ -453,7 +473,8 @@ mod tests {
         let run = LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some(due));
         let failed = read("failed pid 7 on a  tick=2026-03-28T03:00:00Z", Duration::from_secs(1));
         let text = failed.text_with(&run, Some(&schedule), None, &name);
-        let fields = format!("after=failure schedule=@daily%20UTC due={due} keep=9000 f:1000:2026-03-28T03:00:00Z");
+        let fields =
+            format!("after=failure schedule=@daily%20UTC due={due} keep=9000 f:1000:2026-03-28T03:00:00Z r=,,a");
         assert_eq!(text, format!("running pid 9 on c  tick={due} {fields}"));
         let history = read(&text, Duration::ZERO);
         assert_eq!((history.schedule, history.follows_failure, history.is_retired), (Some(schedule), true, false));
@@ -472,7 +493,7 @@ mod tests {
         let history = read("failed pid 7 on a  tick=c attempts=2 s:1:b c:2:a x5", Duration::ZERO);
         let run = LastRun { attempts: 3, ..LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some("d")) };
         let text = history.text_with(&run, None, None, &Name::new("x").unwrap());
-        assert_eq!(text, "running pid 9 on c  tick=d attempts=3 f:0:c x2 s:1:b c:2:a x5");
+        assert_eq!(text, "running pid 9 on c  tick=d attempts=3 f:0:c x2 r=,,a s:1:b c:2:a x5");
     }
 
     #[test]
@@ -481,7 +502,7 @@ mod tests {
         let run = LastRun::new(JobState::Succeeded, "pid 9 on c", Duration::ZERO, Some("d"));
         let text =
             with_earlier_start(&history.text_with(&run, None, None, &Name::new("x").unwrap()), Duration::from_secs(9));
-        assert_eq!(text, "succeeded pid 9 on c  tick=d c:0:c t1 c:1:b c:2:a x5 t41 before=9000");
+        assert_eq!(text, "succeeded pid 9 on c  tick=d c:0:c t1 r=,,a c:1:b c:2:a x5 t41 before=9000");
 
         let withdrawn = read(&text, Duration::from_secs(1)).text_withdrawn("pid 8 on b");
         assert_eq!(read(&withdrawn, Duration::ZERO).last.unwrap().ago, Duration::from_secs(10));
@@ -494,7 +515,7 @@ mod tests {
         let run = LastRun::new(JobState::Running, "pid 9 on c", Duration::ZERO, Some("d"));
         let text =
             history.text_with(&LastRun { schema: Some("y".into()), ..run }, None, None, &Name::new("x").unwrap());
-        assert_eq!(text, "running pid 9 on c  tick=d schema=y c:0:c t1 @a%20b s:1:b c:2:a x5 t41 @x");
+        assert_eq!(text, "running pid 9 on c  tick=d schema=y c:0:c t1 @a%20b r=,,a s:1:b c:2:a x5 t41 @x");
     }
 
     #[test]
@@ -538,7 +559,10 @@ mod tests {
         let history = read(&format!("failed pid 7 on a  tick={due} named=1 f:1:b x2 n0 s:2:a paged=3"), Duration::ZERO);
         let run = LastRun { is_named: false, ..LastRun::new(JobState::Running, "pid 9", Duration::ZERO, Some("d")) };
         let text = history.text_with(&run, None, Some(Duration::from_secs(9)), &Name::new("x").unwrap());
-        assert_eq!(text, format!("running pid 9  tick=d named=0 interval=9000 f:0:{due} n1 f:1:b x2 n0 s:2:a paged=3"));
+        assert_eq!(
+            text,
+            format!("running pid 9  tick=d named=0 interval=9000 f:0:{due} n1 r=,,a f:1:b x2 n0 s:2:a paged=3")
+        );
         assert_eq!(read(&text, Duration::ZERO).interval, Some(Duration::from_secs(9)));
     }
 

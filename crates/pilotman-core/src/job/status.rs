@@ -43,7 +43,8 @@ impl JobState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LastRun {
-    /// The process that ran the job, such as `pid 4711 on web-1`. For an earlier tick, it is `another process`.
+    /// The process that ran the job, such as `pid 4711 on web-1`. For an earlier tick, it is
+    /// `another process on web-1`, or `another process` if the machine is not on record.
     pub owner: String,
     /// The time since the job acquired the lock, by the server's clock, or on etcd by the clients'.
     pub ago: Duration,

@@ -2,8 +2,9 @@
 
 use pilotman::LastRun;
 use pilotman::blocking::Locks;
+use serde_json::Value;
 
-use super::{ALERT, host};
+use super::ALERT;
 use crate::exit::{Ending, Failure};
 use crate::output::columns::render;
 use crate::output::records::{known, run_json};
@@ -17,7 +18,7 @@ pub(super) fn show(locks: &Locks, name: &str, is_json: bool) -> Result<Ending, F
         return Ok(ALERT);
     }
     if is_json {
-        print_json(&job.runs().map(run_json).collect())?;
+        print_json(&job.runs().map(as_json).collect())?;
     } else {
         let header = ["TICK", "STATE", "STARTED", "ATTEMPTS", "TOOK", "HOST"];
         print(&render(header, &Vec::from_iter(job.runs().map(row))))?;
@@ -25,7 +26,12 @@ pub(super) fn show(locks: &Locks, name: &str, is_json: bool) -> Result<Ending, F
     Ok(Ending::Success)
 }
 
-/// The record keeps the status, the duration and the machine only of the last run.
+fn as_json(run: &LastRun) -> Value {
+    let mut value = run_json(run);
+    value["host"] = run.host().into();
+    value
+}
+
 fn row(run: &LastRun) -> [String; 6] {
     let state = match run.exit_status {
         Some(status @ 1..) => format!("{} ({status})", run.state.as_str()),
@@ -37,7 +43,7 @@ fn row(run: &LastRun) -> [String; 6] {
         known(run.ago).map(|ago| format_compact(ago) + " ago"),
         Some(run.attempts.to_string()),
         run.duration.map(format_compact),
-        host(run).as_deref().map(escape),
+        run.host().as_deref().map(escape),
     ];
     cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
 }

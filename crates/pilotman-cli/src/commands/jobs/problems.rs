@@ -4,7 +4,6 @@ use std::time::{Duration, SystemTime};
 
 use pilotman::{JobState, JobStatus, LastRun, Schedule};
 
-use super::host;
 use crate::args::Jobs;
 use crate::output::records::describe_ago;
 use crate::text::{escape, format_duration, printable};
@@ -68,7 +67,7 @@ fn describe_overdue(job: &JobStatus, tick: &str) -> String {
 /// Includes the status and the machine, as far as they are on record.
 fn describe_run(run: &LastRun) -> String {
     let status = run.exit_status.map(|status| format!(" with status {status}")).unwrap_or_default();
-    let machine = host(run).map(|host| format!(" on {}", printable(&host))).unwrap_or_default();
+    let machine = run.host().map(|host| format!(" on {}", printable(&host))).unwrap_or_default();
     match run.state {
         JobState::Failed => format!("failed{status}{machine}"),
         JobState::Crashed => format!("crashed{machine}, without recording its end"),

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use pilotman::{JobState, JobStatus, Schedule};
+use pilotman::{JobState, JobStatus, LastRun, Schedule};
 use unicode_width::UnicodeWidthStr;
 
-use super::{host, state};
+use super::state;
 use crate::output::columns::render;
 use crate::output::layout::wrap;
 use crate::output::records::{known, next_due};
@@ -30,7 +30,7 @@ fn row(job: &JobStatus, is_overdue: bool) -> [String; 6] {
         Some(state),
         last.map(|last| ago(last.ago)),
         last.and_then(|last| last.duration).map(format_compact),
-        last.and_then(host).map(|host| host.escape_default().to_string()),
+        last.and_then(LastRun::host).map(|host| host.escape_default().to_string()),
         job.last_success.map(ago),
     ]
     .map(|cell| cell.unwrap_or("-".into()))

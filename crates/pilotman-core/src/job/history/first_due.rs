@@ -47,7 +47,9 @@ impl History {
         let word = first_due.word();
         let with_name = name.filter(|_| self.last.is_none()).map(|name| format!("{word} name={}", escape(name)));
         let mut texts = with_name.iter().chain([&word]).map(|words| self.text_withdrawn_by(words));
-        texts.find(|text| text.len() <= NewRecord::MAX_BYTES)
+        let fits = |text: &String| text.len() <= NewRecord::MAX_BYTES;
+        // Without the word, a restart could skip the first run. That matters more than the details of earlier runs.
+        texts.find(fits).or_else(|| Some(self.without_details().text_withdrawn_by(&word)).filter(fits))
     }
 }
 
