@@ -100,6 +100,9 @@ pub(crate) enum Command {
     /// One candidate leads at a time. When COMMAND ends, the leader resigns and exits with the status of COMMAND.
     Elect(Box<Elect>),
     /// Show a lock's holders and waiters, its leader, and its last run
+    ///
+    /// Without -s, -x, --permits or --physical, it shows each kind of lock that is in use under NAME: the mutex, the
+    /// reader-writer lock and the semaphore.
     Status(Status),
     /// List the scheduled jobs, with last run and last success
     Jobs(Jobs),

@@ -17,6 +17,7 @@ pub(crate) mod connection;
 pub(crate) mod credentials;
 mod default;
 mod isolation;
+pub(crate) mod kinds;
 pub(crate) mod queries;
 mod reach;
 mod secret;

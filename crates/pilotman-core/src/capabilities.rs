@@ -126,6 +126,9 @@ pub struct Capabilities {
     /// Listing works on some servers, although [`list`](Self::list) is false. Only a call can tell.
     #[doc(hidden)]
     pub may_list: bool,
+    /// An inspection has the holders of the mutex, the reader-writer lock and the semaphore of its name.
+    #[doc(hidden)]
+    pub inspects_all_kinds: bool,
     /// An attempt can block its thread while another process repairs a local backend's state.
     #[doc(hidden)]
     pub may_block: bool,

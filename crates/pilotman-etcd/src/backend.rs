@@ -76,6 +76,7 @@ impl Backend for EtcdBackend {
         can.records = true;
         can.physical_names = true;
         can.inspect = true;
+        can.inspects_all_kinds = true;
         can.list = true;
         can.force_release = true;
         can.prune = true;

@@ -148,6 +148,7 @@ impl Backend for FileBackend {
         capabilities.local = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(250);
         capabilities.inspect = true;
+        capabilities.inspects_all_kinds = true;
         capabilities.list = true;
         capabilities.force_release = sys::CAN_REMOVE_HELD_FILE;
         capabilities.records = true;

@@ -104,6 +104,7 @@ impl Backend for MsSqlBackend {
         capabilities.mutex_is_writer = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(500);
         capabilities.inspect = true;
+        capabilities.inspects_all_kinds = true;
         capabilities.list = true;
         capabilities.force_release = true;
         capabilities.force_release_ends_session = true;

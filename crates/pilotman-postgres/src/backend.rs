@@ -170,6 +170,7 @@ impl Backend for PostgresBackend {
         // The slowest case is a dead holder's permit, which a waiter finds by polling.
         capabilities.frees_dead_holder_within = Duration::from_millis(1100);
         capabilities.inspect = true;
+        capabilities.inspects_all_kinds = true;
         capabilities.list = true;
         capabilities.force_release = true;
         capabilities.force_release_ends_session = true;

@@ -107,6 +107,7 @@ impl Backend for ZooKeeperBackend {
         capabilities.frees_dead_holder_within = timeout + Duration::from_secs(4);
         capabilities.failover = Some(members::FAILOVER);
         capabilities.inspect = true;
+        capabilities.inspects_all_kinds = true;
         capabilities.list = true;
         capabilities.force_release = true;
         capabilities.records = true;

@@ -3,6 +3,7 @@
 use pilotman::backend::{Inspection, Page};
 use pilotman::blocking::Locks;
 
+use super::kinds::is_in_use;
 use crate::args::Kind;
 use crate::output::events::describe_holders;
 use crate::output::holder::actual_holders;
@@ -36,7 +37,7 @@ pub(crate) fn list(locks: &Locks, listing: Listing, on_page: impl Fn()) -> pilot
     let locks = locks.as_async();
     let is_listed = |lock: &Inspection| match listing {
         Listing::All => true,
-        Listing::InUse => !lock.holders.is_empty() || lock.waiters.is_some_and(|count| count > 0),
+        Listing::InUse => is_in_use(lock),
         Listing::Held => !lock.holders.is_empty(),
     };
     pollster::block_on(Page::collect(|cursor| async {

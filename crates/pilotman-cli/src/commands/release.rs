@@ -1,12 +1,11 @@
 //! `pilotman release`: ends the hold of `acquire`, or force-releases ("breaks") a lock.
 
-use std::num::NonZeroU32;
-
 use pilotman::Primitive;
 use pilotman::backend::Holder;
 use pilotman::blocking::Locks;
 
 use crate::args::{Kind, Release};
+use crate::backend::kinds::{ANY_PERMIT, kind_name};
 use crate::backend::{Backend, describe, queries};
 use crate::exit::{Code, Ending, Failure};
 use crate::output::events::{describe_first_holders, describe_holders};
@@ -145,15 +144,16 @@ pub(crate) fn lease_has_ended(name: &str) -> Failure {
 /// Says that nobody holds the lock, and names the held locks of other types that share its name.
 fn not_held_message(locks: &Locks, name: &str, kind: Kind) -> String {
     let shown = printable(name);
-    let (requested, _) = type_and_advice(kind.primitive());
+    let requested = kind_name(kind.primitive());
     let hint = |other| {
-        let (lock_type, advice) = Some(type_and_advice(other)).filter(|(lock_type, _)| *lock_type != requested)?;
+        let lock_type = Some(kind_name(other)).filter(|lock_type| *lock_type != requested)?;
+        let advice = how_to_select(other);
         // An error only costs the hint: the backend may lack this type of lock.
         let holders = actual_holders(other, &locks.inspect(name, other).ok()?.holders);
         (!holders.is_empty())
             .then(|| format!("the {lock_type} '{shown}' is {}; to break it, {advice}\n", describe_holders(&holders)))
     };
-    let all = [Primitive::Mutex, Primitive::Write, Primitive::Permit(NonZeroU32::MIN)];
+    let all = [Primitive::Mutex, Primitive::Write, ANY_PERMIT];
     // As another type, a physical name can cover unrelated locks: PostgreSQL's semaphore 0 includes the key 1.
     let hints: String = if kind.physical { String::new() } else { all.into_iter().filter_map(hint).collect() };
     if hints.is_empty() {
@@ -163,12 +163,11 @@ fn not_held_message(locks: &Locks, name: &str, kind: Kind) -> String {
     }
 }
 
-/// Returns the type of lock that `primitive` belongs to, and how to select that type.
-fn type_and_advice(primitive: Primitive) -> (&'static str, &'static str) {
+fn how_to_select(primitive: Primitive) -> &'static str {
     match primitive {
-        Primitive::Mutex => ("mutex", "omit -s, -x and --permits"),
-        Primitive::Read | Primitive::UpgradeableRead | Primitive::Write => ("reader-writer lock", "use -x"),
-        Primitive::Permit(_) => ("semaphore", "use --permits N"),
+        Primitive::Mutex => "omit -s, -x and --permits",
+        Primitive::Read | Primitive::UpgradeableRead | Primitive::Write => "use -x",
+        Primitive::Permit(_) => "use --permits N",
     }
 }
 

@@ -41,10 +41,7 @@ pub(crate) type Shown<'a> = (&'a Inspection, &'a [String]);
 /// prints a paragraph for each lock.
 ///
 /// There may be millions, so this measures their rows and then makes them again, instead of keeping them.
-pub(crate) fn print_locks<'a>(
-    locks: impl ExactSizeIterator<Item = Shown<'a>> + Clone,
-    names: Names,
-) -> Result<(), Failure> {
+pub(crate) fn print_locks<'a>(locks: impl Iterator<Item = Shown<'a>> + Clone, names: Names) -> Result<(), Failure> {
     let (room, now) = (layout::columns(), SystemTime::now());
     let title = if names == Names::Physical { "PHYSICAL NAME" } else { "NAME" };
     let header = [title, "HELD BY", "AS", "SINCE", "REMAINING", "TOKEN", "WAITING"];
@@ -66,10 +63,11 @@ pub(crate) fn print_locks<'a>(
     let line = |row: [&str; COLUMNS]| {
         columns.line(row.into_iter().zip(is_shown).filter_map(|(cell, is_shown)| is_shown.then_some(cell)))
     };
-    let is_only_lock = locks.len() == 1;
+    let first_name = locks.clone().next().map(|(lock, _)| names.of(lock));
+    let has_one_name = locks.clone().all(|(lock, _)| Some(names.of(lock)) == first_name);
     let notes = locks.clone().flat_map(|(lock, notes)| {
         notes.iter().map(move |note| {
-            let start = if is_only_lock { String::new() } else { names.show(lock) + ": " };
+            let start = if has_one_name { String::new() } else { names.show(lock) + ": " };
             wrap(&start, note, 2, room)
         })
     });

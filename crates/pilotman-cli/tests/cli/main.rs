@@ -58,6 +58,8 @@ mod job_stalls;
 mod job_steps;
 #[cfg(unix)]
 mod jobs;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "os", feature = "postgres", feature = "redis"))]
+mod kinds;
 #[cfg(all(unix, feature = "redis", feature = "postgres", feature = "zookeeper"))]
 mod labels;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]

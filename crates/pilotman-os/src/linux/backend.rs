@@ -105,6 +105,7 @@ impl Backend for OsBackend {
         capabilities.may_block = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(250);
         capabilities.inspect = true;
+        capabilities.inspects_all_kinds = true;
         capabilities.list = true;
         capabilities.force_release = true;
         capabilities.physical_names = true;

@@ -26,7 +26,9 @@ pub(crate) fn holders(physical: Physical, primitive: Primitive) -> Result<Vec<Ho
     let count = match physical.layout {
         Layout::Mutex | Layout::Permits(_) => {
             let mut count = 0;
-            for index in 0..physical.count().min(MAX_TRIED_PERMITS) {
+            // The caller may not know the number of permits, and nothing stores it.
+            let objects = if matches!(physical.layout, Layout::Mutex) { 1 } else { MAX_TRIED_PERMITS };
+            for index in 0..objects {
                 let name = physical.object_name(index);
                 if is_owned(&name).map_err(|code| failed("can't check", &name, code))? {
                     count += 1;
