@@ -110,6 +110,7 @@ fn holder(properties: &Properties) -> Holder {
         }
         (false, None) => "; this holder can't be told apart from a later one".to_owned(),
     };
+    holder.is_anonymous = !properties.records_owner();
     holder.primitive = Some("mutex");
     holder
 }

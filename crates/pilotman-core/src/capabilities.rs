@@ -129,6 +129,9 @@ pub struct Capabilities {
     /// An inspection has the holders of the mutex, the reader-writer lock and the semaphore of its name.
     #[doc(hidden)]
     pub inspects_all_kinds: bool,
+    /// A force release ends the holds of all readers or of none, even of those that an inspection doesn't show.
+    #[doc(hidden)]
+    pub breaks_readers_together: bool,
     /// An attempt can block its thread while another process repairs a local backend's state.
     #[doc(hidden)]
     pub may_block: bool,

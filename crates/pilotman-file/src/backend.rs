@@ -151,6 +151,7 @@ impl Backend for FileBackend {
         capabilities.inspects_all_kinds = true;
         capabilities.list = true;
         capabilities.force_release = sys::CAN_REMOVE_HELD_FILE;
+        capabilities.breaks_readers_together = true;
         capabilities.records = true;
         capabilities.prune = true;
         capabilities.physical_names = true;

@@ -219,6 +219,7 @@ async fn anonymous_holders(session: &mut MsSqlSession, kind: Kind, resource: &st
     let is_shared = kind == Kind::ReadWrite && count > 0 && is_grantable(session, resource, "Shared").await?;
     let mut holder = Holder::default();
     holder.owner = format!("unknown (to see the holder, grant {VIEW_PERMISSIONS})");
+    holder.is_anonymous = true;
     holder.primitive = Some(kind.primitive(if is_shared { "S" } else { "X" }));
     Ok(vec![holder; u16::try_from(count).unwrap_or(u16::MAX).into()])
 }

@@ -65,6 +65,10 @@ pub(crate) struct Release {
     #[arg(long)]
     pub(crate) force: bool,
 
+    /// Break only the hold with this id, which `status` shows in parentheses. Exits with 75 if nobody has it
+    #[arg(long, value_name = "ID", requires = "force", conflicts_with = "lease_id")]
+    pub(crate) owner: Option<String>,
+
     /// Don't ask for confirmation
     #[arg(short, long)]
     pub(crate) yes: bool,

@@ -5,7 +5,7 @@ use crate::backend::Backend;
 use crate::backend::queries::{self, Listing};
 use crate::exit::{Ending, Failure};
 use crate::output::table::{self, Names};
-use crate::output::{json_array, print_parts};
+use crate::output::{holder, json_array, print_parts};
 
 pub(crate) fn list(args: &List, backend: Option<String>) -> Result<Ending, Failure> {
     let mut locks = Backend::choose_and_warn(backend)?.connect()?;
@@ -16,7 +16,7 @@ pub(crate) fn list(args: &List, backend: Option<String>) -> Result<Ending, Failu
     if args.json {
         print_parts(json_array(all.iter().map(table::json), 0).chain(["\n".to_owned()]))?;
     } else if !all.is_empty() {
-        table::print_locks(all.iter().map(|lock| (lock, &[][..])), names)?;
+        table::print_locks(all.iter().map(|lock| (lock, &[][..])), names, holder::describe)?;
     }
     Ok(Ending::Success)
 }

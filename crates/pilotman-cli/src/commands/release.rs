@@ -1,5 +1,7 @@
 //! `pilotman release`: ends the hold of `acquire`, or force-releases ("breaks") a lock.
 
+mod one_holder;
+
 use pilotman::Primitive;
 use pilotman::backend::Holder;
 use pilotman::blocking::Locks;
@@ -12,6 +14,8 @@ use crate::output::events::{describe_first_holders, describe_holders};
 use crate::output::holder::{actual_holders, owner};
 use crate::output::{confirm, print, say};
 use crate::text::printable;
+
+const ENDS_SESSION: &str = "breaking it ends the holder's database session, and all other locks of that session";
 
 pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending, Failure> {
     if let Some(id) = &args.lease_id {
@@ -34,7 +38,10 @@ pub(crate) fn release(args: &Release, backend: Option<String>) -> Result<Ending,
             format!("the {} backend can't break a lock; terminate the process that holds it", locks.backend_kind()),
         ));
     }
-    break_lock(&locks, args)
+    match &args.owner {
+        Some(id) => one_holder::break_hold(&locks, args, id),
+        None => break_lock(&locks, args),
+    }
 }
 
 fn break_lock(locks: &Locks, args: &Release) -> Result<Ending, Failure> {
@@ -94,7 +101,10 @@ fn confirm_break(locks: &Locks, args: &Release, holders: &[Holder]) -> Result<bo
     let held = describe_first_holders(holders, holders.len());
     say(&format!("'{name}' is {held}; a holder may keep running after its lock is broken"));
     if locks.capabilities().force_release_ends_session {
-        say("breaking it ends the holder's database session, and all other locks of that session");
+        say(ENDS_SESSION);
+    }
+    if holders.len() > 1 {
+        say("to break only one hold, add --owner with the id that `pilotman status` shows");
     }
     say_neighbours(locks, args);
     confirm("Break the lock?", "break the lock")

@@ -9,7 +9,7 @@ use crate::backend::kinds::{Kinds, is_in_use, kind_name};
 use crate::backend::{Backend, describe, queries};
 use crate::exit::{Ending, Failure};
 use crate::output::records::Records;
-use crate::output::{print, print_json, say, table};
+use crate::output::{holder, print, print_json, say, table};
 use crate::text::escape;
 
 /// Prints the holders. Succeeds whether the lock is held or not; scripts can read the `held` field of `--json`.
@@ -65,7 +65,7 @@ fn show_text(kinds: &Kinds, records: &Records, neighbours: &[Finding]) -> Result
     if let Some((_, last_notes)) = shown.last_mut() {
         *last_notes = &notes;
     }
-    table::print_locks(shown.into_iter(), table::Names::Logical)?;
+    table::print_locks(shown.into_iter(), table::Names::Logical, holder::describe_with_id)?;
 
     if let Some(lock) = selected {
         print(&format!("physical name: {}\n", escape(&lock.physical)))?;

@@ -70,7 +70,11 @@ pub(crate) fn top(args: &Top, backend: Option<String>) -> Result<Ending, Failure
         let shown = history.rows(Order::Waiting, args.all || query.has_names());
         let rows: Vec<_> = shown.iter().map(|lock| (&lock.inspection, lock.record_lines())).collect();
         if !rows.is_empty() {
-            table::print_locks(rows.iter().map(|(lock, lines)| (*lock, &lines[..])), table::Names::Logical)?;
+            table::print_locks(
+                rows.iter().map(|(lock, lines)| (*lock, &lines[..])),
+                table::Names::Logical,
+                crate::output::holder::describe,
+            )?;
         }
         let free = shown.iter().filter(|lock| query.has_names() && !lock.is_held());
         let hint = |name| queries::physical_name_hint(&locks, name, args.kind);

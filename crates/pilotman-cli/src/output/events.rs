@@ -7,7 +7,7 @@ use pilotman::LastRun;
 use pilotman::backend::{Holder, Inspection};
 use serde_json::{Value, json};
 
-use super::holder::owner;
+use super::holder::{id, owner};
 use super::records::run_json;
 use crate::exit::{Ending, Failure};
 use crate::text::{format_duration, millis, printable};
@@ -131,6 +131,7 @@ fn holder(holder: &Holder) -> Value {
         "held_ms": age(holder).map(millis),
         "remaining_ms": holder.remaining.map(millis),
         "token": holder.token,
+        "id": id(holder),
     })
 }
 

@@ -4,6 +4,9 @@ use std::borrow::Cow;
 
 use pilotman::Primitive;
 use pilotman::backend::Holder;
+use siphasher::sip::SipHasher13;
+
+use crate::text::printable;
 
 /// The guardian's own process name. A backend reports this name if the name of the job's program wasn't stored with the
 /// lock.
@@ -18,6 +21,33 @@ pub(crate) fn owner(holder: &Holder) -> Cow<'_, str> {
         return owner.into();
     }
     holder.owner.as_str().into()
+}
+
+/// Returns the id by which `release --owner` selects a holder, or `None` if nothing tells it from another.
+pub(crate) fn id(holder: &Holder) -> Option<String> {
+    if holder.is_anonymous || holder.is_waiting {
+        return None;
+    }
+    // A backend without owner ids recognizes a hold by these two. The id has the same form as an owner id.
+    let derived = || {
+        let hold = format!("{} {:?}", holder.acquired_by.as_ref().unwrap_or(&holder.owner), holder.token);
+        format!("{:012x}", SipHasher13::new().hash(hold.as_bytes()) >> 16)
+    };
+    Some(holder.owner_id.clone().unwrap_or_else(derived))
+}
+
+/// Describes a holder for a terminal.
+pub(crate) fn describe(holder: &Holder) -> String {
+    printable(&owner(holder))
+}
+
+/// Like [`describe`], but with the holder's id in parentheses.
+pub(crate) fn describe_with_id(holder: &Holder) -> String {
+    let text = describe(holder);
+    let id = id(holder).map(|id| format!(" ({})", printable(&id)));
+    // Redis has the id in its description.
+    let missing = id.filter(|id| !text.contains(id)).unwrap_or_default();
+    text + &missing
 }
 
 /// Returns whether an acquire of `primitive` conflicts with these holders. Some backends list the holders of every

@@ -8,11 +8,10 @@ use unicode_width::UnicodeWidthStr;
 
 use super::columns::Columns;
 use super::events::holders;
-use super::holder::owner;
 use super::layout::{self, wrap};
 use super::print_parts;
 use crate::exit::Failure;
-use crate::text::{escape, format_duration, printable};
+use crate::text::{escape, format_duration};
 
 /// Which name of a lock to show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,11 +40,15 @@ pub(crate) type Shown<'a> = (&'a Inspection, &'a [String]);
 /// prints a paragraph for each lock.
 ///
 /// There may be millions, so this measures their rows and then makes them again, instead of keeping them.
-pub(crate) fn print_locks<'a>(locks: impl Iterator<Item = Shown<'a>> + Clone, names: Names) -> Result<(), Failure> {
+pub(crate) fn print_locks<'a>(
+    locks: impl Iterator<Item = Shown<'a>> + Clone,
+    names: Names,
+    describe: fn(&Holder) -> String,
+) -> Result<(), Failure> {
     let (room, now) = (layout::columns(), SystemTime::now());
     let title = if names == Names::Physical { "PHYSICAL NAME" } else { "NAME" };
     let header = [title, "HELD BY", "AS", "SINCE", "REMAINING", "TOKEN", "WAITING"];
-    let all_rows = || locks.clone().flat_map(|(lock, _)| rows(lock, names, now));
+    let all_rows = || locks.clone().flat_map(|(lock, _)| rows(lock, names, describe, now));
 
     let mut columns = Columns::default();
     columns.fit(header);
@@ -57,7 +60,7 @@ pub(crate) fn print_locks<'a>(locks: impl Iterator<Item = Shown<'a>> + Clone, na
 
     let fits = |is_shown: &[bool; COLUMNS]| columns.only(|column| is_shown[column]).width() <= room;
     let Some(is_shown) = [[true; COLUMNS], has_content].into_iter().find(fits) else {
-        return print_parts(locks.map(|(lock, notes)| paragraph(&rows(lock, names, now), notes, room)));
+        return print_parts(locks.map(|(lock, notes)| paragraph(&rows(lock, names, describe, now), notes, room)));
     };
     let columns = columns.only(|column| is_shown[column]);
     let line = |row: [&str; COLUMNS]| {
@@ -84,11 +87,11 @@ fn cells(row: &Row) -> [&str; COLUMNS] {
 }
 
 /// Returns a row for each holder, or one for a free lock.
-fn rows(lock: &Inspection, names: Names, now: SystemTime) -> Vec<Row> {
+fn rows(lock: &Inspection, names: Names, describe: fn(&Holder) -> String, now: SystemTime) -> Vec<Row> {
     let row = |holder: Option<&Holder>| {
         [
             Some(names.show(lock)),
-            Some(holder.map_or("nobody".into(), |holder| printable(&owner(holder)))),
+            Some(holder.map_or("nobody".into(), describe)),
             holder.and_then(|holder| holder.primitive).map(str::to_owned),
             holder.and_then(|holder| now.duration_since(holder.since?).ok()).map(format_duration),
             holder.and_then(|holder| holder.remaining).map(format_duration),

@@ -1,4 +1,4 @@
-//! Tests that an operator finds a lock by its name alone, whatever its kind.
+//! Tests that an operator finds a lock by its name alone, whatever its kind, and can break one of its holds.
 
 use std::process::{Command, Output};
 
@@ -48,6 +48,14 @@ impl Name {
         assert_eq!(status.get("other_kinds_error"), None, "{}", self.url);
         let locks = [&status].into_iter().chain(status["other_kinds"].as_array().unwrap());
         locks.flat_map(|lock| lock["holders"].as_array().unwrap().clone()).collect()
+    }
+
+    fn ids(&self) -> Vec<String> {
+        self.holders().iter().map(|holder| holder["id"].as_str().unwrap().to_owned()).collect()
+    }
+
+    fn break_hold(&self, id: &str) -> Output {
+        self.run(&format!("release --force --yes --owner {id}"))
     }
 
     #[track_caller]
@@ -155,4 +163,86 @@ fn kinds_that_the_backend_lacks_cause_no_error() {
     name.assert_shows(&[]);
     let _holder = name.hold("");
     name.assert_shows(&["mutex"]);
+}
+
+#[test]
+fn owner_breaks_only_that_holder() {
+    on_default_backends(check_owner);
+}
+
+#[test]
+#[cfg(feature = "etcd")]
+fn etcd_shows_each_kind_and_breaks_one_holder() {
+    check_server("etcd");
+}
+
+#[test]
+#[cfg(feature = "zookeeper")]
+fn zookeeper_shows_each_kind_and_breaks_one_holder() {
+    check_server("zookeeper");
+}
+
+#[cfg(any(feature = "etcd", feature = "zookeeper"))]
+fn check_server(server: &str) {
+    let Some(server) = pilotman_testkit::servers::shared_or_skip(server) else { return };
+    check_status(server.url());
+    check_owner(server.url());
+}
+
+fn check_owner(url: &str) {
+    for (kind, other_kind) in [("--permits 3", "--permits 3"), ("-s", "-s"), ("", "--permits 1"), ("-x", "--permits 1")]
+    {
+        if kind == "-s" && url.starts_with("file:") {
+            continue;
+        }
+        let name = Name::on(url);
+        let mut spared = name.hold(other_kind);
+        let spared_ids = name.ids();
+        let broken = name.hold(kind);
+        let id = name.ids().into_iter().find(|id| !spared_ids.contains(id)).unwrap();
+        assert_eq!(out(&name.run("status")).matches(&format!(" ({id})")).count(), 1, "{}", name.url);
+
+        let output = name.break_hold(&id);
+        assert_eq!((code(&output), out(&output).lines().count()), (0, 1), "{} {kind}: {output:?}", name.url);
+        assert_eq!(broken.finish().0.code(), Some(76), "{} {kind}", name.url);
+        assert_eq!(name.ids(), spared_ids, "{} {kind}", name.url);
+        assert_eq!(spared.wrapper.try_wait().unwrap(), None);
+
+        let again = name.break_hold(&id);
+        assert!(code(&again) == 75 && err(&again).contains(&spared_ids[0]), "{again:?}");
+    }
+}
+
+#[test]
+fn id_is_the_owner_id_where_the_backend_stores_that() {
+    let (scratch, redis) = (Scratch::new(), Node::start(&[]).unwrap());
+    for name in [scratch.url(), redis.url()].map(Name::on) {
+        let holder = name.hold("--permits 2");
+        assert_eq!(name.ids(), [&*holder.ready_text]);
+
+        let release = |options: &str| code(&name.run(&format!("release {options} --owner {}", holder.ready_text)));
+        assert_eq!([release("--yes"), release("--force"), release("--force --yes -x")], [64, 64, 75]);
+        assert_eq!(release("--force --yes --permits 2"), 0);
+    }
+}
+
+#[test]
+fn owner_is_refused_for_a_reader_of_a_file() {
+    let scratch = Scratch::new();
+    let name = Name::on(scratch.url());
+    // Readers in other containers may be hidden, so even the only one that shows is refused.
+    let _reader = name.hold("-s");
+    let ids = name.ids();
+    let output = name.break_hold(&ids[0]);
+    assert!(code(&output) == 78 && err(&output).contains("without the others"), "{output:?}");
+    assert_eq!(name.ids(), ids);
+}
+
+#[test]
+fn owner_says_that_the_whole_session_ends() {
+    let server = shared("postgres").unwrap();
+    let name = Name::on(server.url());
+    let _holder = name.hold("");
+    let output = name.break_hold(&name.ids()[0]);
+    assert!(code(&output) == 0 && err(&output).contains("all other locks of that session"), "{output:?}");
 }

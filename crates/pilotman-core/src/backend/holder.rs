@@ -30,6 +30,9 @@ pub struct Holder {
     pub host: Option<String>,
     /// The holder's [owner id](crate::Guard::owner_id), if the backend stores it.
     pub owner_id: Option<String>,
+    /// Whether another holder would get the same description.
+    #[doc(hidden)]
+    pub is_anonymous: bool,
 }
 
 impl Holder {

@@ -252,6 +252,8 @@ impl<'a> Holders<'a> {
             (None, ..) => "a process that is not visible from here".into(),
         };
         holder.acquired_by = found.taker.or(record.map(|record| record.pid)).map(|pid| format!("pid {pid} on {host}"));
+        holder.is_anonymous = holder.acquired_by.is_none();
+        holder.owner_id = record.and_then(|record| record.owner_id.clone());
         holder.pid = live_pid;
         holder.host = live_pid.map(|_| pilotman_core::backend::host_name());
         holder.since = since;

@@ -24,6 +24,7 @@ pub(crate) struct HolderRecord {
     pub(crate) command: String,
     pub(crate) since: SystemTime,
     pub(crate) token: Option<u64>,
+    pub(crate) owner_id: Option<String>,
     /// The labels of the program, such as `deploy=blue`.
     pub(crate) labels: Option<String>,
 }
@@ -112,6 +113,7 @@ fn parse(record: &Value) -> Option<HolderRecord> {
         command: record["command"].as_str()?.to_owned(),
         since: UNIX_EPOCH.checked_add(Duration::from_millis(record["since"].as_u64()?))?,
         token: record["token"].as_u64(),
+        owner_id: record["hold"].as_str().map(str::to_owned),
         labels: record["labels"].as_str().map(str::to_owned),
     })
 }

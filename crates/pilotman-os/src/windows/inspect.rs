@@ -17,6 +17,7 @@ use crate::options::{OsOptions, Scope};
 fn holder(primitive: &'static str) -> Holder {
     let mut holder = Holder::default();
     holder.owner = "a process that Windows doesn't report".to_owned();
+    holder.is_anonymous = true;
     holder.primitive = Some(primitive);
     holder
 }
