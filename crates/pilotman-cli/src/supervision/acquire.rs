@@ -1,8 +1,12 @@
 //! The first phase: one attempt, which shows whether the backend answers and the lock is held, and then the wait.
 
+use std::cell::RefCell;
+use std::future::pending;
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::select;
 use pilotman::backend::Inspection;
 use pilotman::clock::Time;
 use pilotman::unstable::{Acquisition, JobClaim};
@@ -23,6 +27,12 @@ const INSPECT_TIMEOUT: Duration = Duration::from_millis(100);
 /// The maximum age of a list of holders that a message presents as current.
 const MAX_HOLDERS_AGE: Duration = Duration::from_millis(500);
 
+/// How long a wait stays silent without a terminal. Cron mails every line, so an ordinary wait must print none.
+const SILENT_WAIT: Duration = Duration::from_secs(10);
+
+/// How long the query for the message after that time may take. It delays nothing else.
+const LONG_WAIT_INSPECT_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Acquires the locks. Returns [`Hold::Nothing`] if the request only waits, and has found the lock free.
 pub(crate) async fn acquire(
     client: &Client<'_>,
@@ -39,19 +49,27 @@ pub(crate) async fn acquire(
     let deadline = wait.overrun(if client.capabilities.local { 3 } else { 1 });
     let acquire = Acquire { client, request, deadline };
 
-    let mut holders = None;
+    let holders = RefCell::new(None);
     let announce = async {
         client.is_contended.set(true);
-        let inspection = acquire.query_holders().await;
+        let inspection = acquire.query_holders(INSPECT_TIMEOUT).await;
         let backend = client.locks.backend_kind();
         client.reporter.report(&Event::Waiting { backend, inspection: inspection.as_ref() });
-        holders = inspection.map(|inspection| (inspection, now()));
+        holders.replace(inspection.map(|inspection| (inspection, now())));
     };
     let report = |error: &Error| client.reporter.report(&Event::Unreachable(&error.clone().into()));
     let mut acquisition =
         Acquisition::new(&client.locks, wait.retries_end(), wait.limit.is_some(), request.only_waits_until_free)
             .with_election(request.is_election.then(|| client.locks.mutex(request.shown())));
     let acquired = acquisition.run(async |limit| acquire.attempt(limit).await, claim.as_deref_mut(), announce, report);
+    let acquired = async {
+        let long_wait = async {
+            acquire.report_long_wait(wait, &holders).await;
+            pending().await
+        };
+        // Boxed, because most acquires end before that future has done anything.
+        select(pin!(acquired), Box::pin(long_wait)).await.factor_first().0
+    };
 
     client.report_warnings();
     let answer = interruptible(client.main_loop, client.main_loop.within(deadline, acquired)).await?;
@@ -64,7 +82,8 @@ pub(crate) async fn acquire(
     // The message of a skip names the run instead.
     let has_claim = claim.is_some();
     let is_skipped = claim.is_some_and(|claim| claim.is_skipped());
-    let holders = if is_skipped { None } else { acquire.current_holders(holders, wait.end()).await.map(Box::new) };
+    let holders =
+        if is_skipped { None } else { acquire.current_holders(holders.take(), wait.end()).await.map(Box::new) };
     if let Some(nested) = nested {
         client.reporter.warn(nested.warning);
     }
@@ -101,8 +120,36 @@ impl Acquire<'_> {
         }
     }
 
+    /// Names the holders once, if the wait began in silence and has become long. `at_start` are those that it began with.
+    async fn report_long_wait(&self, wait: WaitPlan, at_start: &RefCell<Option<(Inspection, Time)>>) {
+        let Self { client, .. } = self;
+        if !client.reporter.begins_wait_silently() {
+            return;
+        }
+        let mut due = wait.start;
+        loop {
+            due = due.after(SILENT_WAIT);
+            // The end of the wait names the holders too.
+            if due >= wait.end() {
+                return;
+            }
+            client.main_loop.sleep(due).await;
+            // Until then, the wait is for an unreachable backend, which has its own message.
+            if client.is_contended.get() {
+                break;
+            }
+        }
+
+        // A wait occupies its database session. If each waiter opened a second one, they could fill the server.
+        let has_sessions = client.capabilities.force_release_ends_session;
+        let current = if has_sessions { None } else { self.query_holders(LONG_WAIT_INSPECT_TIMEOUT).await };
+        let at_start = at_start.borrow();
+        let at_start = at_start.as_ref().map(|(holders, _)| holders);
+        client.reporter.say_still_waiting(now().since(wait.start), current.as_ref(), at_start);
+    }
+
     /// Returns the holders of the first lock that is held, for a message.
-    async fn query_holders(&self) -> Option<Inspection> {
+    async fn query_holders(&self, patience: Duration) -> Option<Inspection> {
         let Self { client, request, .. } = self;
         let query = async {
             for name in &request.names {
@@ -116,7 +163,7 @@ impl Acquire<'_> {
             None
         };
         // A local query only uses the processor, so a busy machine must not cut it short.
-        let patience = if client.capabilities.local { MAX_HOLDERS_AGE } else { INSPECT_TIMEOUT };
+        let patience = if client.capabilities.local { patience.max(MAX_HOLDERS_AGE) } else { patience };
         let deadline = client.allow_for_distance(now().after(patience)).min(self.deadline);
         if client.reporter.shows_holders() { client.main_loop.within(deadline, query).await? } else { None }
     }
@@ -126,7 +173,7 @@ impl Acquire<'_> {
         match at_start {
             // The first query has outlasted the wait, and a second one would end too late.
             Some((holders, seen)) if seen >= end => Some(holders),
-            earlier => self.query_holders().await.or_else(|| {
+            earlier => self.query_holders(INSPECT_TIMEOUT).await.or_else(|| {
                 earlier.filter(|(_, seen)| now().since(*seen) <= MAX_HOLDERS_AGE).map(|(holders, _)| holders)
             }),
         }

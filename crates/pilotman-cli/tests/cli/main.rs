@@ -70,6 +70,8 @@ mod leftovers;
 mod limits;
 #[cfg(all(target_os = "linux", not(pilotman_portable), feature = "redis"))]
 mod load;
+#[cfg(all(target_os = "linux", not(pilotman_portable), feature = "postgres", feature = "redis"))]
+mod long_wait;
 #[cfg(unix)]
 mod lost;
 #[cfg(unix)]

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::{IsTerminal, stderr};
 use std::time::{Duration, Instant};
 
+use pilotman::backend::Inspection;
 use serde_json::json;
 
 use super::sink::Sink;
@@ -60,6 +61,32 @@ impl Reporter {
     /// Returns whether any output shows holders. Querying them costs a request.
     pub(crate) fn shows_holders(&self) -> bool {
         self.status.is_some() || self.verbosity.json || !self.verbosity.quiet
+    }
+
+    /// Returns whether the user wants messages, but gets none at the start of a wait. A log in JSON has that event.
+    pub(crate) fn begins_wait_silently(&self) -> bool {
+        let Verbosity { quiet, verbose, json } = self.verbosity;
+        !(quiet || verbose || json || self.on_terminal)
+    }
+
+    /// Names the `current` holders, or if those are unknown, the ones at the start of the wait.
+    pub(crate) fn say_still_waiting(
+        &self,
+        waited: Duration,
+        current: Option<&Inspection>,
+        at_start: Option<&Inspection>,
+    ) {
+        let has_holders = |lock: &&Inspection| !lock.holders.is_empty();
+        let held = match (current.filter(has_holders), at_start.filter(has_holders)) {
+            (None, Some(at_start)) => {
+                // Their holds may have ended, so their ages would mislead.
+                let mut at_start = at_start.clone();
+                at_start.holders.iter_mut().for_each(|holder| holder.since = None);
+                format!("{} when the wait began", held_by(Some(&at_start)))
+            }
+            (current, _) => held_by(current),
+        };
+        self.say(&format!("still waiting for '{}' after {}, {held}", printable(&self.name), format_duration(waited)));
     }
 
     /// Prints a message if `-v` is given.
