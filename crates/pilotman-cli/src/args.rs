@@ -186,7 +186,7 @@ pub(crate) struct WaitOptions {
     pub(crate) no_wait: bool,
 
     /// Wait at most this long, such as 10, 1.5s, 500ms, 2m, 1h; then exit with 75 [default: no limit]
-    #[arg(short, long, value_name = "DURATION", value_parser = parse_duration)]
+    #[arg(short, long, visible_alias = "timeout", value_name = "DURATION", value_parser = parse_duration)]
     pub(crate) wait: Option<Duration>,
 
     /// Retry an unreachable backend until the wait ends. Use this for jobs that start at boot

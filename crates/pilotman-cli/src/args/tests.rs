@@ -26,6 +26,15 @@ fn arguments_after_dashes_belong_to_job() {
 }
 
 #[test]
+fn timeout_limits_the_wait_and_not_the_job() {
+    let run = run(&["--timeout", "2m", "x", "prog"]).unwrap();
+    assert_eq!((run.wait_options.wait, run.hold_at_most), (Some(Duration::from_secs(120)), None));
+    for line in ["pilotman wait --timeout 5 x", "pilotman acquire --for 1h --timeout=5 x"] {
+        assert!(Cli::read(line.split(' ')).is_ok(), "{line}");
+    }
+}
+
+#[test]
 fn flags_that_contradict_each_other_are_refused() {
     for line in [
         &["-n", "-w", "1", "x"][..],
