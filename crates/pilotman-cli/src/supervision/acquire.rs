@@ -120,7 +120,7 @@ impl Acquire<'_> {
         }
     }
 
-    /// Names the holders once, if the wait began in silence and has become long. `at_start` are those that it began with.
+    /// Names the holders once, if the wait began in silence and has become long. `at_start` are its first ones.
     async fn report_long_wait(&self, wait: WaitPlan, at_start: &RefCell<Option<(Inspection, Time)>>) {
         let Self { client, .. } = self;
         if !client.reporter.begins_wait_silently() {

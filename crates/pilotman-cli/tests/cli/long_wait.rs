@@ -75,7 +75,9 @@ fn wait_names_the_holder_once_after_ten_seconds() {
 
     let (status, messages) = limited.finish();
     assert!(status == Some(75) && !messages.contains("still waiting"), "{messages}");
-    holders.iter().for_each(|holder| signal(holder.wrapper_pid(), Signal::SIGTERM));
+    for holder in &holders {
+        signal(holder.wrapper_pid(), Signal::SIGTERM);
+    }
     for (waiter, line) in waiters.into_iter().zip(lines) {
         assert_eq!(waiter.finish(), (Some(0), line));
     }
