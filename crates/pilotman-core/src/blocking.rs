@@ -23,7 +23,9 @@ use std::time::Duration;
 use crate::backend::{Finding, Holder, Inspection, Leftover, Page};
 use crate::clock::Time;
 use crate::select::{Either, either, within};
-use crate::{Capabilities, Error, ErrorKind, Held, HoldState, LockOptions, LossReason, Primitive, Release, Result};
+use crate::{
+    Capabilities, Error, ErrorKind, FencedHeld, Held, HoldState, LockOptions, LossReason, Primitive, Release, Result,
+};
 
 /// Generates setters that delegate to the `async` type in the `inner` field.
 macro_rules! setters {
@@ -67,12 +69,14 @@ macro_rules! impl_deref {
 
 mod cancel;
 mod election;
+mod fill;
+mod groups;
 mod guard;
 mod job;
 
 pub use cancel::CancelToken;
 pub use election::{Candidate, Election, LeaderStatus, Leadership, Observer, Term};
-pub use guard::{FencedGuard, Guard, MultiGuard, UpgradeableGuard};
+pub use guard::{FencedGuard, FencedMultiGuard, Guard, MultiGuard, UpgradeableGuard};
 pub use job::{Job, JobRun, JobStart};
 
 /// Blocks on a future. The library's own threads drive its timers and I/O.
@@ -176,66 +180,6 @@ impl Locks {
         self.0.default_options()
     }
 
-    /// See [`crate::Locks::acquire_all`].
-    pub fn acquire_all<I>(&self, names: I) -> Result<MultiGuard>
-    where
-        I: IntoIterator + Send,
-        I::Item: AsRef<str>,
-    {
-        block_on(self.0.acquire_all(names)).map(MultiGuard)
-    }
-
-    /// See [`crate::Locks::try_acquire_all`].
-    pub fn try_acquire_all<I>(&self, names: I) -> Result<Option<MultiGuard>>
-    where
-        I: IntoIterator + Send,
-        I::Item: AsRef<str>,
-    {
-        Ok(block_on(self.0.try_acquire_all(names))?.map(MultiGuard))
-    }
-
-    /// See [`crate::Locks::try_acquire_all_for`]. The wait can be ended by a [`CancelToken`].
-    ///
-    /// # Errors
-    ///
-    /// Any error of [`crate::Locks::try_acquire_all_for`], and `Cancelled`.
-    pub fn try_acquire_all_for<I>(
-        &self,
-        names: I,
-        limit: Duration,
-        cancel: Option<&CancelToken>,
-    ) -> Result<Option<MultiGuard>>
-    where
-        I: IntoIterator + Send,
-        I::Item: AsRef<str>,
-    {
-        Ok(wait(cancel, self.0.try_acquire_all_for(names, limit))?.map(MultiGuard))
-    }
-
-    /// See [`crate::Locks::acquire_all_as`].
-    pub fn acquire_all_as<I>(&self, names: I, primitive: Primitive) -> Result<MultiGuard>
-    where
-        I: IntoIterator + Send,
-        I::Item: AsRef<str>,
-    {
-        block_on(self.0.acquire_all_as(names, primitive)).map(MultiGuard)
-    }
-
-    /// See [`crate::Locks::try_acquire_all_as`]. A [`CancelToken`] can end the wait with `Cancelled`.
-    pub fn try_acquire_all_as<I>(
-        &self,
-        names: I,
-        primitive: Primitive,
-        limit: Duration,
-        cancel: Option<&CancelToken>,
-    ) -> Result<Option<MultiGuard>>
-    where
-        I: IntoIterator + Send,
-        I::Item: AsRef<str>,
-    {
-        Ok(wait(cancel, self.0.try_acquire_all_as(names, primitive, limit))?.map(MultiGuard))
-    }
-
     /// See [`crate::Locks::backend_kind`].
     pub fn backend_kind(&self) -> &'static str {
         self.0.backend_kind()
@@ -320,7 +264,7 @@ impl Locks {
 
 /// Generates the acquire methods. `$guard` wraps the guard of the `async` API.
 macro_rules! acquire_methods {
-    ($guard:ident) => {
+    ($guard:ident, $handle:ident) => {
         /// Tries once to acquire the lock. Returns `None` if it is taken.
         ///
         /// # Errors
@@ -359,6 +303,15 @@ macro_rules! acquire_methods {
             wait(self.cancel.as_ref(), self.inner.acquire_timeout(limit)).map($guard)
         }
 
+        /// Waits for the lock without a limit, runs `work`, and releases the lock; see [`Guard::run`].
+        ///
+        /// # Errors
+        ///
+        /// Any error of [`Self::acquire`], and `Lost` if the lock was lost before the work was done.
+        pub fn run<T>(&self, work: impl FnOnce($handle) -> T) -> Result<T> {
+            self.acquire()?.run(work)
+        }
+
         name_and_cancel_methods!();
     };
 }
@@ -371,7 +324,7 @@ macro_rules! option_setters {
     };
 }
 
-macro_rules! fenced_and_run_methods {
+macro_rules! fenced_method {
     () => {
         /// Returns a version of this lock whose guards always have a fencing token.
         ///
@@ -380,19 +333,6 @@ macro_rules! fenced_and_run_methods {
         /// `Unsupported` if the backend doesn't support fencing tokens.
         pub fn fenced(&self) -> Result<Fenced> {
             Ok(Fenced { inner: self.inner.fenced()?, cancel: self.cancel.clone() })
-        }
-
-        /// Acquires the lock, runs `work`, and releases the lock. `work` can't be interrupted, so it should use its
-        /// [`Held`] argument to check whether the lock was lost.
-        ///
-        /// # Errors
-        ///
-        /// Any error of [`Self::acquire`], and `Lost` if the lock was lost before the work was done.
-        pub fn run<T>(&self, work: impl FnOnce(Held) -> T) -> Result<T> {
-            let guard = self.acquire()?;
-            let done = work(guard.held());
-            block_on(guard.0.release_after_work())?;
-            Ok(done)
         }
     };
 }
@@ -416,9 +356,9 @@ pub struct Lock {
 }
 
 impl Lock {
-    acquire_methods!(Guard);
+    acquire_methods!(Guard, Held);
     option_setters!();
-    fenced_and_run_methods!();
+    fenced_method!();
 }
 
 /// The blocking form of [`crate::Mutex`].
@@ -429,8 +369,8 @@ impl Lock {
 /// # let locks = pilotman::blocking::Locks::memory();
 /// use std::time::Duration;
 ///
-/// if let Some(_guard) = locks.mutex("invoice:42").try_acquire_for(Duration::from_secs(10))? {
-///     println!("sending invoice 42");
+/// if let Some(guard) = locks.mutex("invoice:42").try_acquire_for(Duration::from_secs(10))? {
+///     guard.run(|_| println!("sending invoice 42"))?;
 /// }
 /// # Ok(())
 /// # }
@@ -442,9 +382,9 @@ pub struct Mutex {
 }
 
 impl Mutex {
-    acquire_methods!(Guard);
+    acquire_methods!(Guard, Held);
     option_setters!();
-    fenced_and_run_methods!();
+    fenced_method!();
 
     /// See [`crate::Mutex::job`].
     pub fn job(&self) -> Job {
@@ -470,9 +410,9 @@ pub struct Semaphore {
 }
 
 impl Semaphore {
-    acquire_methods!(Guard);
+    acquire_methods!(Guard, Held);
     option_setters!();
-    fenced_and_run_methods!();
+    fenced_method!();
 
     /// Returns the number of permits.
     pub fn permits(&self) -> u32 {
@@ -498,7 +438,7 @@ pub struct Fenced {
 }
 
 impl Fenced {
-    acquire_methods!(FencedGuard);
+    acquire_methods!(FencedGuard, FencedHeld);
 }
 
 /// The blocking form of [`crate::RwLock`].

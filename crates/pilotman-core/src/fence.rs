@@ -19,8 +19,8 @@ const MAX_SOURCE_BYTES: usize = 64;
 /// Fences are ordered by [epoch](Self::epoch), then by [token](Self::token). The epoch is a number that you raise if
 /// the backend loses its token counters. A fence equal to the newest one comes from the same holder, and is accepted.
 ///
-/// [`Guard::fence`](crate::Guard::fence) and [`FencedGuard::fence`](crate::FencedGuard::fence) return a fence. It is
-/// independent of the guard, and can be sent to another service as a line of text that fits an HTTP header:
+/// Work under a [fenced](crate::Lock::fenced) lock gets its fence from [`FencedHeld::fence`](crate::FencedHeld::fence).
+/// It is independent of the guard, and can be sent to another service as a line of text that fits an HTTP header:
 ///
 /// ```
 /// # use pilotman_core as pilotman;

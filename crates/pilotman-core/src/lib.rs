@@ -88,7 +88,8 @@ pub use locks::{Locks, LocksBuilder};
 pub use loss::LossReason;
 pub use name::{Name, NameRule};
 pub use primitives::{
-    Fenced, FencedGuard, Guard, Held, LeaseId, Lock, Lost, MultiGuard, Mutex, RwLock, Semaphore, UpgradeableGuard,
+    Fenced, FencedGuard, FencedHeld, FencedMultiGuard, Guard, Held, LeaseId, Lock, Lost, MultiGuard, Mutex, RwLock,
+    Semaphore, UpgradeableGuard,
 };
 pub use provider::LockProvider;
 #[cfg(feature = "schedule")]

@@ -10,13 +10,15 @@ use tokio::runtime::Handle;
 use crate::backend::{Backend, Finding, Holder, Inspection, Leftover, Page};
 use crate::clock::{Clock, SystemClock};
 use crate::election::Election;
-use crate::engine::{Engine, Wait};
+use crate::engine::Engine;
 use crate::job::is_page_name;
 use crate::memory::MemoryBackend;
 use crate::neighbours::check_force_release;
-use crate::primitives::{Lock, MultiGuard, Mutex, RwLock, Semaphore};
+use crate::primitives::{Lock, Mutex, RwLock, Semaphore};
 use crate::random::{Random, SystemRandom};
-use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, Name, Primitive, Result, Target};
+use crate::{Capabilities, Error, Labels, LockOptions, Name, Primitive, Result, Target};
+
+mod groups;
 
 /// Creates locks on one backend. Clones are cheap, and share lock queues, connections and renewals.
 ///
@@ -184,86 +186,6 @@ impl Locks {
     fn name(&self, name: &str) -> Result<Name> {
         let checked = if self.are_names_physical { Name::physical(name) } else { Name::new(name) };
         checked.map_err(|error| self.add_context(error, name))
-    }
-
-    /// Waits for several mutexes, and acquires all or none. Names are sorted and deduplicated, so that two callers
-    /// can't deadlock each other. If only the server knows that two of the names are one lock, such as `Job` and `job`
-    /// on MySQL with `names=exact`, the call never succeeds.
-    ///
-    /// # Errors
-    ///
-    /// Any error of [`Lock::acquire`](crate::Lock::acquire), `Misconfigured` if `names` is empty, or `Lost` if a lock
-    /// is lost during the wait for a later one.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future releases what was acquired so far.
-    ///
-    /// # Cost
-    ///
-    /// One acquire for the first lock, and then concurrent attempts on the others. If one is taken, the call releases
-    /// the later ones before it waits.
-    pub async fn acquire_all<I>(&self, names: I) -> Result<MultiGuard>
-    where
-        I: IntoIterator + Send,
-        I::Item: AsRef<str>,
-    {
-        self.acquire_all_as(names, Primitive::Mutex).await
-    }
-
-    /// Tries once to acquire several mutexes. If any is held already, returns `None` and holds none of them.
-    pub async fn try_acquire_all<I>(&self, names: I) -> Result<Option<MultiGuard>>
-    where
-        I: IntoIterator + Send,
-        I::Item: AsRef<str>,
-    {
-        self.try_acquire_all_as(names, Primitive::Mutex, Duration::ZERO).await
-    }
-
-    /// Waits up to `limit` in total for several mutexes. On timeout, returns `None` and holds none of them.
-    pub async fn try_acquire_all_for<I>(&self, names: I, limit: Duration) -> Result<Option<MultiGuard>>
-    where
-        I: IntoIterator + Send,
-        I::Item: AsRef<str>,
-    {
-        self.try_acquire_all_as(names, Primitive::Mutex, limit).await
-    }
-
-    /// Like [`Self::acquire_all`], for any primitive: a read lock, a write lock or one permit for each name.
-    ///
-    /// ```
-    /// # use pilotman_core as pilotman;
-    /// # async fn example() -> pilotman::Result<()> {
-    /// # let locks = pilotman::Locks::memory();
-    /// use pilotman::Primitive;
-    ///
-    /// let tables = locks.acquire_all_as(["orders", "items"], Primitive::Read).await?;
-    /// assert!(locks.rw_lock("items").try_write().await?.is_none());
-    /// # Ok(())
-    /// # }
-    /// # pollster::block_on(example()).unwrap();
-    /// ```
-    pub async fn acquire_all_as<I>(&self, names: I, primitive: Primitive) -> Result<MultiGuard>
-    where
-        I: IntoIterator + Send,
-        I::Item: AsRef<str>,
-    {
-        let all = crate::primitives::acquire_all(self, names, primitive, Wait::Forever).await?;
-        all.ok_or_else(|| Error::new(ErrorKind::Internal, "a wait with no timeout ended without the locks"))
-    }
-
-    /// Like [`Self::try_acquire_all_for`], for any primitive. With a limit of zero, makes one attempt.
-    pub async fn try_acquire_all_as<I>(
-        &self,
-        names: I,
-        primitive: Primitive,
-        limit: Duration,
-    ) -> Result<Option<MultiGuard>>
-    where
-        I: IntoIterator + Send,
-        I::Item: AsRef<str>,
-    {
-        crate::primitives::acquire_all(self, names, primitive, limit.into()).await
     }
 
     /// Returns the kind of backend, such as `"redis"`.

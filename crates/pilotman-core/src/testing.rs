@@ -10,7 +10,7 @@
 //! /// The code under test.
 //! async fn send(locks: &Locks, invoice: u32) -> pilotman::Result<bool> {
 //!     match locks.mutex(format!("invoice:{invoice}")).try_acquire().await? {
-//!         Some(guard) => guard.finish().await.map(|()| true),
+//!         Some(guard) => guard.run(async |_| true).await,
 //!         None => Ok(false),
 //!     }
 //! }
@@ -40,7 +40,7 @@
 //! # pollster::block_on(example()).unwrap();
 //! ```
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
@@ -52,7 +52,7 @@ use crate::sync::lock;
 use crate::{Error, Guard, Locks, LocksBuilder, Primitive};
 
 /// Maps a lock name to the error that its acquires fail with.
-pub(crate) type Failures = Arc<Mutex<HashMap<String, Error>>>;
+pub(crate) type Failures = Arc<Mutex<BTreeMap<String, Error>>>;
 
 /// In-memory [`Locks`] with simulated contention, losses and errors. The [module docs](self) have an example.
 ///
@@ -131,6 +131,9 @@ impl TestLocks {
     }
 
     /// Makes every acquire of this name fail with `error`, until [`restore`](Self::restore) is called.
+    ///
+    /// An error of the kind `Unavailable` or `NoQuorum` is an outage, so it also fails [`Locks::check`]. That lets you
+    /// test a readiness probe.
     pub fn fail(&self, name: &str, error: Error) {
         lock(&self.failures).insert(name.to_owned(), error);
     }

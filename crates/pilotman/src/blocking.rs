@@ -10,8 +10,8 @@ use std::ops::Deref;
 
 use pilotman_core::Result;
 pub use pilotman_core::blocking::{
-    CancelToken, Candidate, Election, Fenced, FencedGuard, Guard, Job, JobRun, JobStart, LeaderStatus, Leadership,
-    Lock, MultiGuard, Mutex, Observer, RwLock, Semaphore, Term, UpgradeableGuard,
+    CancelToken, Candidate, Election, Fenced, FencedGuard, FencedMultiGuard, Guard, Job, JobRun, JobStart,
+    LeaderStatus, Leadership, Lock, MultiGuard, Mutex, Observer, RwLock, Semaphore, Term, UpgradeableGuard,
 };
 
 use crate::Builder;

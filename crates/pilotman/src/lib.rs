@@ -133,10 +133,10 @@
 
 pub use pilotman_core::address::{parse_duration, show_duration};
 pub use pilotman_core::{
-    Capabilities, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, Fencing, Guard, Held, HoldState, Labels,
-    LeaseBounds, LeaseId, Lock, LockOptions, LockProvider, LossReason, Lost, MultiGuard, Mutex, Name, NameRule,
-    NodeVote, Primitive, Release, Result, RwLock, Semaphore, Target, UpgradeableGuard, Verdict, Vote, Votes, Waiting,
-    Waiver, address, backend, clock, memory, random, testing,
+    Capabilities, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, FencedHeld, FencedMultiGuard, Fencing,
+    Guard, Held, HoldState, Labels, LeaseBounds, LeaseId, Lock, LockOptions, LockProvider, LossReason, Lost,
+    MultiGuard, Mutex, Name, NameRule, NodeVote, Primitive, Release, Result, RwLock, Semaphore, Target,
+    UpgradeableGuard, Verdict, Vote, Votes, Waiting, Waiver, address, backend, clock, memory, random, testing,
 };
 
 // `no_inline` leaves their pages in the modules.

@@ -188,7 +188,7 @@ impl Worker {
             Ok(None) => return call.answer(Answer::Contended),
             Err(error) => return call.answer(Answer::Failed(error.to_string())),
         };
-        call.acquired(guard.token(), guard.fence().filter(|_| mode == Mode::Exclusive));
+        call.acquired(guard.token(), guard.held().fence().filter(|_| mode == Mode::Exclusive));
         tokio::select! {
             biased;
             _ = guard.lost() => call.on_drop = Some(Report::Lost(call.id)),

@@ -315,7 +315,7 @@ impl Program {
         if mode == Mode::Read {
             self.world.note(call.process, format_args!("reads as {}", guard.owner_id()));
         }
-        let fence = guard.fence().filter(|_| mode == Mode::Exclusive);
+        let fence = guard.held().fence().filter(|_| mode == Mode::Exclusive);
         self.write(&call, fence.clone());
         let loss = work_until_lost(work(), guard.lost()).await;
         // A careless holder writes without checking its lock.

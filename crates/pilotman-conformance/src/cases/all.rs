@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 use std::sync::Barrier;
 use std::time::Duration;
 
-use pilotman_core::{ErrorKind, HoldState, Primitive, Release, blocking};
+use pilotman_core::{ErrorKind, Fence, FencedHeld, HoldState, Primitive, Release, blocking};
 
 use super::{only, test_case};
 use crate::api::{Api, Client, Kind};
@@ -25,6 +25,7 @@ pub(super) const CASES: &[Case] = &[
     test_case("all", "one_of_two_attempts_wins", &["mutex"], one_of_two_attempts_wins),
     test_case("all", "readers_share_and_exclude_writers", &["rw_lock"], readers_share_and_exclude_writers),
     test_case("all", "one_permit_of_each_semaphore", &["semaphore"], one_permit_of_each_semaphore),
+    test_case("all", "each_lock_has_a_newer_fence", &["mutex", "fencing"], each_lock_has_a_newer_fence),
     test_case("all", "loss_of_one_is_told", &["mutex", "loss", "lose"], loss_of_one_is_told),
     only(
         Forms::Async,
@@ -204,6 +205,40 @@ fn one_permit_of_each_semaphore(ctx: &Ctx) {
     last_permit.release();
     acquire(&other, STEP_TIMEOUT).expect("each semaphore should have a permit left")();
     release();
+}
+
+/// Fenced groups and single fenced mutexes share each lock's sequence of tokens.
+fn each_lock_has_a_newer_fence(ctx: &Ctx) {
+    let clients = [ctx.client(), ctx.client()];
+    let names: [_; 3] = sorted_names(ctx, &Kind::Mutex);
+    let mut newest = [0; 3];
+    for client in clients.iter().cycle().take(4) {
+        let fences = fences_of_group(client, &names);
+        assert!(fences.iter().map(Fence::lock).eq(&names), "the fences should be sorted by name: {fences:?}");
+        for (fence, newest) in fences.iter().zip(&mut newest) {
+            assert!(fence.token() > *newest, "{fence} should be newer than {newest}");
+            *newest = fence.token();
+        }
+        let single = client.mutex(&names[1]).fenced().take();
+        assert!(single.fenced_token() > newest[1], "a single lock should get a newer token than its group");
+        newest[1] = single.fenced_token();
+        single.release();
+    }
+}
+
+fn fences_of_group(client: &Client, names: &[String]) -> Vec<Fence> {
+    let fences = |all: Vec<FencedHeld>| all.iter().map(FencedHeld::fence).collect();
+    let names = names.iter().rev();
+    match &client.api {
+        Api::Async(handle) => handle.block_on(async {
+            let all = client.locks.acquire_all_fenced(names, STEP_TIMEOUT).await.unwrap();
+            all.run(async |all| fences(all)).await.unwrap()
+        }),
+        Api::Blocking => {
+            let locks = blocking::Locks::from(client.locks.clone());
+            locks.acquire_all_fenced(names, STEP_TIMEOUT, None).unwrap().run(fences).unwrap()
+        }
+    }
 }
 
 /// The guard reports the loss of any one of its locks.

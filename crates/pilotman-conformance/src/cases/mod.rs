@@ -8,6 +8,7 @@ mod all;
 mod cancel;
 mod close;
 mod detach;
+mod fill;
 mod input;
 mod inspect;
 mod lease;
@@ -36,6 +37,7 @@ pub(crate) fn all() -> Vec<Case> {
         upgradeable::CASES,
         semaphore::CASES,
         all::CASES,
+        fill::CASES,
         names::CASES,
         input::CASES,
         timeouts::CASES,

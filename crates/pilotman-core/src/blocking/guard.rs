@@ -3,7 +3,7 @@
 use super::*;
 use crate::LeaseId;
 
-impl_deref!(Guard, FencedGuard, UpgradeableGuard, MultiGuard);
+impl_deref!(Guard, FencedGuard, UpgradeableGuard, MultiGuard, FencedMultiGuard);
 
 /// Generates the release and loss methods of a guard.
 macro_rules! guard_methods {
@@ -33,10 +33,14 @@ macro_rules! guard_methods {
 /// # let locks = pilotman::blocking::Locks::memory();
 /// use std::time::Duration;
 ///
-/// let guard = locks.mutex("import").acquire()?;
-/// // Between two steps of the work: was the lock lost?
-/// assert!(guard.lost_within(Duration::ZERO).is_none());
-/// guard.finish()?;
+/// let guard = locks.mutex("import").acquire_timeout(Duration::from_secs(10))?;
+/// guard.run(|held| {
+///     for page in 1..=3 {
+///         held.ensure_held()?; // an error if the lock was lost
+///         println!("importing page {page}");
+///     }
+///     Ok::<_, pilotman::Error>(())
+/// })??;
 /// # Ok(())
 /// # }
 /// ```
@@ -45,6 +49,19 @@ macro_rules! guard_methods {
 pub struct Guard(pub(super) crate::Guard);
 
 impl Guard {
+    /// Runs `work`, and then releases the lock. `work` can't be interrupted, so it should call
+    /// [`ensure_held`](Held::ensure_held) on its argument between its steps.
+    ///
+    /// # Errors
+    ///
+    /// Only `Lost`, if the lock wasn't held to the end. If it is already lost, `work` is never called.
+    pub fn run<T>(self, work: impl FnOnce(Held) -> T) -> Result<T> {
+        self.ensure_held()?;
+        let output = work(self.held());
+        block_on(self.0.release_after_work())?;
+        Ok(output)
+    }
+
     guard_methods!();
 
     /// Leaves the mutex held for `duration`, without this process; see [`crate::Guard::detach`].
@@ -71,6 +88,12 @@ impl Mutex {
 pub struct FencedGuard(pub(super) crate::FencedGuard);
 
 impl FencedGuard {
+    /// Like [`Guard::run`], but the work gets a handle that always has a [fence](FencedHeld::fence).
+    pub fn run<T>(self, work: impl FnOnce(FencedHeld) -> T) -> Result<T> {
+        let held = FencedHeld::new(&self);
+        Guard(self.0.into_guard()).run(|_| work(held))
+    }
+
     guard_methods!();
 
     /// Leaves the mutex held for `duration`, without this process; see [`crate::Guard::detach`].
@@ -101,7 +124,39 @@ impl UpgradeableGuard {
         block_on(self.0.try_upgrade_for(limit))
     }
 
+    /// Like [`Guard::run`]. The work can't upgrade the hold, so [upgrade](Self::upgrade) first if it writes.
+    pub fn run<T>(self, work: impl FnOnce(Held) -> T) -> Result<T> {
+        Guard(self.0.into_guard()).run(work)
+    }
+
     guard_methods!();
+}
+
+/// Generates the release and loss methods of a guard for several locks.
+macro_rules! group_methods {
+    () => {
+        /// Releases all locks; see [`crate::MultiGuard::release`].
+        pub fn release(self) -> Result<Release> {
+            block_on(self.0.release())
+        }
+
+        /// Releases all locks, and fails if any had been lost; see [`crate::MultiGuard::finish`].
+        pub fn finish(self) -> Result<()> {
+            block_on(self.0.finish())
+        }
+
+        /// Waits up to `limit` for one of the locks to be lost. Returns that lock's name and the reason for the loss,
+        /// or `None` on timeout.
+        pub fn lost_within(&self, limit: Duration) -> Option<(String, LossReason)> {
+            let clock = self.0.guards().first()?.held().clock();
+            block_on(within(&clock, limit, self.0.lost()))
+        }
+
+        /// Returns the worst state among the locks; see [`crate::MultiGuard::state`].
+        pub fn state(&self) -> HoldState {
+            self.0.state()
+        }
+    };
 }
 
 /// The blocking form of [`crate::MultiGuard`], to which it dereferences.
@@ -111,7 +166,7 @@ impl UpgradeableGuard {
 /// # fn main() -> pilotman::Result<()> {
 /// # let locks = pilotman::blocking::Locks::memory();
 /// let accounts = locks.acquire_all(["account:1", "account:2"])?;
-/// accounts.finish()?;
+/// accounts.run(|_| println!("moving money"))?;
 /// # Ok(())
 /// # }
 /// ```
@@ -120,25 +175,30 @@ impl UpgradeableGuard {
 pub struct MultiGuard(pub(super) crate::MultiGuard);
 
 impl MultiGuard {
-    /// Releases all locks; see [`crate::MultiGuard::release`].
-    pub fn release(self) -> Result<Release> {
-        block_on(self.0.release())
+    /// Like [`Guard::run`], with a handle for each lock, sorted by name.
+    pub fn run<T>(self, work: impl FnOnce(Vec<Held>) -> T) -> Result<T> {
+        self.ensure_held()?;
+        let output = work(self.handles());
+        block_on(self.0.release_after_work())?;
+        Ok(output)
     }
 
-    /// Releases all locks, and fails if any had been lost; see [`crate::MultiGuard::finish`].
-    pub fn finish(self) -> Result<()> {
-        block_on(self.0.finish())
+    group_methods!();
+}
+
+/// The blocking form of [`crate::FencedMultiGuard`], to which it dereferences.
+#[derive(Debug)]
+#[must_use = "the locks are released as soon as the guard is dropped"]
+pub struct FencedMultiGuard(pub(super) crate::FencedMultiGuard);
+
+impl FencedMultiGuard {
+    /// Like [`MultiGuard::run`], but each handle has a [fence](FencedHeld::fence). Admit the fences in the order of the
+    /// handles, so that two transactions can't deadlock.
+    pub fn run<T>(self, work: impl FnOnce(Vec<FencedHeld>) -> T) -> Result<T> {
+        let handles = self.fenced_handles();
+        let crate::FencedMultiGuard(all) = self.0;
+        MultiGuard(all).run(|_| work(handles))
     }
 
-    /// Waits up to `limit` for one of the locks to be lost. Returns that lock's name and the reason for the loss, or
-    /// `None` on timeout.
-    pub fn lost_within(&self, limit: Duration) -> Option<(String, LossReason)> {
-        let clock = self.0.guards().first()?.held().clock();
-        block_on(within(&clock, limit, self.0.lost()))
-    }
-
-    /// Returns the worst state among the locks; see [`crate::MultiGuard::state`].
-    pub fn state(&self) -> HoldState {
-        self.0.state()
-    }
+    group_methods!();
 }

@@ -73,6 +73,7 @@ use crate::calls::budget::Pace;
 use crate::calls::{admission, deadlines};
 use crate::clock::{Clock, Time};
 use crate::outage_log::OutageLog;
+use crate::primitives::Flights;
 use crate::random::Random;
 use crate::sync::lock;
 use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, LossReason, Name, Result, Target, Waiver};
@@ -113,6 +114,8 @@ pub(crate) struct Engine {
     pub(crate) labels: Labels,
     pub(crate) adapter: adapter::Adapter,
     pub(crate) registry: Arc<registry::Registry>,
+    /// The callers of `get_or_fill` that wait for a value.
+    pub(crate) flights: Flights,
     /// The holds that are subscribed to backend events, by id.
     subscribed_holds: Mutex<HashMap<AttemptId, Weak<Hold>>>,
     /// Attempts that wait in the backend's queue, and the lock queues that receive their contention reports.
@@ -177,6 +180,7 @@ impl Engine {
             renewer: renewer::Renewer::new(this.clone()),
             releaser: releaser::Releaser::default(),
             registry: registry::Registry::new(clock.clone()),
+            flights: Flights::default(),
             pace: Pace::new(clock.clone()),
             operation_timeout: options.operation_timeout,
             waivers: options.allow.clone(),

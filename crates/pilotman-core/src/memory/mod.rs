@@ -96,6 +96,13 @@ impl MemoryBackend {
         self.failures.as_ref().and_then(|failures| lock(failures).get(name).cloned()).map_or(Ok(()), Err)
     }
 
+    /// Fails if a test has injected an outage for any lock.
+    fn check_injected_outage(&self) -> Result<()> {
+        let Some(failures) = &self.failures else { return Ok(()) };
+        let is_outage = |error: &&Error| matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::NoQuorum);
+        lock(failures).values().find(is_outage).cloned().map_or(Ok(()), Err)
+    }
+
     /// Ends the selected holds and notifies their holders.
     fn evict(&self, target: &Target, is_selected: impl Fn(&Holder) -> bool) -> Vec<Holder> {
         let now = self.environment().clock.now();
@@ -174,7 +181,7 @@ impl Backend for MemoryBackend {
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async { Ok(()) })
+        Box::pin(async { self.check_injected_outage() })
     }
 
     fn local(&self) -> Option<&dyn LocalBackend> {

@@ -38,12 +38,14 @@ const MIN_KEY_DIGITS: usize = 16;
 /// A sequence of this many letters and digits may be a hash.
 const MIN_HASH_LENGTH: usize = 32;
 
-pub(crate) async fn acquire_all<I>(
-    locks: &Locks,
-    names: I,
-    primitive: Primitive,
-    wait: Wait,
-) -> Result<Option<MultiGuard>>
+/// The result of a call that no error has ended.
+pub(crate) enum Group {
+    Held(MultiGuard),
+    /// Others hold this lock, which the call was the last to miss. The call holds no lock.
+    Missed(Lock),
+}
+
+pub(crate) async fn acquire_all<I>(locks: &Locks, names: I, primitive: Primitive, wait: Wait) -> Result<Group>
 where
     I: IntoIterator + Send,
     I::Item: AsRef<str>,
@@ -56,25 +58,21 @@ where
     }
 }
 
-async fn acquire_names(
-    locks: &Locks,
-    names: BTreeSet<String>,
-    primitive: Primitive,
-    wait: Wait,
-) -> Result<Option<MultiGuard>> {
+async fn acquire_names(locks: &Locks, names: BTreeSet<String>, primitive: Primitive, wait: Wait) -> Result<Group> {
     let engine = locks.engine().clone();
     let started = engine.clock.now();
-    let mut call = AcquireAll { engine, wait, started, locks: Vec::new(), guards: Vec::new(), contended_at: None };
+    let mut call =
+        AcquireAll { engine, wait, started, locks: Vec::new(), guards: Vec::new(), contended_at: None, awaited: 0 };
     let may_have_aliases = call.prepare(locks, names, primitive)?;
     let acquired = if may_have_aliases { call.acquire_with_rollback().await } else { call.acquire_in_order().await };
     let held = call.take_guards(0);
     // An earlier lock may have been lost during the wait for a later one.
     let acquired = acquired.and_then(|has_all| held.ensure_held().map(|()| has_all));
     if let Ok(true) = acquired {
-        return Ok(Some(held));
+        return Ok(Group::Held(held));
     }
     call.roll_back(held).await;
-    acquired.map(|_| None)
+    acquired.map(|_| Group::Missed(call.locks[call.awaited].clone()))
 }
 
 /// The state of one `acquire_all` call.
@@ -88,6 +86,8 @@ struct AcquireAll {
     guards: Vec<Option<Guard>>,
     /// When a rival has last held the call up, unless that has cost it little time.
     contended_at: Option<Time>,
+    /// The index of the lock that the call needs next.
+    awaited: usize,
 }
 
 /// The first lock of a group that was not granted.
@@ -231,6 +231,7 @@ impl AcquireAll {
 
     /// Acquires one of the locks, and waits for it if the call may. Returns `false` if someone else holds it.
     async fn acquire(&mut self, index: usize) -> Result<bool> {
+        self.awaited = index;
         let wait = match self.remaining() {
             // Try once even after the timeout, to learn whether the lock is taken. A local backend answers immediately.
             Some(Duration::ZERO) => return self.try_together(&[index]).await.map_or(Ok(true), Miss::into_result),
@@ -272,6 +273,9 @@ impl AcquireAll {
             if !matches!(stored, Ok(true)) {
                 first_miss.get_or_insert(Miss { index, error: stored.err(), has_failures });
             }
+        }
+        if let Some(miss) = &first_miss {
+            self.awaited = miss.index;
         }
         first_miss
     }

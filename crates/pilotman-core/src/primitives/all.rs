@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
 
-use super::guard::Guard;
+use super::guard::{Guard, Held};
 use crate::engine::Gathering;
 use crate::{HoldState, LossReason, Release, Result, logs};
 
@@ -21,7 +21,7 @@ const MAX_SINGLE_RELEASES: usize = 16;
 /// // All or none. The order of the names does not matter.
 /// let accounts = locks.acquire_all(["account:2", "account:1"]).await?;
 /// assert!(accounts.names().eq(["account:1", "account:2"]));
-/// accounts.release().await?;
+/// accounts.run(async |_| println!("moving money")).await?;
 /// # Ok(())
 /// # }
 /// # pollster::block_on(example()).unwrap();
@@ -41,6 +41,10 @@ impl MultiGuard {
     /// Returns the guards, sorted by name in byte order.
     pub fn guards(&self) -> &[Guard] {
         &self.guards
+    }
+
+    pub(crate) fn handles(&self) -> Vec<Held> {
+        self.guards.iter().map(Guard::held).collect()
     }
 
     /// Returns the names, sorted in byte order.

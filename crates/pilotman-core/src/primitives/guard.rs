@@ -10,9 +10,10 @@ use std::time::Duration;
 use crate::engine::{Hold, Ownership};
 use crate::{Error, Fence, HoldState, LossReason, Release, Result, Votes, logs};
 
-/// A held lock. Dropping the guard releases the lock in the background, and a normal exit of the process waits for
-/// that. [`finish`](Self::finish) waits for the release, and fails if the lock was lost while the guard lived.
-/// [`release`](Self::release) reports such a loss in its result instead, and fails if the release isn't confirmed.
+/// A held lock. Pass your work to [`run`](Self::run), which cancels it if the lock is lost, and releases the lock
+/// afterwards. If the work can't be a closure, call [`finish`](Self::finish) after it.
+///
+/// Dropping the guard releases the lock in the background, and a normal exit of the process waits for that.
 ///
 /// A guard is also a proof: a function that must run under a lock can take a `&Guard`. Guards are `Send` and belong to
 /// no thread. In a child process made by `fork`, they protect nothing, and say that the lock is lost.
@@ -48,12 +49,6 @@ impl Guard {
     /// one.
     pub fn token(&self) -> Option<u64> {
         self.0.token()
-    }
-
-    /// Returns the fencing token as a [`Fence`]. Send it to the protected resource with each write. Returns `None` if
-    /// the hold has no token.
-    pub fn fence(&self) -> Option<Fence> {
-        self.held().fence()
     }
 
     /// Returns the state of the hold. Checks the clock and, on some backends, local system state, but does no network
@@ -230,7 +225,9 @@ impl Held {
         self.token
     }
 
-    /// See [`Guard::fence`].
+    /// Returns the fencing token as a [`Fence`], or `None` if the hold has no token. That depends on the backend, so
+    /// work that needs a fence takes its lock with [`fenced`](crate::Lock::fenced), and gets a
+    /// [`FencedHeld`](crate::FencedHeld).
     pub fn fence(&self) -> Option<Fence> {
         self.token.map(|token| self.fence_with_token(token))
     }

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use super::fenced::Fenced;
 use super::guard::{Guard, Held};
-use super::run;
 use crate::clock::Time;
 use crate::engine::{Arrival, Engine, LockQueue, Ownership, Wait};
 use crate::{Error, ErrorKind, Fencing, LockOptions, Name, Primitive, Result, Target};
@@ -202,6 +201,10 @@ impl Lock {
             Some(limit) => format!("others held it for {}", crate::error::spell_duration(limit)),
             None => "not acquired".into(),
         };
+        self.timeout_error(message)
+    }
+
+    pub(crate) fn timeout_error(&self, message: String) -> Error {
         let error = Error::new(ErrorKind::TimedOut, message).with_lock(self.name()).with_backend(self.engine.kind);
         match self.lock_queue().ok().and_then(|lock_queue| self.engine.backend.refusal(&lock_queue.spec)) {
             Some(votes) => error.with_votes(votes),
@@ -210,6 +213,8 @@ impl Lock {
     }
 
     /// Tries once to acquire the lock. Returns `None` if it is taken.
+    ///
+    /// Always unpack the result. A variable that holds the `Option` looks like a guard, but may hold no lock.
     ///
     /// # Errors
     ///
@@ -298,21 +303,13 @@ impl Lock {
         Ok(Fenced(self.with_options(|options| options.token = true)))
     }
 
-    /// Acquires the lock, runs `work`, and releases the lock. If the lock is lost, the future that `work` returned is
-    /// dropped.
-    ///
-    /// The work gets a [`Held`]. Its [`stopping`](Held::stopping) future completes when only a sixth of the lease
-    /// remains, so that the work can stop cleanly.
+    /// Waits for the lock without a limit, runs `work`, and releases the lock. This is [`Self::acquire`] followed by
+    /// [`Guard::run`]. To limit the wait, call `run` on the guard from [`Self::acquire_timeout`].
     ///
     /// # Errors
     ///
     /// Any error of [`Self::acquire`], or `Lost` if the lock is lost before the work completes. The work's own errors
     /// are part of `T`.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future drops the work and releases the lock in the background. A database goes on with a statement
-    /// that the work has already sent, so use [`fenced`](Self::fenced) and admit the fence before each write.
     ///
     /// # Cost
     ///
@@ -322,7 +319,7 @@ impl Lock {
         F: FnOnce(Held) -> Fut,
         Fut: Future<Output = T>,
     {
-        run::run(self.acquire().await?, work).await
+        self.acquire().await?.run(work).await
     }
 }
 
@@ -347,7 +344,7 @@ impl fmt::Debug for Lock {
 ///
 /// let mutex = locks.mutex("invoice:42").hold_at_most(Duration::from_secs(60));
 /// match mutex.try_acquire_for(Duration::from_secs(10)).await? {
-///     Some(_guard) => println!("sending invoice 42"),
+///     Some(guard) => guard.run(async |_| println!("sending invoice 42")).await?,
 ///     None => println!("invoice 42 is in use"),
 /// }
 /// # Ok(())

@@ -17,7 +17,7 @@ use crate::{Error, ErrorKind, HoldState, LockOptions, Name, Primitive, Release, 
 /// A reader-writer lock: many readers or one writer. A waiting writer keeps new readers out.
 ///
 /// [`reader`](Self::reader) and [`writer`](Self::writer) return its shared and exclusive sides as [`Lock`]s, which also
-/// offer fencing tokens and `run`.
+/// offer fencing tokens.
 ///
 /// ```
 /// # use pilotman_core as pilotman;
@@ -196,6 +196,10 @@ pub struct UpgradeableGuard {
 impl UpgradeableGuard {
     fn new(guard: Guard) -> Self {
         Self { guard, upgraded: false }
+    }
+
+    pub(crate) fn into_guard(self) -> Guard {
+        self.guard
     }
 
     /// Returns whether the hold has been upgraded to a write.

@@ -36,6 +36,8 @@ pub(crate) struct Server {
     pub(crate) is_reconnecting: AtomicBool,
     /// Whether requests get no answer.
     pub(crate) is_silent: AtomicBool,
+    /// Whether requests fail after a round trip.
+    pub(crate) is_down: bool,
     pub(crate) checks: AtomicUsize,
     pub(crate) renewals: AtomicUsize,
     pub(crate) inner: MemoryBackend,
@@ -58,6 +60,10 @@ impl Server {
     async fn exchange<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         if self.is_silent.load(Ordering::SeqCst) {
             std::future::pending::<()>().await;
+        }
+        if self.is_down {
+            sleep(ROUND_TRIP).await;
+            return Err(Error::unavailable("the server is down"));
         }
         while self.is_reconnecting.load(Ordering::SeqCst) {
             sleep(ROUND_TRIP).await;

@@ -17,13 +17,13 @@ fn fence_of_a_guard_has_its_lock_and_source_and_token() {
         let fence = guard.fence();
         assert_eq!(fence, Fence::new("invoice:42", "memory/mutex", guard.token()).unwrap());
         assert_eq!(guard.held().fence(), Some(fence.clone()));
-        assert_eq!(guard.into_guard().fence(), Some(fence));
+        assert_eq!(guard.into_guard().held().fence(), Some(fence));
 
         let lock = locks.rw_lock("invoice:42");
-        assert_eq!(lock.write().await.unwrap().fence().unwrap().source(), "memory/rw_lock");
-        assert_eq!(lock.read().await.unwrap().fence().unwrap().source(), "memory/rw_lock");
+        assert_eq!(lock.write().await.unwrap().held().fence().unwrap().source(), "memory/rw_lock");
+        assert_eq!(lock.read().await.unwrap().held().fence().unwrap().source(), "memory/rw_lock");
         let permit = locks.lock("invoice:42", Primitive::Permit(2.try_into().unwrap()));
-        assert_eq!(permit.acquire().await.unwrap().fence().unwrap().source(), "memory/semaphore");
+        assert_eq!(permit.acquire().await.unwrap().held().fence().unwrap().source(), "memory/semaphore");
 
         let locks = pilotman_core::blocking::Locks::from(locks);
         let guard = locks.mutex("invoice:42").fenced().unwrap().acquire().unwrap();

@@ -92,3 +92,16 @@ async fn renewals_are_counted_and_never_come_too_late() {
     test.advance(Duration::from_secs(3600));
     guard.finish().await.unwrap();
 }
+
+#[tokio::test]
+async fn outage_of_any_lock_fails_the_check() {
+    let test = TestLocks::new();
+    let locks = test.locks();
+    test.fail("a", pilotman_core::Error::invalid_name("refused for a test"));
+    locks.check().await.unwrap();
+
+    test.fail("b", pilotman_core::Error::unavailable("the server is down"));
+    assert_eq!(locks.check().await.unwrap_err().kind(), ErrorKind::Unavailable);
+    test.restore("b");
+    locks.check().await.unwrap();
+}

@@ -17,7 +17,7 @@ async fn any_command_with_one_key_can_be_fenced() {
     let node = Node::start(&[]).unwrap();
     let mut connection = connect(node.port()).await;
     let guard = locks_at(node.port()).mutex("invoice:42").acquire().await.unwrap();
-    let fence = guard.fence().unwrap();
+    let fence = guard.held().fence().unwrap();
     let older = Fence::new(fence.lock(), fence.source(), fence.token() - 1).unwrap();
 
     let total: i64 = fence::query(&mut connection, &fence, redis::cmd("HINCRBY").arg("totals").arg("payments").arg(2))
@@ -105,7 +105,7 @@ async fn write_does_not_replace_the_lock_of_a_quorum() {
     let quorum = TestNodes::start_initialized(1).await;
     let guard = quorum.ready().await.mutex("m").acquire().await.unwrap();
     let mut connection = connect(quorum.0[0].port()).await;
-    let error = fence::set(&mut connection, &guard.fence().unwrap(), "m", "paid").await.unwrap_err();
+    let error = fence::set(&mut connection, &guard.held().fence().unwrap(), "m", "paid").await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["stores a lock"]);
     guard.finish().await.unwrap();
 }
