@@ -16,6 +16,7 @@ mod loads;
 mod network;
 mod new_names;
 mod postgres_loads;
+mod refill;
 mod replicas;
 mod rows;
 mod scale;

@@ -12,7 +12,7 @@ use crate::network::FAR;
 use crate::replicas::{self, Leader};
 use crate::workload::Workload::{Contention, Pair, Tasks};
 use crate::{
-    Options, Result, burst, counts, distance, jobs, new_names, postgres_loads, scale, service, sharing, turns,
+    Options, Result, burst, counts, distance, jobs, new_names, postgres_loads, refill, scale, service, sharing, turns,
 };
 
 pub(crate) struct Row {
@@ -93,6 +93,9 @@ const ROWS: &[Row] = &[
     row("load-few-quorum-far", REDIS, |o| Box::pin(loads::compare(o, Load::Few, 3, Some(FAR)))),
     row("burst-redis-warm", REDIS, |o| Box::pin(burst::compare(o, false))),
     row("burst-redis-cold", REDIS, |o| Box::pin(burst::compare(o, true))),
+    row("refill-redis", REDIS, |o| Box::pin(refill::on_redis(o))),
+    row("refill-postgres", POSTGRES, |o| Box::pin(refill::on_postgres(o, ""))),
+    row("refill-table", POSTGRES, |o| Box::pin(refill::on_postgres(o, "?scope=lease"))),
     row("jobs-redis", REDIS, |o| Box::pin(jobs::on_redis(o))),
     row("jobs-postgres", POSTGRES, |o| Box::pin(jobs::on_sessions(o))),
     row("jobs-sqlx", POSTGRES, |o| Box::pin(jobs::on_sqlx(o))),
