@@ -22,11 +22,13 @@ mod candidate;
 mod observer;
 mod status;
 mod term;
+mod term_return;
 
 pub use candidate::Candidate;
 pub use observer::{Leader, Observer};
 pub use status::LeaderStatus;
 pub use term::{Leadership, Term};
+pub use term_return::TermReturn;
 
 /// The default pause after a term.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
@@ -311,9 +313,10 @@ impl Election {
     {
         let mut candidate = self.candidate(value, pending());
         loop {
-            if let Some(leadership) = candidate.next_term().await?
-                && let Some(ControlFlow::Break(done)) = leadership.run(&mut work).await
-            {
+            let Some(leadership) = candidate.next_term().await? else { continue };
+            let returned = leadership.do_work(&mut work).await;
+            leadership.resign_or_log().await;
+            if let Some(ControlFlow::Break(done)) = returned {
                 return Ok(done);
             }
         }

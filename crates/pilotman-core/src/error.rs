@@ -40,6 +40,11 @@ pub enum ErrorKind {
     Closed,
     /// A blocking wait was ended by its [`CancelToken`](crate::blocking::CancelToken).
     Cancelled,
+    /// The work of a [`Job`](crate::Job) has failed, and its error is the [`source`](std::error::Error::source).
+    /// Without a source, the job's [tick](crate::Job::tick) has failed or crashed earlier, and was not repeated.
+    Failed,
+    /// The work of a [`Job`](crate::Job) reached its [time limit](crate::Job::at_most). Part or all of it may be done.
+    Overran,
     /// A bug in this library, or an invalid response from the server.
     Internal,
 }
@@ -59,6 +64,8 @@ impl ErrorKind {
             Self::Stale => "stale",
             Self::Closed => "closed",
             Self::Cancelled => "cancelled",
+            Self::Failed => "failed",
+            Self::Overran => "overran",
             Self::Internal => "internal",
         }
     }
@@ -130,8 +137,8 @@ impl Error {
     /// Creates an error. `message` says what happened. Leave out the lock and the backend, which are added separately.
     ///
     /// By default, `TimedOut`, `Unavailable`, `NoQuorum` and `Deadlock` are retryable. The operation is assumed to have
-    /// had no effect, unless the kind is [`ErrorKind::Unavailable`], [`ErrorKind::NoQuorum`], [`ErrorKind::Lost`] or
-    /// [`ErrorKind::Internal`].
+    /// had no effect, unless the kind is [`ErrorKind::Unavailable`], [`ErrorKind::NoQuorum`], [`ErrorKind::Lost`],
+    /// [`ErrorKind::Failed`], [`ErrorKind::Overran`] or [`ErrorKind::Internal`].
     pub fn new(kind: ErrorKind, message: impl Into<Cow<'static, str>>) -> Self {
         use ErrorKind::*;
         Self(Arc::new(Inner {
@@ -145,7 +152,7 @@ impl Error {
             advice: None,
             cause: None,
             retryable: matches!(kind, TimedOut | Unavailable | NoQuorum | Deadlock),
-            no_effect: !matches!(kind, Unavailable | NoQuorum | Lost | Internal),
+            no_effect: !matches!(kind, Unavailable | NoQuorum | Lost | Failed | Overran | Internal),
             retry_after: None,
             loss: None,
             votes: None,
@@ -319,9 +326,14 @@ impl Error {
     /// If the cause is a lack of file descriptors, a `Misconfigured` error becomes a retryable `Unavailable` one: the
     /// file that couldn't be opened may be fine.
     #[must_use]
-    pub fn with_source(mut self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
+    pub fn with_source(self, source: impl std::error::Error + Send + Sync + 'static) -> Self {
+        self.with_boxed_source(Box::new(source))
+    }
+
+    /// Like [`Self::with_source`]. The cause is what the box contains, so that callers can downcast it.
+    pub(crate) fn with_boxed_source(mut self, source: Box<dyn std::error::Error + Send + Sync>) -> Self {
         let inner = self.inner_mut();
-        if inner.kind == ErrorKind::Misconfigured && is_out_of_descriptors(&source) {
+        if inner.kind == ErrorKind::Misconfigured && is_out_of_descriptors(&*source) {
             inner.kind = ErrorKind::Unavailable;
             inner.retryable = true;
         }

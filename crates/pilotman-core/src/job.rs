@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use crate::backend::{Holder, RecordKind};
 use crate::clock::{Sleep, Time};
-use crate::error::with_causes;
 use crate::metrics::JobMetrics;
 use crate::records::Records;
 use crate::select::{Either, either};
@@ -24,6 +23,7 @@ mod claim;
 #[cfg(feature = "schedule")]
 mod due;
 mod end;
+mod failure;
 mod history;
 mod listing;
 mod no_run;
@@ -73,8 +73,7 @@ type JobError = Box<dyn std::error::Error + Send + Sync>;
 /// let job = locks.mutex("invoices").job().tick("2026-03-29").skip_if_held().at_most(Duration::from_secs(3600));
 /// match job.run(async |_held| send_invoices().await).await? {
 ///     JobOutcome::Ran(count) => println!("sent {count} invoices"),
-///     JobOutcome::Failed(error) => eprintln!("no invoices were sent: {error}"),
-///     other => println!("{other}"),
+///     skipped => println!("{skipped}"),
 /// }
 /// # assert!(matches!(job.run(async |_held| send_invoices().await).await?, JobOutcome::SkippedRecent(_)));
 /// # Ok(())
@@ -119,23 +118,20 @@ struct Due {
     wait_end: Time,
 }
 
-/// The outcome of a [`Job`].
+/// The outcome of a [`Job`] that has succeeded or was skipped. Work that fails is an [error](Job::run).
 #[derive(Debug)]
 #[non_exhaustive]
-#[must_use = "the job may have failed"]
 pub enum JobOutcome<T> {
     /// The job ran and returned this.
     Ran(T),
     /// The job was skipped because it is already running. Contains the holder, if the backend reports it.
     SkippedHeld(Option<Holder>),
     /// The job was skipped because its [tick](Job::tick) has run, or because it ran less than
-    /// [`at_least`](Job::at_least) ago. That run may have failed.
+    /// [`at_least`](Job::at_least) ago.
+    ///
+    /// A run within the interval may have failed. So may the tick's run, but only in a scheduler or with
+    /// [`skip_if_held`](Job::skip_if_held).
     SkippedRecent(LastRun),
-    /// The job exceeded [`at_most`](Job::at_most). Async work is dropped and has no result. Blocking work is asked to
-    /// stop and keeps the lock until it returns; this variant then contains its result.
-    Overran(Option<T>),
-    /// The job ran and failed.
-    Failed(Box<dyn std::error::Error + Send + Sync>),
 }
 
 impl<T> JobOutcome<T> {
@@ -158,13 +154,12 @@ impl<T> fmt::Display for JobOutcome<T> {
                 }
             }
             Self::SkippedRecent(last) => write!(f, "skipped: {last}"),
-            Self::Overran(_) => f.write_str("the job took longer than allowed"),
-            Self::Failed(error) => write!(f, "the job failed: {}", with_causes(&**error)),
         }
     }
 }
 
-/// What the work of a [`Job`] can return: `()`, or a `Result` whose error makes the job [`Failed`](JobOutcome::Failed).
+/// What the work of a [`Job`] can return: `()`, or a `Result` whose error fails the job as
+/// [`Failed`](crate::ErrorKind::Failed).
 pub trait JobReturn {
     /// The value of a successful run.
     type Value;
@@ -248,7 +243,8 @@ impl Job {
     /// |---|---|---|
     /// | is running | waits for its end | `SkippedHeld` |
     /// | has succeeded | `SkippedRecent` | the same |
-    /// | has failed or crashed | `SkippedRecent`, or runs with [`retry_failed`](Self::retry_failed) | the same |
+    /// | has failed or crashed | fails with `Failed` | `SkippedRecent` |
+    /// | has failed or crashed, with [`retry_failed`](Self::retry_failed) | runs | the same |
     /// | hasn't started | waits for the lock | waits for one lease plus 5 s, then fails with `TimedOut` |
     ///
     /// On database sessions, 30 s take the place of that lease, unless another tick looks in progress.
@@ -302,7 +298,8 @@ impl Job {
     }
 
     /// Limits how long the job may run. At the limit, async work is dropped and the lock is released. Blocking work is
-    /// asked to stop, and keeps the lock until it returns.
+    /// asked to stop, and keeps the lock until it returns. Either way, the run fails with
+    /// [`Overran`](crate::ErrorKind::Overran).
     ///
     /// A database goes on with a statement whose future was dropped, so fence the job's writes.
     #[must_use]
@@ -417,7 +414,8 @@ impl Job {
     /// # Errors
     ///
     /// Any error of [`run`](Self::run), `Misconfigured` if `guard` belongs to another lock, and `Lost` if the mutex is
-    /// no longer held. Don't begin the work after an error, or the job might run twice.
+    /// no longer held. That includes `Failed` for a tick that has failed or crashed earlier. Don't begin the work after
+    /// an error, or the job might run twice.
     ///
     /// # Cancel safety
     ///
@@ -436,6 +434,9 @@ impl Job {
         if started.is_err() {
             claim.withdraw_or_log().await;
         }
+        if let Ok(JobStart::Recent(run)) = &started {
+            self.check_skip_for(&claim, run)?;
+        }
         started
     }
 
@@ -445,16 +446,24 @@ impl Job {
     /// A job that may have won the lock tries to start for one lease from its first error, because other machines may
     /// have skipped for it. If it loses the lock before the work begins, it acquires the lock again. After the work, it
     /// tries for one lease to record the end. If that fails, the run counts as crashed, but this method still returns
-    /// the outcome. On a backend without leases, that time is 30 s.
+    /// the work's result. On a backend without leases, that time is 30 s.
     ///
     /// A run with a tick or an interval is judged when its work ends. A lease that runs out afterwards doesn't fail it,
     /// and neither does a session that breaks, if the server has accepted the record of the end.
     ///
     /// # Errors
     ///
-    /// Any error of [`Lock::acquire`](crate::Lock::acquire). `Lost` if the lock is lost, in which case running work is
-    /// dropped. `Misconfigured` for a zero duration or an invalid tick. `TimedOut` for a missed tick. `Unsupported` for
-    /// a tick or an interval on a backend without records. An outage is an error, never a reason to skip.
+    /// - `Failed` if the work returns an error. That error is the [`source`](std::error::Error::source), which you can
+    ///   downcast. If it shows a credential, a [masked copy](Error::with_source) of its text takes its place.
+    /// - `Failed` without a source if the [tick](Self::tick) has failed or crashed earlier, and is not repeated.
+    /// - `Overran` if the work reaches [`at_most`](Self::at_most).
+    /// - `Lost` if the lock is lost, in which case running work is dropped.
+    /// - `TimedOut` for a missed tick.
+    /// - `Misconfigured` for a zero duration or an invalid tick.
+    /// - `Unsupported` for a tick or an interval on a backend without records.
+    /// - Any error of [`Lock::acquire`](crate::Lock::acquire). An outage is an error, never a reason to skip.
+    ///
+    /// `Failed` and `Overran` are never [retryable](Error::is_retryable), because part of the work may have been done.
     ///
     /// # Cancel safety
     ///
@@ -505,12 +514,11 @@ impl Job {
             either(pin!(guard.lost()), pin!(limited)).await
         };
 
-        let outcome = match ended {
-            Either::First(reason) => JobOutcome::Failed(Error::lost(reason).into()),
-            Either::Second(Some(Ok(done))) => JobOutcome::Ran(done),
-            Either::Second(Some(Err(error))) => JobOutcome::Failed(error),
-            Either::Second(None) => JobOutcome::Overran(None),
+        let worked = match ended {
+            Either::First(reason) => Err(self.add_context(Error::lost(reason))),
+            Either::Second(Some(done)) => done.map_err(|cause| self.failed(cause)),
+            Either::Second(None) => Err(self.overran()),
         };
-        self.end(run, guard, outcome, began).await
+        self.end(run, guard, worked, began).await
     }
 }

@@ -76,7 +76,7 @@ mod waiver;
 use unstable::logs;
 
 pub use capabilities::{Capabilities, Fencing, LeaseBounds, Waiting};
-pub use election::{Candidate, Election, Leader, LeaderStatus, Leadership, Observer, Term};
+pub use election::{Candidate, Election, Leader, LeaderStatus, Leadership, Observer, Term, TermReturn};
 pub use error::{Error, ErrorKind, Result};
 pub use fence::{Fence, FenceGate};
 pub use hold_state::{HoldState, Release};

@@ -19,8 +19,8 @@ pub(crate) fn message(text: String) -> String {
 }
 
 /// Returns `error` itself, so that callers can downcast it, unless it or one of its causes shows a credential.
-pub(crate) fn source(error: impl Error + Send + Sync + 'static) -> Arc<dyn Error + Send + Sync> {
-    if shows_credential(&error) { Arc::new(Masked::new(&error)) } else { Arc::new(error) }
+pub(crate) fn source(error: Box<dyn Error + Send + Sync>) -> Arc<dyn Error + Send + Sync> {
+    if shows_credential(&*error) { Arc::new(Masked::new(&*error)) } else { error.into() }
 }
 
 fn shows_credential(error: &dyn Error) -> bool {
@@ -31,7 +31,7 @@ fn shows_credential(error: &dyn Error) -> bool {
 
 /// Like [`message`], but also masks `user:password@host`, since a proxy's URL needs no scheme. In this library's own
 /// messages, such a word is the name of a lock.
-fn mask_foreign(text: &str) -> String {
+pub(crate) fn mask_foreign(text: &str) -> String {
     let mask = |word: &str| match word.rsplit_once('@') {
         Some((login, host)) if login.contains(':') && !login.contains('/') => format!("{MASK}@{}", mask_urls(host)),
         _ => mask_urls(word),

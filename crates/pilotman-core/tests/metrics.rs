@@ -16,7 +16,7 @@ use metrics::{
 use pilotman_core::clock::ManualClock;
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::testing::TestLocks;
-use pilotman_core::{Locks, Primitive};
+use pilotman_core::{ErrorKind, Locks, Primitive};
 
 /// A recorder that sums values by name and labels. For histograms, it counts the samples and keeps the last one. The
 /// first field has the sums, and the second has the names of the metrics that were described.
@@ -207,15 +207,26 @@ fn job_reports_its_outcomes_its_duration_and_its_last_success() {
     let test = TestLocks::new();
     test.set_wall_time(std::time::UNIX_EPOCH + Duration::from_secs(1000));
     let job = pilotman_core::blocking::Locks::from(test.locks()).mutex("report").job();
-    for (tick, result) in [("a", Ok(())), ("a", Ok(())), ("b", Err("no"))] {
+    let failed = Some(ErrorKind::Failed);
+    for (tick, limit, result, error) in [
+        ("a", 8, Ok(()), None),
+        ("a", 8, Ok(()), None),
+        ("b", 8, Err("no"), failed),
+        ("b", 8, Ok(()), failed),
+        ("c", 6, Ok(()), Some(ErrorKind::Overran)),
+    ] {
         let work = |_, _| {
             test.advance(Duration::from_secs(7));
             result
         };
-        drop(job.clone().tick(tick).run(work).unwrap());
+        let outcome = job.clone().tick(tick).at_most(Duration::from_secs(limit)).run(work);
+        assert_eq!(outcome.err().map(|error| error.kind()), error);
     }
-    for outcome in ["succeeded", "skipped", "failed"] {
-        assert_eq!(sums.sum(&format!("pilotman_job_runs_total{{backend=memory,name=report,outcome={outcome}}}")), 1.0);
+    for (outcome, count) in [("succeeded", 1.0), ("skipped", 2.0), ("failed", 1.0), ("overran", 1.0)] {
+        assert_eq!(
+            sums.sum(&format!("pilotman_job_runs_total{{backend=memory,name=report,outcome={outcome}}}")),
+            count
+        );
     }
     assert_eq!(sums.sum("pilotman_job_run_seconds{backend=memory,name=report} last"), 7.0);
     assert_eq!(sums.sum("pilotman_job_last_success_timestamp_seconds{backend=memory,name=report}"), 1007.0);

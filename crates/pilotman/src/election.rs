@@ -26,6 +26,9 @@
 //! # }
 //! ```
 //!
+//! The work can also [return a `Result`](TermReturn). [`Leadership::run`] then logs its error, resigns, and returns
+//! that error. Use `?` to end the loop, or ignore the error to campaign again.
+//!
 //! **Two processes can both believe that they lead**, because a leader that was paused doesn't know yet that its term
 //! is over. Send [`Term::fence`] with each write, so that the resource can [reject the old leader](crate::fence).
 //!
@@ -41,4 +44,4 @@
 //!
 //! The crate's root exports these types too, so `pilotman::Election` is the same as `pilotman::election::Election`.
 
-pub use pilotman_core::{Candidate, Election, Leader, LeaderStatus, Leadership, Observer, Term};
+pub use pilotman_core::{Candidate, Election, Leader, LeaderStatus, Leadership, Observer, Term, TermReturn};

@@ -27,9 +27,37 @@
 //! # }
 //! ```
 //!
-//! A run that fails or whose machine dies is not repeated, because half of its work may have been done. If your work is
-//! safe to repeat, add [`retry_failed`](Job::retry_failed). Give each job its own name: two jobs with one name count as
-//! one. Ticks work on every backend but `os` and an Azure client for a single blob.
+//! Give each job its own name: two jobs with one name count as one. Ticks work on every backend but `os` and an Azure
+//! client for a single blob.
+//!
+//! # When the work fails
+//!
+//! [`Job::run`] then returns the error [`Failed`](crate::ErrorKind::Failed), with the work's error as its source. At
+//! the time limit, it returns [`Overran`](crate::ErrorKind::Overran).
+//!
+//! A run that fails or whose machine dies is not repeated, because half of its work may have been done. Later calls for
+//! its tick return `Failed` too, unless they have [`skip_if_held`](Job::skip_if_held). If your work is safe to repeat,
+//! add [`retry_failed`](Job::retry_failed).
+//!
+//! ```
+//! use std::error::Error;
+//! use std::io;
+//!
+//! use pilotman::{ErrorKind, Locks};
+//!
+//! # #[tokio::main]
+//! # async fn main() -> pilotman::Result<()> {
+//! let job = Locks::memory().mutex("report").job().tick("2026-03-29");
+//! let error = job.run(async |_| Err::<(), _>(io::Error::other("disk full"))).await.unwrap_err();
+//! assert_eq!(error.kind(), ErrorKind::Failed);
+//! assert!(error.source().is_some_and(|source| source.is::<io::Error>()));
+//!
+//! // Another machine learns that the tick is not done.
+//! assert_eq!(job.run(async |_| ()).await.unwrap_err().kind(), ErrorKind::Failed);
+//! job.retry_failed().run(async |_| println!("writing the report")).await?;
+//! # Ok(())
+//! # }
+//! ```
 //!
 //! # On a schedule
 //!

@@ -141,7 +141,7 @@ pub use pilotman_core::{
 
 // `no_inline` leaves their pages in the modules.
 #[doc(no_inline)]
-pub use self::election::{Candidate, Election, Leader, LeaderStatus, Leadership, Observer, Term};
+pub use self::election::{Candidate, Election, Leader, LeaderStatus, Leadership, Observer, Term, TermReturn};
 #[doc(no_inline)]
 pub use self::job::{Job, JobOutcome, JobReturn, JobRun, JobStart, JobState, JobStatus, LastRun};
 #[cfg(feature = "schedule")]

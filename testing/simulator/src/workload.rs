@@ -11,7 +11,9 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::clock::{Clock, Sleep, Time};
-use pilotman_core::{Fence, FenceGate, Guard, Held, HoldState, Lock, Locks, LossReason, Primitive, Result, Term};
+use pilotman_core::{
+    ErrorKind, Fence, FenceGate, Guard, Held, HoldState, Lock, Locks, LossReason, Primitive, Result, Term,
+};
 
 use crate::history::{Answer, Event, Mode};
 use crate::plan::{BURST_SIZE, Plan, TICK_SPREAD, WORK_END, Workload};
@@ -446,7 +448,11 @@ impl Program {
             };
             let outcome = job.run(work).await;
             if let Some(mut call) = unstarted {
-                call.answer(outcome.map_or_else(|error| Answer::Failed(error.to_string()), |_| Answer::Contended));
+                call.answer(match outcome {
+                    Err(error) if error.kind() != ErrorKind::Failed => Answer::Failed(error.to_string()),
+                    // `Failed` claims that the tick has started elsewhere. The checkers verify that as for any skip.
+                    _ => Answer::Contended,
+                });
             }
         }
     }

@@ -39,7 +39,12 @@ fn run_at(scratch: &Scratch, name: &str, schedule: &str, time: &ZonedDateTime, s
     let clock = Arc::new(Dated(SystemClock::new(), time));
     let locks = pilotman::Locks::builder().use_url(&scratch.url()).clock(clock).build().unwrap();
     let job = pilotman::blocking::Locks::from(locks).mutex(name).job().schedule(schedule.parse().unwrap());
-    assert!(!job.run(|_, _| if succeeds { Ok(()) } else { Err(std::fmt::Error) }).unwrap().is_skipped());
+    let mut has_run = false;
+    let outcome = job.run(|_, _| {
+        has_run = true;
+        if succeeds { Ok(()) } else { Err(std::fmt::Error) }
+    });
+    assert!(has_run && outcome.is_ok() == succeeds, "{outcome:?}");
 }
 
 /// Returns the whole minute that was `minutes` ago. Tests choose due times far from now, so they pass at any time.

@@ -247,8 +247,8 @@ fn failed_run_counts_unless_retried(ctx: &Ctx) {
     let locks = locks(ctx);
     ctx.handle().block_on(async {
         let job = locks.mutex(&name).job().at_least(HOUR);
-        let outcome = job.run(async |_| JobResult::Err(std::fmt::Error)).await.unwrap();
-        assert!(matches!(outcome, JobOutcome::Failed(_)), "{outcome:?}");
+        let error = job.run(async |_| JobResult::Err(std::fmt::Error)).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Failed, "{error}");
         let outcome = job.run(async |_| JobResult::Ok(1)).await.unwrap();
         assert!(matches!(&outcome, JobOutcome::SkippedRecent(last) if last.succeeded == Some(false)), "{outcome:?}");
         let retried = job.clone().retry_failed();
@@ -318,8 +318,8 @@ fn is_dropped_after_its_limit(ctx: &Ctx) {
     let locks = locks(ctx);
     ctx.handle().block_on(async {
         let job = locks.mutex(&name).job().at_most(Duration::from_millis(50));
-        let outcome = job.run(async |_| std::future::pending::<JobResult>().await).await.unwrap();
-        assert!(matches!(outcome, JobOutcome::Overran(None)), "{outcome:?}");
+        let error = job.run(async |_| std::future::pending::<JobResult>().await).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Overran, "{error}");
         assert!(matches!(job.at_most(HOUR).run(async |_| JobResult::Ok(1)).await.unwrap(), JobOutcome::Ran(1)));
         for job in [locks.mutex(&name).job().at_least(Duration::ZERO), locks.mutex(&name).job().at_most(Duration::ZERO)]
         {
@@ -334,12 +334,14 @@ fn keeps_lock_until_it_returns(ctx: &Ctx) {
     let other = pilotman_core::blocking::Locks::from(locks(ctx));
     let locks = locks(ctx);
     let job = pilotman_core::blocking::Locks::from(locks).mutex(&name).job().at_most(Duration::from_millis(50));
+    let mut is_held = false;
     let outcome = job.run(|_, cancel| {
         while !cancel.is_cancelled() {
             std::thread::sleep(Duration::from_millis(5));
         }
-        JobResult::Ok(u32::from(other.mutex(&name).try_acquire().unwrap().is_none()))
+        is_held = other.mutex(&name).try_acquire().unwrap().is_none();
     });
-    assert!(matches!(outcome, Ok(JobOutcome::Overran(Some(1)))), "{outcome:?}");
+    assert_eq!(outcome.unwrap_err().kind(), ErrorKind::Overran);
+    assert!(is_held, "the lock should be held until the work returns");
     other.mutex(&name).acquire().unwrap().release().unwrap();
 }

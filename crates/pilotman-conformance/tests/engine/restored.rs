@@ -94,6 +94,6 @@ fn restored_withdrawal_does_not_free_a_tick_that_was_seen_running() {
     world.run(guard.release()).unwrap();
     restore(&world, &server, &withdrawal);
     world.advance(10 * SECOND);
-    let outcome = world.result(replica);
-    assert!(matches!(outcome, Ok(JobOutcome::SkippedRecent(_))), "{outcome:?}");
+    let error = world.result(replica).unwrap_err();
+    assert!(error.kind() == ErrorKind::Failed && error.to_string().contains("has crashed"), "{error}");
 }

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use super::*;
-use crate::Leader;
+use crate::{Leader, TermReturn};
 
 impl_deref!(Term, Leadership);
 
@@ -84,7 +84,9 @@ impl Election {
     pub fn run<T>(&self, value: impl Into<String> + Send, mut work: impl FnMut(Term) -> ControlFlow<T>) -> Result<T> {
         let mut candidate = self.candidate(value);
         while let Some(leadership) = candidate.next_term()? {
-            if let ControlFlow::Break(done) = leadership.run(&mut work) {
+            let returned = work(leadership.term());
+            block_on(leadership.0.resign_or_log());
+            if let ControlFlow::Break(done) = returned {
                 return Ok(done);
             }
         }
@@ -191,8 +193,14 @@ pub struct Leadership(crate::Leadership, Election);
 impl Leadership {
     /// Runs `work`, resigns, and returns the work's result. The work can't be interrupted. It should call
     /// [`Term::stopping_within`] between steps, and stop when that returns `true`.
-    pub fn run<T>(self, work: impl FnOnce(Term) -> T) -> T {
+    ///
+    /// # Errors
+    ///
+    /// The work's own error, if it [returns a `Result`](TermReturn). That error is also logged as a warning, so a loop
+    /// that should go on with the next term may ignore it.
+    pub fn run<T: TermReturn>(self, work: impl FnOnce(Term) -> T) -> T {
         let done = work(self.term());
+        self.0.log_failure(&done);
         block_on(self.0.resign_or_log());
         done
     }

@@ -46,6 +46,9 @@ impl Job {
     ///
     /// Any error of [`crate::Job::run`], or `Cancelled` if the token of [`Mutex::with_cancel`] is cancelled before the
     /// lock is acquired.
+    ///
+    /// Work that returns after `at_most` has `Overran`, whatever it returns. Its error becomes the source, and its
+    /// value is dropped.
     pub fn run<F, R>(&self, work: F) -> Result<JobOutcome<R::Value>>
     where
         F: FnOnce(Held, CancelToken) -> R,
@@ -137,12 +140,13 @@ impl Job {
         let overran = watchdog.has_timed_out();
         drop(watchdog);
 
-        let outcome = match done {
-            Ok(done) if overran => JobOutcome::Overran(Some(done)),
-            Ok(done) => JobOutcome::Ran(done),
-            Err(error) => JobOutcome::Failed(error),
+        let worked = match done {
+            Ok(_) if overran => Err(self.inner.overran()),
+            // Work that is asked to stop usually returns an error. The limit is still the reason.
+            Err(cause) if overran => Err(self.inner.overran().with_boxed_source(cause)),
+            done => done.map_err(|cause| self.inner.failed(cause)),
         };
-        block_on(self.inner.end(run, guard, outcome, began))
+        block_on(self.inner.end(run, guard, worked, began))
     }
 
     /// See [`crate::Job::last_run`].

@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex as SyncMutex};
 use std::time::Duration;
 
-use super::Election;
 use super::status::StatusGuard;
+use super::{Election, TermReturn};
 use crate::backend::{NewRecord, RecordVersion};
 use crate::records::Records;
 use crate::select::{Either, either};
 use crate::shutdown::Shutdown;
 use crate::sync::lock;
-use crate::{Error, Fence, FencedGuard, Held, LossReason, Release, Result, logs};
+use crate::{Error, Fence, FencedGuard, Held, LossReason, Release, Result, logs, redact};
 
 /// How long the record of a resignation is kept.
 const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
@@ -197,7 +197,13 @@ impl Leadership {
     /// Runs `work` for the rest of the term, resigns, and returns the work's result.
     ///
     /// If the lock is lost or about to be, or the [health check](Election::health) fails, drops the work and returns
-    /// `None`. A shutdown signal doesn't drop the work: it should await [`Term::stopping`], finish, and return.
+    /// `None`, or `Ok(None)` if the work returns a `Result`. A shutdown signal doesn't drop the work: it should await
+    /// [`Term::stopping`], finish, and return.
+    ///
+    /// # Errors
+    ///
+    /// The work's own error, if it [returns a `Result`](TermReturn). That error is also logged as a warning, so a loop
+    /// that should go on with the next term may ignore it.
     ///
     /// # Cancel safety
     ///
@@ -206,19 +212,36 @@ impl Leadership {
     /// # Cost
     ///
     /// One [`Self::resign`].
-    pub async fn run<T, F, Fut>(self, work: F) -> Option<T>
+    pub async fn run<T, F, Fut>(self, work: F) -> T::Output
     where
         F: FnOnce(Term) -> Fut,
         Fut: Future<Output = T>,
+        T: TermReturn,
     {
+        let returned = self.do_work(work).await;
+        if let Some(returned) = &returned {
+            self.log_failure(returned);
+        }
+        self.resign_or_log().await;
+        T::into_output(returned)
+    }
+
+    /// Returns `None` if the term ends before the work does.
+    pub(super) async fn do_work<Fut: Future>(&self, work: impl FnOnce(Term) -> Fut) -> Option<Fut::Output> {
         // Poll `term_over` before the work, so that a process that lost the lock while suspended does no more work when
         // it resumes.
-        let ended = either(pin!(self.election.term_over(&self.term)), pin!(work(self.term()))).await;
-        self.resign_or_log().await;
-        match ended {
+        match either(pin!(self.election.term_over(&self.term)), pin!(work(self.term()))).await {
             Either::First(()) => None,
             Either::Second(done) => Some(done),
         }
+    }
+
+    /// Call this before resigning. That is slow during an outage, and a caller that stops waiting drops the error.
+    pub(crate) fn log_failure(&self, returned: &impl TermReturn) {
+        let Some(error) = returned.failure() else { return };
+        // With `#`, the errors of anyhow and eyre show their causes.
+        let masked = || redact::mask_foreign(&format!("{error:#}"));
+        logs::warn!(lock.name = self.election.name(), error = %masked(), "the leader's work has failed");
     }
 
     /// Returns a cloneable handle to the term.

@@ -6,7 +6,7 @@ use super::run::{EndWrite, State};
 use super::{Job, JobOutcome, JobRun};
 use crate::clock::Time;
 use crate::error::with_causes;
-use crate::{Error, Guard, Held, LossReason, Result, logs};
+use crate::{Error, ErrorKind, Guard, Held, LossReason, Result, logs};
 
 /// How the work of a run has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,35 +107,35 @@ impl RunEnd {
 }
 
 impl Job {
-    /// Records and counts the outcome of work that `began` at that time, and releases the lock.
+    /// Records and counts the result of work that `began` at that time, and releases the lock.
     pub(crate) async fn end<T>(
         &self,
         run: JobRun,
         guard: Guard,
-        outcome: JobOutcome<T>,
+        worked: Result<T>,
         began: Time,
     ) -> (Result<JobOutcome<T>>, RunEnd) {
-        let work = match outcome {
+        let work = match worked {
             _ if guard.ensure_held().is_err() => WorkEnd::Lost,
-            JobOutcome::Ran(_) => WorkEnd::Succeeded,
-            _ => WorkEnd::Failed,
+            Ok(_) => WorkEnd::Succeeded,
+            Err(_) => WorkEnd::Failed,
         };
         let mut end = RunEnd::new(run, Some(&guard), work, None);
         let clock = &self.mutex.engine().clock;
         let metrics = self.metrics();
         metrics.worked(clock.now().since(began));
 
-        let result = self.record_and_release(&mut end, guard).await.map(|()| outcome);
-        match &result {
-            Ok(JobOutcome::Ran(_)) => {
+        let result = self.record_and_release(&mut end, guard).await.and(worked);
+        match result.as_ref().map_err(Error::kind) {
+            Ok(_) => {
                 metrics.count("succeeded");
                 metrics.last_success(&**clock, Some(Duration::ZERO));
             }
-            Ok(JobOutcome::Overran(_)) => metrics.count("overran"),
-            Ok(_) => metrics.count("failed"),
+            Err(ErrorKind::Overran) => metrics.count("overran"),
+            Err(ErrorKind::Failed) => metrics.count("failed"),
             Err(_) => metrics.count("lost"),
         }
-        (result, end)
+        (result.map(JobOutcome::Ran), end)
     }
 
     /// Fails only if the run counts as lost.
@@ -151,6 +151,6 @@ impl Job {
         if let Err(error) = end.record_loss(None).await {
             logs::warn!(error = %with_causes(&error), "the job lost its lock, but may still count as a successful run");
         }
-        Err(Error::lost(reason).with_lock(self.mutex.name()).with_backend(self.mutex.engine().kind))
+        Err(self.add_context(Error::lost(reason)))
     }
 }

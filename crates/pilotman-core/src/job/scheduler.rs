@@ -325,14 +325,10 @@ impl Scheduler {
 
     /// Like [`Self::conclude`], but also logs a failure.
     pub(crate) fn conclude_and_log<T>(&mut self, result: &Result<JobOutcome<T>>, end: RunEnd) {
-        let name = self.job.mutex.name();
-        let tick = self.running.map(Schedule::tick).unwrap_or_default();
-        match result {
-            Ok(JobOutcome::Ran(_)) => {}
-            Ok(outcome) => logs::warn!(lock.name = name, "the run of {tick} has not succeeded: {outcome}"),
-            Err(error) => {
-                logs::warn!(lock.name = name, error = %with_causes(error), "the run of {tick} has not succeeded");
-            }
+        if let Err(error) = result {
+            let name = self.job.mutex.name();
+            let tick = self.running.map(Schedule::tick).unwrap_or_default();
+            logs::warn!(lock.name = name, error = %with_causes(error), "the run of {tick} has not succeeded");
         }
         self.conclude(end);
     }

@@ -17,6 +17,7 @@ use pilotman_core::{Error, ErrorKind, Locks, Name, Primitive, blocking};
 use crate::common::{RecordFault, Scripted, eventually, poll_once, with_timeout};
 
 mod candidate;
+mod failures;
 
 const SECOND: Duration = Duration::from_secs(1);
 

@@ -97,8 +97,7 @@ fn timeouts_fire_even_without_a_timer_thread() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     // Run the job as a Tokio task, so that it gets the same waker in every poll.
     let task = runtime.spawn(async move { job.run(|_| std::future::pending::<()>()).await });
-    let outcome = runtime.block_on(task).unwrap().unwrap();
-    assert!(matches!(outcome, pilotman_core::JobOutcome::Overran(None)), "{outcome}");
+    assert_eq!(runtime.block_on(task).unwrap().unwrap_err().kind(), ErrorKind::Overran);
     assert_eq!(blocking::Locks::from(locks).mutex("a").acquire().unwrap().lost_within(limit), None);
 }
 

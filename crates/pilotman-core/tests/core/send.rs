@@ -26,7 +26,7 @@ async fn work_and_its_result_need_not_be_send() -> Result<(), Box<dyn Error>> {
     assert_eq!(locks.mutex("m").run(|_| work()).await??, 7);
     assert_eq!(locks.mutex("m").fenced()?.run(|_| work()).await??, 7);
     let election = locks.election("e");
-    assert_eq!(election.campaign("me").await?.run(|_| work()).await.unwrap()?, 7);
+    assert_eq!(election.campaign("me").await?.run(|_| work()).await?, Some(7));
     assert_eq!(election.run("me", |_| async { ControlFlow::Break(work().await) }).await??, 7);
     Ok(())
 }
@@ -40,7 +40,7 @@ async fn call_with_work_that_is_send_can_be_spawned() {
         [
             locks.mutex("m").run(|_| shared_work(&text)).await.unwrap(),
             locks.mutex("m").fenced().unwrap().run(|_| shared_work(&text)).await.unwrap(),
-            election.campaign("me").await.unwrap().run(|_| shared_work(&text)).await.unwrap(),
+            election.campaign("me").await.unwrap().run(|_| shared_work(&text)).await.transpose().unwrap(),
             election.run("me", |_| async { ControlFlow::Break(shared_work(&text).await) }).await.unwrap(),
         ]
     });

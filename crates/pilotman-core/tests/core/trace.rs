@@ -18,6 +18,7 @@ use tracing::{Dispatch, Event, Metadata, Subscriber};
 #[derive(Clone, Default)]
 pub(crate) struct Events {
     messages: Arc<Mutex<Vec<String>>>,
+    errors: Arc<Mutex<Vec<String>>>,
     max_level: Option<LevelFilter>,
 }
 
@@ -31,7 +32,6 @@ impl Events {
     }
 
     /// Leaves out the events below the level `INFO`.
-    #[cfg(feature = "schedule")]
     pub(crate) fn without_debug(self) -> Self {
         Self { max_level: Some(LevelFilter::INFO), ..self }
     }
@@ -39,18 +39,26 @@ impl Events {
     pub(crate) fn messages(&self) -> Vec<String> {
         self.messages.lock().unwrap().clone()
     }
+
+    /// Returns the field `error` of each event that has one.
+    pub(crate) fn errors(&self) -> Vec<String> {
+        self.errors.lock().unwrap().clone()
+    }
 }
 
 #[derive(Default)]
 struct EventFields {
     message: String,
     token: Option<u64>,
+    error: Option<String>,
 }
 
 impl Visit for EventFields {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        if field.name() == "message" {
-            self.message = format!("{value:?}");
+        match field.name() {
+            "message" => self.message = format!("{value:?}"),
+            "error" => self.error = Some(format!("{value:?}")),
+            _ => {}
         }
     }
 
@@ -87,6 +95,7 @@ impl Subscriber for Events {
         event.record(&mut fields);
         let token = fields.token.map(|token| format!(" {token}")).unwrap_or_default();
         self.messages.lock().unwrap().push(fields.message + &token);
+        self.errors.lock().unwrap().extend(fields.error);
     }
 }
 

@@ -6,7 +6,7 @@ use std::future::pending;
 use std::ops::Range;
 use std::time::Duration;
 
-use pilotman::{Job, Locks};
+use pilotman::{ErrorKind, Job, Locks};
 use tokio::sync::oneshot;
 
 use crate::server::{Server, with_options};
@@ -16,11 +16,17 @@ fn job(locks: &Locks, number: usize) -> Job {
     locks.mutex("backfill").job().tick(format!("{number:040}"))
 }
 
-async fn backfill(locks: &Locks, numbers: Range<usize>, runs: &mut [u32]) {
+/// Returns the ticks that have failed or crashed earlier.
+async fn backfill(locks: &Locks, numbers: Range<usize>, runs: &mut [u32]) -> Vec<usize> {
+    let mut failed = Vec::new();
     for number in numbers {
         let count = &mut runs[number];
-        let _ = job(locks, number).run(async |_| *count += 1).await.unwrap();
+        if let Err(error) = job(locks, number).run(async |_| *count += 1).await {
+            assert_eq!(error.kind(), ErrorKind::Failed, "{error}");
+            failed.push(number);
+        }
     }
+    failed
 }
 
 /// Drops a run in the middle of its work, so that it records no end.
@@ -40,7 +46,7 @@ async fn crash(locks: &Locks, number: usize) {
 async fn check(url: &str, ticks: usize) {
     let mut runs = vec![0; ticks];
     let first = Locks::open(url).unwrap();
-    backfill(&first, 0..ticks / 2, &mut runs).await;
+    assert_eq!(backfill(&first, 0..ticks / 2, &mut runs).await, [0; 0]);
     crash(&first, ticks / 2).await;
     runs[ticks / 2] += 1;
     first.close().await;
@@ -48,7 +54,7 @@ async fn check(url: &str, ticks: usize) {
     let second = Locks::open(url).unwrap();
     for _ in 0..2 {
         second.prune(Duration::ZERO).await.unwrap();
-        backfill(&second, 0..ticks, &mut runs).await;
+        assert_eq!(backfill(&second, 0..ticks, &mut runs).await, [ticks / 2]);
     }
     let wrong = Vec::from_iter(runs.iter().enumerate().filter(|(_, count)| **count != 1).take(10));
     assert!(wrong.is_empty(), "on {url}, these ticks didn't run once: {wrong:?}");

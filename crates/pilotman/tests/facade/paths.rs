@@ -18,6 +18,10 @@ fn jobs_and_elections_are_in_their_modules_and_at_the_root() {
     #[cfg(feature = "schedule")]
     assert_same_at_root!(job: Schedule, ScheduledRun);
     assert_eq!(TypeId::of::<<() as job::JobReturn>::Value>(), TypeId::of::<<() as pilotman::JobReturn>::Value>());
+    assert_eq!(
+        TypeId::of::<<() as election::TermReturn>::Output>(),
+        TypeId::of::<<() as pilotman::TermReturn>::Output>()
+    );
 }
 
 #[tokio::test]

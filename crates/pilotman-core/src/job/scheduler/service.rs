@@ -83,10 +83,13 @@ impl Job {
     /// # pollster::block_on(example()).unwrap();
     /// ```
     ///
-    /// `report` gets the due time and the result of each attempt, as [`run`](Self::run) would return it. A failed run,
-    /// a missed tick and an outage are also logged, and don't end the scheduler. A panic in the work counts as a failed
-    /// run. Due times that were missed in a row get one `TimedOut`, with the first of them. Its message has their
-    /// number. A run that is still going when the next due time can no longer start gets one warning in the log.
+    /// `report` gets the due time and the result of each attempt, as [`run`](Self::run) would return it. So work
+    /// that fails here is the error `Failed`, and so is a panic in the work. A tick that has failed earlier or on
+    /// another replica is only a skip.
+    ///
+    /// A failed run, a missed tick and an outage are also logged, and don't end the scheduler. Due times that were
+    /// missed in a row get one `TimedOut`, with the first of them. Its message has their number. A run that is still
+    /// going when the next due time can no longer start gets one warning in the log.
     ///
     /// If due times have passed while all replicas were down or the backend was away, the scheduler catches up on the
     /// latest one. [`start_within`](Self::start_within) limits how late that may be. A new job waits for its first due

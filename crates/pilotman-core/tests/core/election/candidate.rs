@@ -109,13 +109,13 @@ fn leader_keeps_its_term_until_it_has_drained() {
         term.stopping().await;
         is_draining.store(true, Ordering::SeqCst);
         drained.await;
-        7
+        Ok::<_, Error>(7)
     }));
     assert!(poll_once(run.as_mut()).is_pending() && !is_draining.load(Ordering::SeqCst));
     drop(stop);
     assert!(poll_once(run.as_mut()).is_pending() && is_draining.load(Ordering::SeqCst) && status.is_leader());
     drop(drain);
-    assert_eq!(poll_once(run), Poll::Ready(Some(7)));
+    assert!(matches!(poll_once(run), Poll::Ready(Ok(Some(7)))));
     assert!(!status.is_leader());
     // The clock stands still, so the signal has also ended the pause after the term.
     assert!(matches!(poll_once(pin!(candidate.next_term())), Poll::Ready(Ok(None))));

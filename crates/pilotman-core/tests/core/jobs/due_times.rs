@@ -205,7 +205,7 @@ async fn plain_holder_delays_the_report_of_an_outage_by_only_five_seconds() {
 async fn failed_tick_is_not_missed_when_its_retry_would_be_late() {
     let [locks, _] = machines(|_, _| None);
     let job = job(&locks).retry_failed().start_within(SECOND / 2);
-    let report = |_, outcome: Result<JobOutcome<()>>| assert!(outcome.is_ok(), "{outcome:?}");
+    let report = |_, outcome: Result<JobOutcome<()>>| assert_eq!(outcome.unwrap_err().kind(), ErrorKind::Failed);
     job.run_on_schedule(sleep(20 * SECOND), async |_| Err("no"), report).await.unwrap();
     assert_eq!(job.last_run().await.unwrap().unwrap().attempts, 1);
 }

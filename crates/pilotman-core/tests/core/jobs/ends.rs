@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{NewRecord, RecordKey, RecordKind, RecordStore, RecordVersion};
 use pilotman_core::memory::MemoryBackend;
-use pilotman_core::{Job, JobOutcome, JobState, Locks, LossReason, Name};
+use pilotman_core::{ErrorKind, Job, JobOutcome, JobState, Locks, LossReason, Name};
 use tokio::time::sleep;
 
 use super::flaky::{Fault, RELEASE, machines};
@@ -47,7 +47,7 @@ async fn lease_fails_a_run_only_if_it_ends_before_the_work() {
 async fn overrun_is_recorded_as_a_failure_and_can_be_retried() {
     let [locks, _] = machines(|_, _| None);
     let outcome = job(&locks).at_most(SECOND).run(async |_| sleep(2 * SECOND).await).await;
-    assert!(matches!(outcome, Ok(JobOutcome::Overran(None))), "{outcome:?}");
+    assert_eq!(outcome.unwrap_err().kind(), ErrorKind::Overran);
     assert_eq!(state(&locks).await, JobState::Failed);
     assert_eq!(loss_of(job(&locks).retry_failed(), SECOND).await, None);
 }

@@ -94,7 +94,9 @@ async fn failure_is_logged_with_its_causes() {
     let job = job(&locks, "a");
     let work = async |_| Err::<(), _>(NoReport(std::io::Error::other("disk full")));
     let service = job.run_on_schedule(sleep(MINUTE * 2), work, |_, _| ());
-    assert_eq!(logged("no report: disk full", service).await.len(), 1);
+    let events = Events::new().without_debug();
+    tracing::instrument::WithSubscriber::with_subscriber(service, events.clone()).await.unwrap();
+    assert_eq!(events.errors(), ["lock 'a' (flaky): the job failed: no report: disk full"]);
 }
 
 #[tokio::test(start_paused = true)]

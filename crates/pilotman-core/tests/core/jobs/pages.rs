@@ -120,14 +120,16 @@ async fn pages_have_their_stored_names_and_texts() {
 async fn page_keeps_the_result_and_the_attempts_of_a_tick() {
     let Server { job, .. } = Server::new();
     let flaky = job.clone().tick("flaky");
-    let skipped_for = async |job: Job| match job.run(async |_| ()).await.unwrap() {
+    let skipped_for = async |job: Job| match job.skip_if_held().run(async |_| ()).await.unwrap() {
         JobOutcome::SkippedRecent(run) => (run.state, run.attempts),
         other => panic!("{other}"),
     };
     for attempts in 1..=2 {
-        let outcome = flaky.clone().max_attempts(2).run(async |_| Err::<(), _>("no")).await.unwrap();
-        assert!(matches!(outcome, JobOutcome::Failed(_)), "{outcome}");
+        let error = flaky.clone().max_attempts(2).run(async |_| Err::<(), _>("no")).await.unwrap_err();
+        assert!(error.to_string().ends_with("the job failed: no"), "{error}");
         backfill(&job, attempts * 100..attempts * 100 + 50).await;
+        let error = flaky.run(async |_| ()).await.unwrap_err();
+        assert!(error.to_string().contains("the tick flaky has failed"), "{error}");
         assert_eq!(skipped_for(flaky.clone()).await, (JobState::Failed, attempts as u32));
     }
     assert_eq!(skipped_for(flaky.clone().max_attempts(2)).await, (JobState::Failed, 2));

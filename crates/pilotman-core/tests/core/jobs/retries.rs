@@ -230,7 +230,8 @@ async fn end_gets_a_lease_and_at_least_two_operation_timeouts() {
             let [flaky, _] = machines(move |number, _| (number >= END).then_some(Fault::Rejected));
             let job = flaky.mutex("a").lease(lease * SECOND).job().at_least(INTERVAL);
             let began = Instant::now();
-            assert!(!job.run(async |_| result).await.unwrap().is_skipped());
+            let is_skipped = job.run(async |_| result).await.map(|outcome| outcome.is_skipped());
+            assert_eq!(is_skipped.map_err(|error| error.kind()), result.map(|()| false).or(Err(ErrorKind::Failed)));
             assert_eq!(began.elapsed().as_secs(), expected, "{result:?}");
         }
     }

@@ -52,10 +52,10 @@ impl Service {
                 sleep(took).await;
                 if fails { Err("no") } else { Ok(()) }
             };
-            let report = |due, outcome: Result<JobOutcome<()>>| match (&Schedule::tick(due)[11..16], outcome) {
-                (due, Ok(JobOutcome::Failed(_))) => problems.add(format!("{due} failed")),
-                (due, Err(error)) => problems.add(format!("{due} {:?}", error.kind())),
-                _ => {}
+            let report = |due, outcome: Result<JobOutcome<()>>| {
+                if let Err(error) = outcome {
+                    problems.add(format!("{} {:?}", &Schedule::tick(due)[11..16], error.kind()));
+                }
             };
             job.run_on_schedule(sleep(MINUTE * minutes), work, report).await
         })
@@ -248,7 +248,7 @@ async fn failed_run_is_repeated_only_on_request_and_with_one_backoff_for_all() {
     let service = Service::new();
     let job = service.job("10,20 * * * *");
     assert_eq!(service.serve_with(&job, 30, Duration::ZERO, true).await, ["00:10", "00:20"]);
-    assert_eq!(service.problems.take(), ["00:10 failed", "00:20 failed"]);
+    assert_eq!(service.problems.take(), ["00:10 Failed", "00:20 Failed"]);
 
     let service = Service::new();
     let runs = service.serve_with(&service.job("10,20 * * * *").retry_failed(), 21, Duration::ZERO, true).await;
@@ -268,9 +268,11 @@ async fn long_run_makes_each_replica_miss_a_tick_but_not_the_latest() {
 async fn panic_is_a_failed_run() {
     let (service, mut outcomes) = (Service::new(), Vec::new());
     let work = async |run: pilotman_core::ScheduledRun| assert!(run.tick().contains("00:20"), "bad data");
-    let report = |_, outcome: Result<JobOutcome<()>>| outcomes.push(outcome.unwrap().to_string());
+    let report = |_, outcome: Result<JobOutcome<()>>| outcomes.push(outcome);
     service.job("*/10 * * * *").run_on_schedule(sleep(MINUTE * 25), work, report).await.unwrap();
-    assert_eq!(outcomes, ["the job failed: the work panicked: bad data", "the job ran"]);
+    let [Err(error), Ok(JobOutcome::Ran(()))] = &outcomes[..] else { panic!("{outcomes:?}") };
+    assert_eq!(error.kind(), ErrorKind::Failed);
+    assert!(error.to_string().ends_with("the job failed: the work panicked: bad data"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -39,7 +39,8 @@ impl Fleet {
     }
 
     fn fail(&self, now: &str, schedule: &str) {
-        assert!(matches!(self.at(now, schedule).run(|_, _| Err::<(), _>("no")).unwrap(), JobOutcome::Failed(_)));
+        let error = self.at(now, schedule).run(|_, _| Err::<(), _>("no")).unwrap_err();
+        assert!(error.to_string().ends_with("the job failed: no"), "{error}");
     }
 
     fn overdue(&self, now: &str) -> Option<String> {
@@ -200,12 +201,15 @@ fn other_expression_in_another_zone_is_another_run() {
 fn zones_share_the_attempts_of_a_wall_clock_time() {
     let (fleet, now) = (Fleet::new(), "2026-03-02T09:00:00Z");
     let attempt = |zone: &str, most, result: Result<(), &'static str>| {
-        !fleet.at(now, &format!("0 3 * * * {zone}")).max_attempts(most).run(|_, _| result).unwrap().is_skipped()
+        fleet.at(now, &format!("0 3 * * * {zone}")).max_attempts(most).run(|_, _| result)
     };
-    assert!(attempt(BERLIN, 2, Err("no")) && attempt("UTC", 2, Err("no")));
-    assert!(!attempt(BERLIN, 2, Ok(())), "both attempts are used up");
-    assert!(attempt(BERLIN, 9, Ok(())));
-    assert!(!attempt("UTC", 9, Ok(())), "the run has succeeded in Berlin");
+    for zone in [BERLIN, "UTC"] {
+        assert!(attempt(zone, 2, Err("no")).unwrap_err().to_string().ends_with("the job failed: no"));
+    }
+    let used_up = attempt(BERLIN, 2, Ok(())).unwrap_err();
+    assert!(used_up.to_string().ends_with("raise max_attempts above 2"), "{used_up}");
+    assert!(!attempt(BERLIN, 9, Ok(())).unwrap().is_skipped());
+    assert!(attempt("UTC", 9, Ok(())).unwrap().is_skipped(), "the run has succeeded in Berlin");
 }
 
 #[test]

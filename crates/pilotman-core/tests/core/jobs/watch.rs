@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use pilotman_core::{ErrorKind, FencedGuard, Job, JobOutcome, JobRun, JobStart, JobState, Locks, Primitive, Result};
+use pilotman_core::{
+    Error, ErrorKind, FencedGuard, Job, JobOutcome, JobRun, JobStart, JobState, Locks, Primitive, Result,
+};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
@@ -85,13 +87,14 @@ async fn withdrawn_start_is_taken_over() {
 
 #[tokio::test(start_paused = true)]
 async fn vanished_record_counts_as_a_crash() {
-    for (retries, expected) in [(false, Some(JobState::Crashed)), (true, None)] {
+    for (retries, expected) in [(false, Err(true)), (true, Ok(None))] {
         let [loser, winner] = machines(|_, _| None);
         let _running = start(&winner).await;
         let loser = replica(if retries { job(&loser).retry_failed() } else { job(&loser) });
         sleep(10 * SECOND).await;
         empty_the_server(&winner).await;
-        assert_eq!(loser.await.unwrap().unwrap(), expected);
+        let is_crash = |error: Error| error.kind() == ErrorKind::Failed && error.to_string().contains("has crashed");
+        assert_eq!(loser.await.unwrap().map_err(is_crash), expected);
     }
 }
 
