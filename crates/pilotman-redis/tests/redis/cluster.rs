@@ -258,7 +258,9 @@ async fn primary_that_rejects_the_login_is_misconfigured() {
         |node: usize| cluster.nodes[node].cli(&["ACL", "SETUSER", "job", "on", ">secret", "~*", "&*", "+@all"]);
     add_user(0).unwrap();
     let options = cluster_at(cluster.nodes[0].port()).username("job").password("secret").connect_timeout(LONG);
-    let ours = Locks::builder(RedisBackend::new(options).unwrap()).clock(ManualClock::new()).build();
+    // The clock must run, because a primary that is first seen after a failed request pauses the acquires.
+    let patient = LockOptions::default().operation_timeout(LONG);
+    let ours = Locks::builder(RedisBackend::new(options).unwrap()).options(patient).build();
     let mutex = ours.mutex(names_on(&cluster, 1).next().unwrap());
     let error = within("the attempt fails", LONG, mutex.try_acquire()).await.unwrap_err();
     assert_error(&error, ErrorKind::Misconfigured, &["user name or password", &cluster.nodes[1].port().to_string()]);
