@@ -4,6 +4,8 @@
 
 #[path = "programs/alerts.rs"]
 mod alerts;
+#[path = "programs/payments.rs"]
+mod payments;
 #[path = "programs/service.rs"]
 mod service;
 
@@ -36,7 +38,8 @@ fn run(program: &str, arguments: &[&str]) -> Vec<String> {
 fn tour_uses_every_kind_of_lock() {
     let output = run(env!("CARGO_BIN_EXE_tour"), &[]);
     assert_eq!(output[0], "the work returned 42");
-    assert!(output[1].starts_with("write to the storage with token "), "{output:?}");
+    assert!(output[4].starts_with("write to the storage with token "), "{output:?}");
+    assert_eq!(output.len(), 9, "{output:?}");
 }
 
 #[test]

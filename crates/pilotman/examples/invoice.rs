@@ -10,14 +10,12 @@ async fn main() -> pilotman::Result<()> {
     let locks = Locks::connect("file:///tmp/billing-locks").await?;
     let mutex = locks.mutex("send-invoice:42");
 
-    // Wait until no other process holds the lock.
-    let guard = mutex.acquire().await?;
-    println!("sending invoice 42");
-    guard.finish().await?; // releases the lock, and fails if it was lost meanwhile
+    // Wait until no other process holds the lock. The work is cancelled if the lock is lost.
+    mutex.run(async |_| println!("sending invoice 42")).await?;
 
-    // Wait for ten seconds at most. Dropping the guard releases the lock, too.
+    // Wait for ten seconds at most.
     match mutex.try_acquire_for(Duration::from_secs(10)).await? {
-        Some(_guard) => println!("archiving invoice 42"),
+        Some(guard) => guard.run(async |_| println!("archiving invoice 42")).await?,
         None => println!("invoice 42 is in use"),
     }
     Ok(())

@@ -8,45 +8,39 @@ use pilotman::Locks;
 async fn main() -> pilotman::Result<()> {
     let locks = Locks::connect("memory://").await?;
     let mutex = locks.mutex("send-invoice:42");
+    let limit = Duration::from_secs(10);
 
-    // Wait for the lock. Dropping the guard releases it.
-    let guard = mutex.acquire().await?;
-    guard.ensure_held()?; // an error if the lock was lost
-    drop(guard);
-
-    // Try once, or for a limited time. `None`: others hold the lock.
-    // `finish` releases the lock, and fails if it was lost meanwhile.
-    if let Some(guard) = mutex.try_acquire().await? {
-        guard.finish().await?;
-    }
-    if let Some(guard) = mutex.try_acquire_for(Duration::from_secs(10)).await? {
-        guard.finish().await?;
-    }
-
-    // The same time limit, with an error instead of `None`.
-    let guard = mutex.acquire_timeout(Duration::from_secs(10)).await?;
-    guard.finish().await?;
-
-    // Cancel the work when the lock is lost.
+    // Wait for the lock, do the work, and release the lock. If the lock is lost, the work is cancelled.
     let sum = mutex.run(async |_held| 40 + 2).await?;
     println!("the work returned {sum}");
 
-    // Get a fencing token: a number greater than that of every earlier holder.
-    let guard = mutex.fenced()?.acquire().await?;
-    println!("write to the storage with token {}", guard.token());
+    // To limit the wait, get a guard first. Every guard has `run`.
+    mutex.acquire_timeout(limit).await?.run(async |_| println!("sending invoice 42")).await?;
+
+    // Try only once. `None` means that others hold the lock.
+    match mutex.try_acquire().await? {
+        Some(guard) => guard.run(async |_| println!("archiving invoice 42")).await?,
+        None => println!("invoice 42 is in use"),
+    }
+
+    // If the work can't be a closure, call `finish` after it. That fails if the lock was lost meanwhile.
+    let guard = mutex.acquire().await?;
+    println!("working under {}", guard.name());
     guard.finish().await?;
+
+    // Get a fencing token: a number greater than that of every earlier holder.
+    mutex.fenced()?.run(async |held| println!("write to the storage with token {}", held.token())).await?;
 
     // Many readers, or one writer.
     let catalogue = locks.rw_lock("catalogue");
-    catalogue.read().await?.finish().await?;
-    catalogue.write().await?.finish().await?;
+    catalogue.read().await?.run(async |_| println!("reading the catalogue")).await?;
+    catalogue.write().await?.run(async |_| println!("replacing the catalogue")).await?;
 
     // Up to five holders.
-    let permit = locks.semaphore("smtp", 5).acquire().await?;
-    permit.finish().await?;
+    locks.semaphore("smtp", 5).run(async |_| println!("sending mail")).await?;
 
     // Several locks, all or none. The order of the names does not matter.
-    let both = locks.acquire_all(["account:1", "account:2"]).await?;
-    both.finish().await?;
+    let both = locks.acquire_all_timeout(["account:1", "account:2"], limit).await?;
+    both.run(async |_| println!("moving money")).await?;
     Ok(())
 }

@@ -15,10 +15,9 @@
 //!     // Waits for the lock, does the work, and releases the lock. If the lock is lost, the work is dropped.
 //!     locks.mutex("send-invoice:42").run(async |_| println!("sending invoice 42")).await?;
 //!
-//!     // Or keep a guard, and skip the work if somebody else has the lock.
+//!     // Or try once, and skip the work if somebody else has the lock.
 //!     if let Some(guard) = locks.mutex("send-invoice:43").try_acquire().await? {
-//!         println!("sending invoice 43");
-//!         guard.finish().await?; // releases the lock; fails if it was lost
+//!         guard.run(async |_| println!("sending invoice 43")).await?;
 //!     }
 //!     Ok(())
 //! }
@@ -37,17 +36,19 @@
 //! - A [`Semaphore`] has a limited number of holders.
 //! - [`acquire_all`](pilotman_core::Locks::acquire_all) takes several mutexes without the risk of a deadlock.
 //!
-//! You can [wait](Lock::acquire) for a lock, [wait for a limited time](Lock::try_acquire_for), or
-//! [try once](Lock::try_acquire). Each gives you a [`Guard`], and dropping the guard releases the lock. You may also
-//! drop a waiting future at any point, which leaves nothing behind. An unreachable server is an [`Error`], and never
-//! looks like a lock that is taken.
+//! You can [wait](Lock::acquire) for a lock, [wait for a limited time](Lock::acquire_timeout), or
+//! [try once](Lock::try_acquire). Each gives you a [`Guard`], whose [`run`](Guard::run) does your work and releases the
+//! lock. You may drop a guard or a waiting future at any point, which leaves nothing behind. An unreachable server is
+//! an [`Error`], and never looks like a lock that is taken.
+//!
+//! To refill a cache in only one process while the others wait for the value, use [`Mutex::get_or_fill`].
 //!
 //! # Notice a lost lock
 //!
 //! Unlike a mutex in memory, a distributed lock can be lost while you hold it. On Redis, for example, it is a *lease*
-//! that expires unless it is renewed, so that a dead process can't keep it for ever. [`Lock::run`] drops your work when
-//! the lock is lost. With a guard, await [`Guard::lost`], or call [`Guard::ensure_held`] before a step that can't be
-//! undone.
+//! that expires unless it is renewed, so that a dead process can't keep it for ever. [`Guard::run`] drops your work
+//! when the lock is lost. If your work can't be a closure, await [`Guard::lost`] beside it, and call [`Guard::finish`]
+//! after it.
 //!
 //! If a lease expires because the server can't be reached, the guard reports that before anybody else can get the lock.
 //! **In other cases, the report can come after the next holder has started.** These are the most common:

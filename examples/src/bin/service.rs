@@ -64,10 +64,12 @@ async fn run(pool: PgPool, locks: Locks) -> Result<(), Error> {
     let port: u16 = env::var("PORT").map_or(Ok(3000), |port| port.parse())?;
     let schedule = env::var("REPORT_SCHEDULE").as_deref().unwrap_or("0 3 * * * Europe/Berlin").parse()?;
 
-    let guard = locks.mutex("schema").acquire().await?;
-    sqlx::raw_sql(SCHEMA).execute(&pool).await?;
-    create_table(&pool).await?;
-    guard.finish().await?;
+    let create_schema = async |_| {
+        sqlx::raw_sql(SCHEMA).execute(&pool).await?;
+        create_table(&pool).await?;
+        Ok::<_, Error>(())
+    };
+    locks.mutex("schema").run(create_schema).await??;
 
     let shutdown = cancel_on_signal()?;
     let listener = TcpListener::bind(("127.0.0.1", port)).await?;
@@ -104,15 +106,18 @@ impl Service {
     async fn write_invoice(&self, customer: &str) -> Result<i32, Error> {
         let mutex = self.locks.mutex(format!("customer:{customer}")).fenced()?;
         let guard = mutex.acquire_timeout(Duration::from_secs(10)).await?;
-        let mut transaction = self.pool.begin().await?;
-        // A dropped request frees its lock while the database goes on with its statement, so this waits for the
-        // previous holder's transaction. It fails if this process has lost the lock, and a later holder has written.
-        admit(&mut transaction, &guard.fence()).await?;
-        let next = "INSERT INTO invoices SELECT $1, coalesce(max(number), 0) + 1 FROM invoices WHERE customer = $1
-                    RETURNING number";
-        let number = sqlx::query_scalar(next).bind(customer).fetch_one(&mut *transaction).await?;
-        transaction.commit().await?;
-        Ok(number)
+        let writing = guard.run(async |held| {
+            let mut transaction = self.pool.begin().await?;
+            // A dropped request frees its lock while the database goes on with its statement, so this waits for the
+            // previous holder's transaction. It fails if this process has lost the lock, and a later holder has written.
+            admit(&mut transaction, &held.fence()).await?;
+            let next = "INSERT INTO invoices SELECT $1, coalesce(max(number), 0) + 1 FROM invoices WHERE customer = $1
+                        RETURNING number";
+            let number = sqlx::query_scalar(next).bind(customer).fetch_one(&mut *transaction).await?;
+            transaction.commit().await?;
+            Ok(number)
+        });
+        writing.await?
     }
 
     /// Sends the new invoices once a second while this copy leads.

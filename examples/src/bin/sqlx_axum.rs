@@ -35,13 +35,16 @@ async fn handler(State((pool, locks)): State<(PgPool, Locks)>, Path(id): Path<i6
 
 async fn pay(pool: &PgPool, locks: &Locks, id: i64) -> Result<bool, Error> {
     let guard = locks.mutex(format!("invoice:{id}")).fenced()?.acquire_timeout(Duration::from_secs(10)).await?;
-    let mut transaction = pool.begin().await?;
-    admit(&mut transaction, &guard.fence()).await?; // before any read
-    let payment = sqlx::query("SELECT 1 FROM payments WHERE invoice = $1").bind(id);
-    let is_due = payment.fetch_optional(&mut *transaction).await?.is_none();
-    if is_due {
-        sqlx::query("INSERT INTO payments VALUES ($1)").bind(id).execute(&mut *transaction).await?;
-    }
-    transaction.commit().await?;
-    Ok(is_due) // dropping the guard releases the lock
+    let paying = guard.run(async |held| {
+        let mut transaction = pool.begin().await?;
+        admit(&mut transaction, &held.fence()).await?; // before any read
+        let payment = sqlx::query("SELECT 1 FROM payments WHERE invoice = $1").bind(id);
+        let is_due = payment.fetch_optional(&mut *transaction).await?.is_none();
+        if is_due {
+            sqlx::query("INSERT INTO payments VALUES ($1)").bind(id).execute(&mut *transaction).await?;
+        }
+        transaction.commit().await?;
+        Ok(is_due)
+    });
+    paying.await?
 }

@@ -41,6 +41,8 @@ include!(concat!(env!("OUT_DIR"), "/guide.rs"));
 mod change_backend;
 mod overload;
 mod rust_projects;
+mod send;
+mod transfer;
 
 #[test]
 fn migrations_create_the_tables_that_the_code_creates() {

@@ -24,5 +24,5 @@ async fn handler_fails_after_the_work_only_if_the_lock_was_lost() {
 
     let request = async |locks: &Locks| handler(locks.clone(), 42).await;
     assert_eq!(outcome_without_server(request).await, StatusCode::OK);
-    assert_eq!(outcome_after_loss(request).await, StatusCode::INTERNAL_SERVER_ERROR);
+    assert_eq!(outcome_after_loss(request).await, StatusCode::SERVICE_UNAVAILABLE);
 }

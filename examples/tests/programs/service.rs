@@ -394,7 +394,7 @@ fn service_command() -> Command {
 }
 
 /// Waits until the service listens.
-fn address_of(process: &mut Process) -> SocketAddr {
+pub(crate) fn address_of(process: &mut Process) -> SocketAddr {
     let read = |log: &Path| -> Option<SocketAddr> {
         fs::read_to_string(log).ok()?.split_once("listening on http://")?.1.split_once('\n')?.0.parse().ok()
     };
@@ -411,12 +411,20 @@ fn post(address: SocketAddr, customer: &str) -> io::Result<(u16, String)> {
     request(address, &format!("POST /customers/{customer}/invoices"))
 }
 
-/// Returns the status and the body of the response.
 fn request(address: SocketAddr, method_and_path: &str) -> io::Result<(u16, String)> {
+    response(send(address, method_and_path, "")?)
+}
+
+pub(crate) fn send(address: SocketAddr, method_and_path: &str, body: &str) -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
-    let request = format!("{method_and_path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes())?;
+    let headers = format!("Host: {address}\r\nConnection: close\r\nContent-Length: {}", body.len());
+    stream.write_all(format!("{method_and_path} HTTP/1.1\r\n{headers}\r\n\r\n{body}").as_bytes())?;
+    Ok(stream)
+}
+
+/// Returns the status and the body of the response.
+pub(crate) fn response(mut stream: TcpStream) -> io::Result<(u16, String)> {
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
     let parse = || Some((answer.split(' ').nth(1)?.parse().ok()?, answer.split_once("\r\n\r\n")?.1.to_owned()));

@@ -7,6 +7,7 @@ use pilotman_core::testing::TestLocks;
 use pilotman_core::{Error, ErrorKind, Fence, FencedHeld, Held, Locks, Result, blocking};
 
 use crate::common::Scripted;
+use crate::common::distant::Server;
 
 const LIMIT: Duration = Duration::from_secs(10);
 
@@ -111,6 +112,19 @@ async fn fenced_group_has_the_same_fences_in_its_guard_and_in_its_work() -> Resu
     let next = locks.mutex("a").fenced()?.run(async |held| held.fence()).await?;
     assert_eq!(next.source(), fences[0].source());
     assert!(next.token() > fences[0].token());
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn fenced_group_has_tokens_where_they_are_off_by_default() -> Result<()> {
+    let (locks, _) = crate::sharing::open(Server::default());
+    let mut options = locks.default_options();
+    options.without_token = true;
+    let locks = locks.with_options(options);
+    let plain = locks.acquire_all_timeout(["a", "b"], LIMIT).await?;
+    assert!(plain.guards().iter().all(|guard| guard.token().is_none()));
+    let fenced = locks.acquire_all_fenced(["c", "d"], LIMIT).await?;
+    assert!(fenced.guards().iter().all(|guard| guard.token().is_some()));
     Ok(())
 }
 
