@@ -37,6 +37,8 @@ pub(super) struct Daemon<'a> {
     pub(super) runners: Runners<'a>,
     /// The runs that have been reported as started, but have no runner yet.
     pub(super) starting: Cell<usize>,
+    /// Lets those runs start one at a time.
+    pub(super) start_turn: tokio::sync::Mutex<()>,
     /// Takes what the schedulers have to say, with the name of the job.
     pub(super) notices: Sender<(String, JobNotice)>,
     is_stopping: watch::Sender<bool>,
@@ -69,6 +71,7 @@ pub(super) async fn run(
         client,
         runners: Runners::new(&main_loop.host),
         starting: Cell::new(0),
+        start_turn: tokio::sync::Mutex::new(()),
         notices: sender,
         is_stopping: watch::Sender::new(false),
         first_signal: Cell::new(None),

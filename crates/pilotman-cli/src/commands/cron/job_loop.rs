@@ -102,7 +102,7 @@ impl JobLoop<'_> {
         let mut hold = Hold::One(guard);
         self.await_full_lease(&hold).await;
         self.report(&Event::Cron(CronEvent::Started { tick, token: hold.token() }));
-        self.await_log().await;
+        self.await_turn_to_start().await;
         let status = match self.run_command(&mut hold, due, acquired).await {
             Ok(status) => status,
             Err(failure) => {
@@ -147,14 +147,18 @@ impl JobLoop<'_> {
         }
     }
 
-    /// Lets the log's lines precede the job's output. Blocking would keep the renewals from all running jobs.
-    async fn await_log(&self) {
-        let Daemon { client, starting, .. } = self.daemon;
+    /// Nothing here may block, because that would keep the renewals from all running jobs.
+    async fn await_turn_to_start(&self) {
+        let Daemon { client, starting, start_turn, .. } = self.daemon;
         let start = Instant::now();
         starting.update(|count| count + 1);
+        // The log's lines precede the job's output.
         while client.reporter.is_flushing(start) {
             sleep(LOG_INTERVAL).await;
         }
+        // Each start blocks until its process exists. Between two of them, the running jobs get their reports.
+        let _turn = start_turn.lock().await;
+        tokio::task::yield_now().await;
         starting.update(|count| count - 1);
     }
 
