@@ -282,9 +282,14 @@ impl Deployment {
         until("the request's guard", || acquires() != before);
         self.locks().force_release("customer:eve", Primitive::Mutex).unwrap();
         assert_eq!(post(other.address, "eve").unwrap(), (201, "invoice 1 for eve\n".to_owned()));
-        stalled.proxy.requests(Flow::Pass);
         let (status, message) = late.join().unwrap();
-        assert!(status == 503 && message.contains("another holder has the lock"), "{status} {message}");
+        assert!(status == 503 && message.contains("the lock was lost"), "{status} {message}");
+        stalled.proxy.requests(Flow::Pass);
+
+        // A holder that has not noticed its loss meets a newer fence.
+        self.database.sql("UPDATE pilotman_fence SET epoch = 1 WHERE lock_name = 'customer:eve'").unwrap();
+        let (status, message) = post(stalled.address, "eve").unwrap();
+        assert!(status == 503 && message.contains("the write was rejected"), "{status} {message}");
         assert_eq!(self.database.sql("SELECT count(*) FROM invoices WHERE customer = 'eve'").unwrap().trim(), "1");
     }
 
