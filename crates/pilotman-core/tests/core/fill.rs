@@ -301,10 +301,17 @@ fn blocking_fill_reports_a_loss_and_only_its_wait_can_be_cancelled() {
     let cancel = CancelToken::new();
     let mutex = blocking::Locks::from(test.locks()).mutex("a").with_cancel(&cancel);
     let miss = || Ok::<_, OwnError>(None);
-    let lost = mutex.get_or_fill(LIMIT, miss, |_| Ok(test.lose("a")));
+    let lost = mutex.get_or_fill(LIMIT, miss, |_| {
+        test.lose("a");
+        Ok(())
+    });
     assert_eq!(lost.unwrap_err().kind(), ErrorKind::Lost);
 
-    assert_eq!(mutex.get_or_fill(LIMIT, miss, |_| Ok(cancel.cancel())).unwrap(), Ok(()));
+    let filled = mutex.get_or_fill(LIMIT, miss, |_| {
+        cancel.cancel();
+        Ok(())
+    });
+    assert_eq!(filled.unwrap(), Ok(()));
     assert_eq!(mutex.get_or_fill(LIMIT, || Ok(Some(())), |_| Err(OwnError)).unwrap(), Ok(()));
     assert_eq!(mutex.get_or_fill(LIMIT, miss, |_| Ok(())).unwrap_err().kind(), ErrorKind::Cancelled);
 }
