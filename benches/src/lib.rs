@@ -22,6 +22,7 @@ mod rows;
 mod scale;
 mod service;
 mod sharing;
+mod traffic;
 mod turns;
 mod usage;
 mod workload;
@@ -59,6 +60,9 @@ pub fn run(arguments: impl Iterator<Item = String>) -> Result<()> {
     }
     if arguments.next_if(|first| first == burst::FLAG).is_some() {
         return burst::run(&arguments.collect::<Vec<_>>());
+    }
+    if arguments.next_if(|first| first == traffic::FLAG).is_some() {
+        return traffic::run(&arguments.collect::<Vec<_>>());
     }
     let (flags, patterns): (Vec<_>, Vec<_>) = arguments.partition(|argument| argument.starts_with('-'));
     let (rows, mut options) = (rows::select(&patterns)?, Options::default());

@@ -10,7 +10,10 @@ use crate::workload::Workload::Pair;
 use crate::workload::{Client, Workload};
 use crate::{Options, Result};
 
-fn start(arguments: &[&str]) -> Result<MySql> {
+/// The lock table needs durable commits, which the test kit turns off.
+pub(crate) const DURABLE: [&str; 2] = ["--innodb-flush-log-at-trx-commit=1", "--innodb-flush-method=fsync"];
+
+pub(crate) fn start(arguments: &[&str]) -> Result<MySql> {
     // If the server offered TLS, pilotman would use it and the bare client wouldn't.
     Ok(MySql::start_with(Flavour::MariaDb, Encryption::Off, arguments)?)
 }
@@ -61,8 +64,7 @@ impl Client for BareTable {
 }
 
 pub(crate) async fn table(options: Options) -> Result<Vec<Figure>> {
-    // The lock table needs durable commits, which the test kit turns off.
-    let server = start(&["--innodb-flush-log-at-trx-commit=1", "--innodb-flush-method=fsync"])?;
+    let server = start(&DURABLE)?;
     let mut comparison = Pair.compare(&format!("{}?scope=lease", server.url())).await?;
     let mut connection = connect(&server).await?;
     let columns = "id VARBINARY(255) PRIMARY KEY, version VARBINARY(32), written BIGINT, body MEDIUMBLOB";
