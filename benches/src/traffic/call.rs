@@ -72,7 +72,7 @@ impl Call {
         }
     }
 
-    /// Makes the call, and does a little work under its lock. Returns `false` if a `try_` form finds the lock taken.
+    /// Makes the call, and does a little work under its lock. Returns `false` for a taken lock or a missing leader.
     pub(super) async fn make(self, locks: &Locks, name: &str, limit: Duration) -> Result<bool> {
         match self {
             Self::Mutex => work(Some(locks.mutex(name).acquire_timeout(limit).await?)).await,
@@ -86,7 +86,7 @@ impl Call {
             Self::TryMutex => work(locks.mutex(name).try_acquire().await?).await,
             Self::TryRead => work(locks.rw_lock(name).try_read().await?).await,
             Self::TryPermit => work(locks.semaphore(name, PERMITS).try_acquire().await?).await,
-            Self::Leader => locks.election(name).leader().await.map(|_| true),
+            Self::Leader => locks.election(name).leader().await.map(|leader| leader.is_some()),
             Self::Inspect => locks.inspect(name, Primitive::Mutex).await.map(|_| true),
         }
     }

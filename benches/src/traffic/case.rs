@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pilotman::Locks;
+use pilotman::{Leadership, Locks};
 use pilotman_testkit::proxy::Flow;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -72,6 +72,19 @@ impl Case {
         Ok(replicas)
     }
 
+    /// Has another client lead the elections that the call asks about. Without a leader, the call would do less.
+    async fn elect_leaders(&self, server: &Server, prefix: &str) -> Result<Vec<Leadership>> {
+        if self.call != Call::Leader {
+            return Ok(Vec::new());
+        }
+        let locks = Locks::open(&server.url)?;
+        let mut leaderships = Vec::new();
+        for number in 0..self.names {
+            leaderships.push(locks.election(format!("{prefix}:{number}")).campaign("10.0.0.1").await?);
+        }
+        Ok(leaderships)
+    }
+
     /// Returns an outcome for each replica, or none if the backend lacks the call.
     pub(super) async fn run_at_rate(&self, server: &Server) -> Result<Vec<Outcome>> {
         let (network, url) = server.at_distance(self.round_trip)?;
@@ -80,6 +93,7 @@ impl Case {
             return Ok(Vec::new());
         }
         let (calls, unrelated) = self.streams(server.backend.share_of_locks());
+        let _leaders = self.elect_leaders(server, &calls.prefix).await?;
 
         let start = Instant::now();
         let replica = async |(seed, locks): (u64, &Locks)| {
@@ -119,11 +133,13 @@ impl Case {
     pub(super) async fn run_tasks(&self, server: &Server, tasks: usize) -> Result<Option<f64>> {
         let (_network, url) = server.at_distance(self.round_trip)?;
         let Some(locks) = self.open(&url).await?.pop() else { return Ok(None) };
+        let prefix = format!("tasks-{}-{}", self.call.name(), self.names);
+        let _leaders = Self { names: self.names.min(tasks), ..*self }.elect_leaders(server, &prefix).await?;
         let start = Instant::now();
         let mut running = JoinSet::new();
         for task in 0..tasks {
             let (call, locks) = (self.call, locks.clone());
-            let name = format!("tasks-{}:{}", call.name(), task % self.names);
+            let name = format!("{prefix}:{}", task % self.names);
             running.spawn(async move {
                 let mut count = 0;
                 while start.elapsed() < BEFORE.end {

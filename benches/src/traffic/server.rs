@@ -74,7 +74,7 @@ impl Backend {
 /// Stops its server when it is dropped.
 pub(super) struct Server {
     pub(super) backend: Backend,
-    url: String,
+    pub(super) url: String,
     port: u16,
     _process: Box<dyn Any>,
 }
