@@ -30,6 +30,9 @@ pub use status::LeaderStatus;
 pub use term::{Leadership, Term};
 pub use term_return::TermReturn;
 
+/// The leader, and the version of its record. The record can exist even if there is no leader.
+pub(crate) type LeaderRead = (Option<Leader>, Option<RecordVersion>);
+
 /// The default pause after a term.
 const DEFAULT_PAUSE: Duration = Duration::from_secs(1);
 /// The time between two calls of a health check.
@@ -354,14 +357,20 @@ impl Election {
     /// # Cost
     ///
     /// A read of the record and, if it has a value, an inspection of the mutex. On PostgreSQL and MySQL, that takes two
-    /// round trips.
+    /// round trips. If many calls ask about the same election at once, they share their requests.
     pub async fn leader(&self) -> Result<Option<Leader>> {
         Ok(self.read().await?.0)
     }
 
-    /// Returns the leader and the record's version. The record can exist even if there is no leader.
-    async fn read(&self) -> Result<(Option<Leader>, Option<RecordVersion>)> {
+    async fn read(&self) -> Result<LeaderRead> {
         let records = self.records()?;
+        let engine = self.mutex.engine();
+        let key = (records.key.name.clone(), records.timeout);
+        let election = Self::new(&self.mutex);
+        engine.merge_query(&engine.leader_reads, key, async move { election.read_from(records).await }).await
+    }
+
+    async fn read_from(&self, records: Records) -> Result<LeaderRead> {
         let read_at = self.clock().now();
         let record = records.read().await?;
         let version = record.as_ref().map(|record| record.version);

@@ -268,15 +268,16 @@ impl Locks {
     ///
     /// # Cost
     ///
-    /// One round trip.
+    /// One round trip. If many calls ask about the same lock at once, they share their requests.
     pub async fn inspect(&self, name: &str, primitive: Primitive) -> Result<Inspection> {
         let target = self.target(name, primitive)?;
-        let backend = self.engine.backend.clone();
-        let mut inspection = self
-            .engine
-            .call_backend(async move { backend.inspect(&target).await })
-            .await
-            .map_err(|error| self.add_context(error, name))?;
+        let (engine, key) = (self.engine.clone(), target.clone());
+        let query = async move {
+            let backend = engine.backend.clone();
+            engine.call_backend(async move { backend.inspect(&target).await }).await
+        };
+        let inspection = self.engine.merge_query(&self.engine.inspections, key, query).await;
+        let mut inspection = inspection.map_err(|error| self.add_context(error, name))?;
         if self.are_names_physical {
             // Backends copy the requested name into this field, but the field must not contain a physical name.
             inspection.name = None;

@@ -231,8 +231,16 @@ impl AttemptSlot {
         self.admitted.since(silent_since) > timeout / 2 && !is_explained
     }
 
-    /// Returns whether the answer would come after the end of a wait of `limit`. Under a lasting overload, the first in
-    /// line is always about to time out. If such callers were served, every answer would come too late.
+    /// Returns whether others are in line, and the answer would probably come after the end of a wait of `limit`. Under
+    /// a lasting overload, the first in line is always about to time out. If such callers were served, every answer would
+    /// come too late.
+    pub(crate) fn is_better_spent_on_others(&self, limit: Duration) -> bool {
+        // Answers vary, so allow for half as much again as the last one.
+        let answered = self.admitted.after(self.admission.slots.answer_time() * 3 / 2);
+        answered > self.since.after(limit) && self.has_line_behind()
+    }
+
+    /// Returns whether a wait of `limit` has so little time left that its request isn't worth sending.
     pub(crate) fn is_too_late(&self, since: Time, limit: Duration) -> bool {
         // Answers vary, so allow for twice the last one. But no caller gives up more than a tenth of its wait.
         let needed = (self.admission.slots.answer_time() * 2).min(limit / 10);

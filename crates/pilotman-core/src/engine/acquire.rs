@@ -22,6 +22,7 @@ use extension::Extension;
 use first_attempt::{FirstAttempt, UNDECIDED};
 use queued_wait::QueuedWait;
 use single_attempt::SingleAttempt;
+use single_reads::SingleRead;
 use time_limit::{Evidence, TimeLimit, no_answer_in_wait};
 
 pub(super) mod admit;
@@ -34,6 +35,7 @@ mod late_polls;
 mod queued_wait;
 mod shared_refusal;
 pub(super) mod single_attempt;
+pub(super) mod single_reads;
 pub(super) mod task;
 pub(super) mod time_limit;
 
@@ -103,6 +105,12 @@ async fn acquire(
     early: Option<Box<EarlyAdmission>>,
 ) -> Result<Option<Ownership>> {
     let mut caller = Caller::new(lock_queue, wait, arrival)?;
+
+    // Merged: one request answers the single attempts of many readers.
+    let _turn = match caller.meet_other_readers()? {
+        SingleRead::Alone(turn) => turn,
+        SingleRead::InParty(answer) => return Box::pin(single_reads::await_share(lock_queue, answer)).await,
+    };
 
     // Admitted: the caller takes a slot for its request, and stands in line if none is free.
     let admitted = match early {
@@ -348,16 +356,10 @@ impl<'a> Caller<'a> {
     /// Starts a single attempt on the I/O thread, or continues it there after it was `refused`.
     async fn attempt_on_io_thread(&mut self, refused: Option<Box<SingleAttempt>>) -> Result<Option<Ownership>> {
         let slot = self.slot.take();
-        let step = if let Some(refused) = refused {
-            *refused
-        } else if let Some(attempt) = AttemptGuard::reserve(self.lock_queue) {
-            SingleAttempt::Ask(attempt)
-        } else if self.lock_queue.contention().is_held_here() {
-            return Ok(None);
-        } else {
-            // Another task is acquiring right now. That doesn't prove contention: the backend may be down.
-            SingleAttempt::Follow
-        };
+        let step = refused.map_or_else(|| self.lock_queue.begin_single_attempt(), |refused| *refused);
+        if let SingleAttempt::Done(answer) = step {
+            return Ok(answer);
+        }
         let (answer, receiver) = oneshot::channel();
         let lock_queue = self.lock_queue.clone();
         let mut waiter = Waiter { is_brief: self.arrival.is_brief, ..Waiter::new(answer, self.resumed()) };

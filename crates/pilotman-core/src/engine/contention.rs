@@ -8,6 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::Notify;
 
+use super::lock_queue::Waiter;
+use super::queue::Ticketed;
 use super::{Engine, Hold, LockQueue};
 use crate::Error;
 use crate::backend::AttemptId;
@@ -142,11 +144,13 @@ impl<'a> Contention<'a> {
 
     /// Records that `hold` is on its way to the waiter with this ticket.
     pub(super) fn begin_hand_off(self, ticket: u64, hold: &Arc<Hold>) {
-        self.with_state(|lock| lock.begin_hand_off(ticket, hold));
+        self.with_state(|lock| lock.begin_hand_off(ticket, hold, self.now()));
     }
 
-    pub(super) fn end_hand_off(self, ticket: u64) {
-        self.with_state(|lock| lock.end_hand_off(ticket));
+    /// Returns the waiter that gets `hold` instead, if the one for whom the hand-off began has left.
+    pub(super) fn end_hand_off(self, hold: &Arc<Hold>) -> Option<Ticketed<Waiter>> {
+        let hand_off = self.with_state(|lock| lock.end_hand_off(hold))?;
+        Some((hand_off.ticket, hand_off.successor?))
     }
 
     pub(super) fn hold_began(self) {
@@ -181,15 +185,35 @@ impl<'a> Contention<'a> {
         had_holder
     }
 
-    /// Makes a stray of the hold that is on its way to a waiter who has left. It is released when its token arrives.
-    pub(super) fn disown_hand_off(self, ticket: u64) {
+    /// Passes the hold that is on its way to a waiter who has left on to the next one. Under overload, the first waiter
+    /// is always about to time out, so each token would otherwise be wasted.
+    pub(super) fn leave_hand_off(self, ticket: u64) {
+        let mut queue = self.lock_queue.queue();
+        let mut state = self.state();
+        let Some(hand_off) = state.lock(self.lock_queue.place).hand_off_to(ticket) else { return };
+        // If the lock admits several holders, others may have got newer tokens before a later waiter arrived.
+        let is_exclusive = self.lock_queue.spec.target.primitive.limit() == Some(1);
+        let Some((ticket, successor)) = queue.take_successor(|waiter| is_exclusive || waiter.since <= hand_off.began)
+        else {
+            let hold = hand_off.hold.upgrade();
+            drop(queue);
+            return hold.map_or((), |hold| self.disown(state, &hold));
+        };
+        hand_off.ticket = ticket;
+        let departed = hand_off.successor.replace(successor);
+        drop((state, queue));
+        drop(departed);
+        // The acquire task may no longer be needed.
+        self.lock_queue.changed.notify_one();
+    }
+
+    /// Makes a stray of a hold that is on its way to nobody. It is released when its token arrives.
+    fn disown(self, mut state: MutexGuard<'_, NameState>, hold: &Arc<Hold>) {
         // Keep the mutex until the stray is recorded. Otherwise the release could finish first, and nothing would
         // settle the stray: refusals would prove no rival until it lapses.
-        let mut state = self.state();
-        let Some(hold) = state.lock(self.lock_queue.place).hand_off_to(ticket) else { return };
         hold.disable_hand_off();
-        if self.end_hold(state.lock(self.lock_queue.place), &hold, true) {
-            state.given_up(hold.id(), self.lock_queue.release_stray(&hold, true), self.now());
+        if self.end_hold(state.lock(self.lock_queue.place), hold, true) {
+            state.given_up(hold.id(), self.lock_queue.release_stray(hold, true), self.now());
         }
         drop(state);
         self.lock_queue.name_state.changed.notify_waiters();

@@ -68,21 +68,25 @@ use foldhash::HashMap;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, OnceCell, watch};
 
-use crate::backend::{Attempt, AttemptId, Backend, Environment, Events, Holding, Report, Spec, operation_timeout};
+use crate::backend::{
+    Attempt, AttemptId, Backend, Environment, Events, Holding, Inspection, Report, Spec, operation_timeout,
+};
 use crate::calls::budget::Pace;
 use crate::calls::{admission, deadlines};
 use crate::clock::{Clock, Time};
+use crate::election::LeaderRead;
 use crate::outage_log::OutageLog;
 use crate::primitives::Flights;
 use crate::random::Random;
 use crate::sync::lock;
-use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, LossReason, Name, Result, Target, Waiver};
+use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, LossReason, Name, Primitive, Result, Target, Waiver};
 
 mod acquire;
 mod contention;
 mod failover;
 mod hold;
 mod lock_queue;
+mod queries;
 pub(crate) mod queue;
 mod registry;
 mod release;
@@ -116,6 +120,11 @@ pub(crate) struct Engine {
     pub(crate) registry: Arc<registry::Registry>,
     /// The callers of `get_or_fill` that wait for a value.
     pub(crate) flights: Flights,
+    pub(crate) inspections: queries::Queries<Target, Inspection>,
+    /// By the election's name, and the time limit of its requests.
+    pub(crate) leader_reads: queries::Queries<(Name, Duration), LeaderRead>,
+    single_reads: acquire::single_reads::SingleReads,
+    waiting_readers: hold::sharing::WaitingReaders,
     /// The holds that are subscribed to backend events, by id.
     subscribed_holds: Mutex<HashMap<AttemptId, Weak<Hold>>>,
     /// Attempts that wait in the backend's queue, and the lock queues that receive their contention reports.
@@ -181,6 +190,10 @@ impl Engine {
             releaser: releaser::Releaser::default(),
             registry: registry::Registry::new(clock.clone()),
             flights: Flights::default(),
+            inspections: Arc::default(),
+            leader_reads: Arc::default(),
+            single_reads: Arc::default(),
+            waiting_readers: hold::sharing::WaitingReaders::default(),
             pace: Pace::new(clock.clone()),
             operation_timeout: options.operation_timeout,
             waivers: options.allow.clone(),
@@ -228,7 +241,8 @@ impl Engine {
 
     /// Returns the lock queue for this target and these options, creating it if necessary.
     pub(crate) fn lock_queue(self: &Arc<Self>, target: Target, options: LockOptions) -> Result<Arc<LockQueue>> {
-        let key = (target, self.with_default_timeout(options));
+        let options = self.with_defaults(target.primitive, options);
+        let key = (target, options);
         if let Some(lock_queue) = self.registry.get(self, &key) {
             return Ok(lock_queue);
         }
@@ -240,7 +254,11 @@ impl Engine {
         Ok(self.registry.insert(self, &Arc::new(Spec { target, options, lease, prepared })))
     }
 
-    fn with_default_timeout(&self, mut options: LockOptions) -> LockOptions {
+    fn with_defaults(&self, primitive: Primitive, mut options: LockOptions) -> LockOptions {
+        // Tokens that come one by one would keep a line of readers from sharing a hold, so only those who ask get one.
+        if primitive == Primitive::Read && self.backend.shared_reads().is_some_and(|reads| !reads.can_mint_several()) {
+            options.without_token = true;
+        }
         options.operation_timeout = options
             .operation_timeout
             .or(self.operation_timeout)

@@ -20,8 +20,6 @@ pub(crate) struct Queue<W> {
     /// count as being in line.
     #[expect(clippy::box_collection, reason = "few queues need it, and their size shows in the time of a local lock")]
     set_aside: Option<Box<BTreeMap<u64, W>>>,
-    /// The greatest length that `waiting` has had since it was last empty.
-    longest_line: u32,
     next_ticket: u64,
     /// The number of holds plus the number of reservations.
     hold_count: u32,
@@ -67,7 +65,6 @@ impl<W> Queue<W> {
         Self {
             waiting: VecDeque::new(),
             set_aside: None,
-            longest_line: 0,
             next_ticket: 0,
             hold_count: 0,
             limit: limit.unwrap_or(u32::MAX),
@@ -120,20 +117,7 @@ impl<W> Queue<W> {
     pub(crate) fn push(&mut self, waiter: W) -> (u64, TaskAction) {
         self.next_ticket += 1;
         self.waiting.push_back((self.next_ticket, waiter));
-        self.measure_line();
         (self.next_ticket, self.next_action())
-    }
-
-    /// Called after a waiter has joined the line.
-    fn measure_line(&mut self) {
-        let length = u32::try_from(self.waiting.len()).unwrap_or(u32::MAX);
-        let is_new_line = length == 1;
-        self.longest_line = if is_new_line { 1 } else { self.longest_line.max(length) };
-    }
-
-    /// Returns the most waiters that have been in line at once, since the line began.
-    pub(crate) fn longest_line(&self) -> usize {
-        self.longest_line as usize
     }
 
     /// Sets aside the waiter that has just got a grant, and the next `others`. Returns their tickets.
@@ -221,6 +205,11 @@ impl<W> Queue<W> {
         Some(next)
     }
 
+    /// Removes and returns the first waiter if it `may_follow` one that has left during its hand-off.
+    pub(crate) fn take_successor(&mut self, may_follow: impl FnOnce(&W) -> bool) -> Option<Ticketed<W>> {
+        self.waiting.pop_front_if(|(_, waiter)| may_follow(waiter))
+    }
+
     /// Returns whether the hand-off limit has been reached while local waiters remain.
     pub(crate) fn reached_hand_off_limit(&self) -> bool {
         self.hand_offs >= self.hand_off_limit && !self.waiting.is_empty()
@@ -230,7 +219,6 @@ impl<W> Queue<W> {
     pub(crate) fn put_back(&mut self, (ticket, waiter): Ticketed<W>) -> TaskAction {
         let index = self.waiting.partition_point(|(other, _)| *other < ticket);
         self.waiting.insert(index, (ticket, waiter));
-        self.measure_line();
         self.next_action()
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, DirectBackend, Environment, Grant, Holding, Inspection, LocalBackend, Outcome,
-    Prepared, Released, Renewal, SharedReads,
+    Prepared, RecordStore, Released, Renewal, SharedReads,
 };
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{Capabilities, Error, LockOptions, Result, Target};
@@ -38,6 +38,9 @@ pub(crate) struct Server {
     pub(crate) is_silent: AtomicBool,
     /// Whether requests fail after a round trip.
     pub(crate) is_down: bool,
+    /// If set, the requests take turns for this long each, as they do on a session.
+    pub(crate) service_time: Option<Duration>,
+    pub(crate) turn: tokio::sync::Mutex<()>,
     pub(crate) checks: AtomicUsize,
     pub(crate) renewals: AtomicUsize,
     pub(crate) inner: MemoryBackend,
@@ -68,6 +71,10 @@ impl Server {
         while self.is_reconnecting.load(Ordering::SeqCst) {
             sleep(ROUND_TRIP).await;
         }
+        if let Some(time) = self.service_time {
+            let _turn = self.turn.lock().await;
+            sleep(time).await;
+        }
         sleep(ROUND_TRIP / 2).await;
         let reply = work.await;
         sleep(ROUND_TRIP / 2).await;
@@ -95,6 +102,7 @@ impl Backend for Distant {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.0.inner.capabilities();
         capabilities.bounds_attempts = true;
+        capabilities.queues_single_attempts = self.0.service_time.is_some();
         capabilities
     }
 
@@ -115,7 +123,13 @@ impl Backend for Distant {
     }
 
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        self.0.inner.inspect(target)
+        let inspection = self.0.inner.inspect(target);
+        // The other tests look at the server without letting time pass.
+        if self.0.service_time.is_some() { Box::pin(self.0.exchange(inspection)) } else { inspection }
+    }
+
+    fn records(&self) -> Option<&dyn RecordStore> {
+        self.0.inner.records()
     }
 
     fn direct(&self) -> Option<&dyn DirectBackend> {

@@ -29,3 +29,4 @@ mod silence;
 mod single_attempts;
 mod test_locks;
 mod trace;
+mod traffic;

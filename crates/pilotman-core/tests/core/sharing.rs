@@ -161,13 +161,25 @@ async fn token_that_the_backend_repeats_goes_to_only_one_reader() {
 
 #[tokio::test(start_paused = true)]
 async fn backend_decides_which_readers_can_share() {
-    for (sharing, with_tokens, without_tokens) in
-        [(Sharing::WithTokens, 1, 1), (Sharing::WithoutTokens, LONG_LINE, 1), (Sharing::Never, LONG_LINE, LONG_LINE)]
-    {
+    // The holds of fenced readers, and whether plain readers get tokens and how many holds.
+    for (sharing, fenced_holds, has_tokens, holds) in [
+        (Sharing::WithTokens, 1, true, 1),
+        (Sharing::WithoutTokens, LONG_LINE, false, 1),
+        (Sharing::Never, LONG_LINE, true, LONG_LINE),
+    ] {
         let (locks, _) = open(Server { sharing, ..Server::default() });
-        for (lock, holds) in [(locks.rw_lock("a"), with_tokens), (locks.rw_lock("a").without_token(), without_tokens)] {
-            let _guards = read_after_write(&lock, LONG_LINE).await;
+        let mut fenced = locks.default_options();
+        fenced.token = true;
+        for (lock, has_tokens, holds) in [
+            (locks.with_options(fenced).rw_lock("a"), true, fenced_holds),
+            (locks.rw_lock("a"), has_tokens, holds),
+            (locks.rw_lock("a").without_token(), false, holds),
+        ] {
+            // A lone reader has a token exactly if a line has, so that no program meets the lack only under load.
+            assert_eq!(lock.read().await.unwrap().token().is_some(), has_tokens, "{sharing:?}");
+            let guards = read_after_write(&lock, LONG_LINE).await;
             assert_eq!(holds_at_server(&locks).await, holds, "{sharing:?}");
+            assert!(guards.iter().all(|guard| guard.token().is_some() == has_tokens), "{sharing:?}");
         }
     }
 }

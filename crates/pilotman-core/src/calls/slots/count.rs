@@ -31,7 +31,7 @@ pub(crate) struct SlotCount {
     most: usize,
     /// The quickest answer so far. That time is due to the server's distance, and not to its load.
     quickest_answer: Duration,
-    /// How long the last answer took while callers stood in line.
+    /// How long the last answer took while callers stood in line, or a longer wait in vain since.
     answer_time: Duration,
 }
 
@@ -65,9 +65,8 @@ impl SlotCount {
     }
 
     fn adjust(&mut self, request: EndedRequest) {
-        if request.is_answered {
-            self.answer_time = request.took;
-        }
+        // If every caller gives up before its answer, only that shows how long an answer takes.
+        self.answer_time = if request.is_answered { request.took } else { self.answer_time.max(request.took) };
         let distance = self.quickest_answer.min(request.timeout / DISTANCE_DIVISOR);
         let delay = request.took.saturating_sub(distance);
         if delay > request.timeout / SLOW_DIVISOR {

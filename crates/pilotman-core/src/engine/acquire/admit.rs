@@ -83,6 +83,7 @@ impl<'a> LockAdmission<'a> {
 
         let mut deadline = CallDeadline::new(since, wait, is_brief, self.timeout, extension);
         let mut place = admission.slots.place(false, since, engine.clock.now());
+        let mut is_passed_over = false;
         let (slot, is_used_up) = loop {
             let wakes_at = deadline.begin_sleep(self.snapshot(admission, is_brief));
             let mut timer = Sleep::until(engine.clock.clone(), wakes_at);
@@ -97,7 +98,15 @@ impl<'a> LockAdmission<'a> {
             let seen = self.snapshot(admission, is_brief);
             match deadline.end_sleep(wakeup, seen) {
                 Step::Admitted { since, is_used_up } => {
-                    break (AttemptSlot::new(admission, since, seen.now, self.timeout), is_used_up);
+                    let slot = AttemptSlot::new(admission, since, seen.now, self.timeout);
+                    if is_passed_over || !wait.limit().is_some_and(|limit| slot.is_better_spent_on_others(limit)) {
+                        break (slot, is_used_up);
+                    }
+                    // The caller stays in line behind all others, because the line may soon end, as after a stall.
+                    // Of those who are passed over, the latest goes first, because it has the best chance.
+                    is_passed_over = true;
+                    let rank = Time::from_nanos(Time::NEVER.as_nanos() - since.as_nanos());
+                    place = admission.slots.place(false, rank, seen.now);
                 }
                 _ if engine.is_closed() => return Err(self.engine.add_context(self.name, closed_during_wait())),
                 // The caller was turned away because the server is silent, but has asked to keep trying.

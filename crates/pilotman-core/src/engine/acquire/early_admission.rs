@@ -33,7 +33,7 @@ impl Engine {
         options: &LockOptions,
         wait: Wait,
     ) -> Result<Box<EarlyAdmission>> {
-        let options = self.with_default_timeout(options.clone());
+        let options = self.with_defaults(target.primitive, options.clone());
         self.check_support(target, &options)?;
         let admission = LockAdmission::unprepared(self, &target.name, &options);
         let _lock_queue = self.registry.get(self, &(target.clone(), options));

@@ -9,12 +9,12 @@ use tokio::sync::oneshot;
 
 use super::runtime_ended;
 use super::time_limit::{Evidence, TimeLimit};
-use crate::Result;
 use crate::calls::admission::AttemptSlot;
 use crate::clock::{Clock, Sleep, Time};
 use crate::engine::lock_queue::Waiter;
 use crate::engine::{LockQueue, Ownership};
 use crate::metrics::Stopwatch;
+use crate::{Primitive, Result};
 
 /// A future that waits in the queue. Resolves to `None` if the lock was held at the timeout.
 pub(super) struct QueuedWait {
@@ -61,6 +61,9 @@ impl QueuedWait {
         };
 
         lock_queue.metrics.queue_length(length);
+        if lock_queue.spec.target.primitive == Primitive::Read {
+            engine.waiting_readers.add();
+        }
         if has_reason {
             lock_queue.log_waiting();
         }
@@ -82,8 +85,11 @@ impl QueuedWait {
             // channel open and requeue this waiter, so the lock would be acquired for nobody.
             self.receiver.close();
             self.lock_queue.metrics.waited(self.since, &*self.lock_queue.engine.clock);
+            if self.lock_queue.spec.target.primitive == Primitive::Read {
+                self.lock_queue.engine.waiting_readers.remove();
+            }
             if cancel(&self.lock_queue, ticket).is_none() {
-                self.lock_queue.contention().disown_hand_off(ticket);
+                self.lock_queue.contention().leave_hand_off(ticket);
             }
         }
     }

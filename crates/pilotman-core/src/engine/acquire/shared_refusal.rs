@@ -3,18 +3,11 @@
 //! One by one, a crowd at a held lock would need a round trip each, and the last would time out. So one attempt at a
 //! time *leads*. The others *follow*: they wait for its result, and ask by themselves only if that doesn't answer them.
 
-use std::time::Duration;
-
 use crate::Result;
 use crate::calls::admission::AttemptSlot;
 use crate::clock::Time;
 use crate::engine::LockQueue;
 use crate::select::within;
-
-/// How long followers wait for a near server. A leader that gets no answer must not hold up their own requests.
-const MIN_PATIENCE: Duration = Duration::from_millis(250);
-/// The same for a distant server. A follower waits for two leaders, each of which may be behind another request.
-const PATIENCE_IN_ROUND_TRIPS: u32 = 6;
 
 /// What a single attempt does after it has followed the others.
 pub(super) enum Followed<'a> {
@@ -53,8 +46,7 @@ impl LockQueue {
             }
         };
         let engine = &self.engine;
-        let patience = MIN_PATIENCE.max(engine.pace.round_trip() * PATIENCE_IN_ROUND_TRIPS);
-        let patience = patience.min(self.spec.operation_timeout() / 2);
+        let patience = engine.patience_with_others(self.spec.operation_timeout());
         let followed = within(&engine.clock, patience, following).await.unwrap_or(Followed::Asks(None));
         if let Followed::Asks(_) = followed {
             *slot = self.admission().try_admit(since, engine.clock.now());

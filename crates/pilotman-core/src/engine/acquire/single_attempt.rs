@@ -31,6 +31,17 @@ pub(crate) enum SingleAttempt {
 }
 
 impl LockQueue {
+    pub(super) fn begin_single_attempt(self: &Arc<Self>) -> SingleAttempt {
+        if let Some(attempt) = AttemptGuard::reserve(self) {
+            SingleAttempt::Ask(attempt)
+        } else if self.contention().is_held_here() {
+            SingleAttempt::Done(None)
+        } else {
+            // Another task is acquiring right now. That doesn't prove contention: the backend may be down.
+            SingleAttempt::Follow
+        }
+    }
+
     /// Asks until the lock is granted or a refusal proves a rival. A `caller` gets one operation timeout for that.
     pub(crate) async fn conclude(
         self: &Arc<Self>,

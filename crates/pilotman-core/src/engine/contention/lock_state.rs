@@ -9,6 +9,7 @@ use crate::backend::AttemptId;
 use crate::calls::budget::Call;
 use crate::clock::Time;
 use crate::engine::Hold;
+use crate::engine::lock_queue::Waiter;
 use crate::{Error, Primitive};
 
 /// The attempt that waits in the backend's queue.
@@ -57,8 +58,18 @@ pub(super) struct LockState {
     /// When the single attempt began that the others follow, and when the one before it did.
     lead: Option<Time>,
     last_lead: Option<Time>,
-    /// The holds whose next token is on its way, by the ticket of the waiter that gets them.
-    hand_offs: Vec<(u64, Weak<Hold>)>,
+    hand_offs: Vec<HandOff>,
+}
+
+/// A hold whose next token is on its way.
+pub(super) struct HandOff {
+    pub(super) hold: Weak<Hold>,
+    /// No later than the request for the token.
+    pub(super) began: Time,
+    /// The ticket of the waiter that gets the hold.
+    pub(super) ticket: u64,
+    /// That waiter, if it has taken the place of the one for whom the hand-off began.
+    pub(super) successor: Option<Waiter>,
 }
 
 impl LockState {
@@ -188,17 +199,16 @@ impl LockState {
         self.last_lead > Some(since)
     }
 
-    pub(super) fn begin_hand_off(&mut self, ticket: u64, hold: &Arc<Hold>) {
-        self.hand_offs.push((ticket, Arc::downgrade(hold)));
+    pub(super) fn begin_hand_off(&mut self, ticket: u64, hold: &Arc<Hold>, now: Time) {
+        self.hand_offs.push(HandOff { hold: Arc::downgrade(hold), began: now, ticket, successor: None });
     }
 
-    pub(super) fn end_hand_off(&mut self, ticket: u64) {
-        self.hand_offs.retain(|(waiter, _)| *waiter != ticket);
+    pub(super) fn end_hand_off(&mut self, hold: &Arc<Hold>) -> Option<HandOff> {
+        let index = self.hand_offs.iter().position(|hand_off| hand_off.hold.as_ptr() == Arc::as_ptr(hold))?;
+        Some(self.hand_offs.swap_remove(index))
     }
 
-    /// Returns the hold that is on its way to the waiter with this ticket.
-    pub(super) fn hand_off_to(&self, ticket: u64) -> Option<Arc<Hold>> {
-        let (_, hold) = self.hand_offs.iter().find(|(waiter, _)| *waiter == ticket)?;
-        hold.upgrade()
+    pub(super) fn hand_off_to(&mut self, ticket: u64) -> Option<&mut HandOff> {
+        self.hand_offs.iter_mut().find(|hand_off| hand_off.ticket == ticket)
     }
 }

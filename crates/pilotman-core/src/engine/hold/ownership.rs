@@ -403,7 +403,7 @@ pub(crate) fn send_grant(
 /// Sends the hold and its new token to the waiter. If creating the token failed, requeues the waiter and releases the
 /// hold.
 fn finish_hand_off(mut ownership: Ownership, next: Ticketed<Waiter>, token: Result<u64>) {
-    ownership.hold().lock_queue().contention().end_hand_off(next.0);
+    let next = ownership.hold().lock_queue().contention().end_hand_off(ownership.hold()).unwrap_or(next);
     // The lease may have run out while the token was on its way.
     let loss = ownership.hold().lease.status().loss.clone();
     let error = match loss.map_or(token, |reason| Err(Error::lost(reason))) {

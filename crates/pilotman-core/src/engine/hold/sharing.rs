@@ -5,8 +5,8 @@
 //!
 //! 1. Only readers whose calls began before the request was sent share its grant. Each of them could have sent that
 //!    request itself, so none overtakes a writer. They come from one lock queue, so they have the same options.
-//! 2. A line that has never had more than [`SHORT_LINE`] readers is served one by one. So each reader of a small
-//!    program has its own hold, and its own line in `status`.
+//! 2. Readers are served one by one until more than [`SHORT_LINE`] wait in the whole process, on whatever names. So each
+//!    reader of a small program has its own hold, and its own line in `status`.
 //! 3. Each *sharer* has its own token. All wait in the lock queue until the tokens have arrived, so they can leave as
 //!    usual. Those who get no token wait for the next grant. If the readers would time out before the tokens arrive,
 //!    the first one gets the grant alone.
@@ -15,29 +15,58 @@
 //! 6. A sharer that leaves before the last one learns from [a later request](super::checks) whether it was held.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use crate::clock::Time;
 use crate::engine::lock_queue::Waiter;
 use crate::engine::queue::Ticketed;
 use crate::engine::release::ReleaseProgress;
-use crate::engine::{Hold, Ownership};
-use crate::{Error, ErrorKind, HoldState, Primitive, Release, Result, logs};
+use crate::engine::{Hold, LockQueue, Ownership};
+use crate::{Error, ErrorKind, Fencing, HoldState, Primitive, Release, Result, logs};
 
 /// The longest line of readers that is served one by one.
 pub const SHORT_LINE: usize = 8;
 /// The most readers with tokens that share one hold. A renewal may have to wait behind their requests for tokens.
 const MAX_TOKENS: usize = 256;
+/// Tokens take at most this many round trips. On a store, they wait behind the next attempt.
+const ROUND_TRIPS_FOR_TOKENS: u32 = 4;
+
+/// Counts the readers in all lock queues of a process. The values guard no other data: a stale one only decides whether
+/// one more grant is shared.
+#[derive(Default)]
+pub(crate) struct WaitingReaders {
+    count: AtomicUsize,
+    /// Stays set until nobody waits, or the end of a long line would again move by one reader for each round trip.
+    is_line_long: AtomicBool,
+}
+
+impl WaitingReaders {
+    pub(crate) fn add(&self) {
+        if self.count.fetch_add(1, Ordering::Relaxed) >= SHORT_LINE {
+            self.is_line_long.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn remove(&self) {
+        if self.count.fetch_sub(1, Ordering::Relaxed) == 1 {
+            self.is_line_long.store(false, Ordering::Relaxed);
+        }
+    }
+}
 
 /// Gives the grant of a request that went out at `sent` to the `first` waiter, and to the readers that may share it.
 pub(super) fn send_grant(first: Ticketed<Waiter>, mut ownership: Ownership, sent: Time) {
-    let Some(limit) = sharer_limit(&ownership) else { return first.1.send(Ok(Some(ownership))) };
     let lock_queue = ownership.hold().lock_queue().clone();
+    let is_line_long = lock_queue.engine.waiting_readers.is_line_long.load(Ordering::Relaxed);
+    let Some(limit) = lock_queue.sharer_limit().filter(|_| is_line_long) else {
+        return first.1.send(Ok(Some(ownership)));
+    };
 
     let mut queue = lock_queue.queue();
     let others = queue.waiters().take(limit - 1).take_while(|waiter| waiter.since <= sent).count();
     let readers = std::iter::once(&first.1).chain(queue.waiters().take(others));
     let has_time = can_await_tokens(readers, &ownership, sent);
-    if others == 0 || queue.longest_line() <= SHORT_LINE || !has_time {
+    if others == 0 || !has_time {
         drop(queue);
         return first.1.send(Ok(Some(ownership)));
     }
@@ -53,16 +82,16 @@ pub(super) fn send_grant(first: Ticketed<Waiter>, mut ownership: Ownership, sent
     }
 }
 
-/// Returns how many readers can share this hold, or `None` if it can't be shared.
-fn sharer_limit(ownership: &Ownership) -> Option<usize> {
-    let hold = ownership.hold();
-    if hold.lock_queue().spec.target.primitive != Primitive::Read {
-        return None;
-    }
-    let shared_reads = hold.engine().backend.shared_reads()?;
-    match ownership.token() {
-        Some(_) => shared_reads.can_mint_several().then_some(MAX_TOKENS),
-        None => Some(usize::MAX),
+impl LockQueue {
+    /// Returns how many readers can share one hold, or `None` if holds can't be shared.
+    pub(crate) fn sharer_limit(&self) -> Option<usize> {
+        if self.spec.target.primitive != Primitive::Read {
+            return None;
+        }
+        let shared_reads = self.engine.backend.shared_reads()?;
+        let options = &self.spec.options;
+        let has_tokens = options.token || self.engine.capabilities.fencing == Fencing::Always && !options.without_token;
+        if has_tokens { shared_reads.can_mint_several().then_some(MAX_TOKENS) } else { Some(usize::MAX) }
     }
 }
 
@@ -72,9 +101,10 @@ fn can_await_tokens<'a>(readers: impl Iterator<Item = &'a Waiter>, ownership: &O
     if ownership.token().is_none() {
         return true;
     }
-    // The tokens take as long as the grant did. On a store, they also wait behind the next attempt.
-    let now = ownership.hold().engine().clock.now();
-    let tokens_arrive = now.after(now.since(sent) * 3 / 2);
+    // The tokens take a little longer than the grant did, unless that has waited for a writer.
+    let engine = ownership.hold().engine();
+    let now = engine.clock.now();
+    let tokens_arrive = now.after((now.since(sent) * 3 / 2).min(engine.pace.round_trip() * ROUND_TRIPS_FOR_TOKENS));
     readers.filter(|reader| reader.ends >= tokens_arrive).nth(1).is_some()
 }
 
@@ -96,10 +126,9 @@ impl SharedGrant {
         // Make `close` and the exit wait: if the readers leave in the meantime, the hold still has to be released.
         let delay = engine.delay(engine.delay_exit());
         let spawned = engine.spawn(async move {
-            match mint_several(&hold, self.tickets.len() - 1).await {
-                Ok(tokens) => self.tokens.extend(tokens.into_iter().map(Some)),
-                Err(error) => hold.report_failure(&error, "readers failed to get their fencing tokens"),
-            }
+            // Readers that get no token wait for the next grant.
+            let tokens = mint_several(&hold, self.tickets.len() - 1).await.unwrap_or_default();
+            self.tokens.extend(tokens.into_iter().map(Some));
             self.deliver();
             drop(delay);
         });
@@ -121,17 +150,49 @@ impl SharedGrant {
         for unserved in readers.split_off(self.tokens.len().min(readers.len())) {
             lock_queue.requeue(unserved);
         }
-        if readers.is_empty() {
-            return drop(ownership);
-        }
-
-        // Count all sharers before waking the first. Otherwise that one could leave as the last, and release the hold.
-        ownership.start_hold_limit();
-        hold.lease.status().sharers = Some(Box::new(Sharers::new(ownership, readers.len())));
-        for (index, ((_, reader), token)) in (0..).zip(readers.into_iter().zip(&self.tokens)) {
-            reader.send(Ok(Some(Ownership::share(hold.clone(), index, *token))));
-        }
+        distribute(ownership, readers.into_iter().map(|(_, reader)| reader).collect(), &self.tokens);
     }
+}
+
+/// Gives each reader a share of the hold, with its token. Without any reader, releases the hold.
+fn distribute(ownership: Ownership, readers: Vec<Waiter>, tokens: &[Option<u64>]) {
+    if readers.is_empty() {
+        return;
+    }
+    let hold = ownership.hold().clone();
+    // Count all sharers before waking the first. Otherwise that one could leave as the last, and release the hold.
+    ownership.start_hold_limit();
+    hold.lease.status().sharers = Some(Box::new(Sharers::new(ownership, readers.len())));
+    for (index, (reader, token)) in (0..).zip(readers.into_iter().zip(tokens)) {
+        reader.send(Ok(Some(Ownership::share(hold.clone(), index, *token))));
+    }
+}
+
+/// Gives a grant to readers that have not been waiting in the lock queue. Those that it serves leave `readers`, and
+/// without an error that is at least one.
+pub(crate) async fn share_with(readers: &mut Vec<Waiter>, mut ownership: Ownership) -> Result<()> {
+    let hold = ownership.hold().clone();
+    let count = readers.len().min(hold.lock_queue().sharer_limit().unwrap_or(1));
+    if count == 1 {
+        readers.remove(0).send(Ok(Some(ownership)));
+        return Ok(());
+    }
+
+    ownership.stop_hold_limit();
+    let mut tokens = vec![ownership.token()];
+    let mut minted = Ok(());
+    if ownership.token().is_none() {
+        tokens.resize(count, None);
+    } else {
+        // Make `close` and the exit wait: if the readers leave in the meantime, the hold still has to be released.
+        let _delay = hold.engine().delay(hold.engine().delay_exit());
+        minted = mint_several(&hold, count - 1).await.map(|more| tokens.extend(more.into_iter().map(Some)));
+    }
+    if hold.state(ownership.epoch()).0 == HoldState::Lost {
+        return Err(Error::unavailable("the read lock was lost before its readers had their fencing tokens"));
+    }
+    distribute(ownership, readers.drain(..tokens.len().min(count)).collect(), &tokens);
+    minted
 }
 
 impl Drop for SharedGrant {
@@ -141,11 +202,13 @@ impl Drop for SharedGrant {
 }
 
 /// Returns different tokens in rising order, so that they follow the order of the readers.
-async fn mint_several(hold: &Hold, count: usize) -> Result<Vec<u64>> {
+async fn mint_several(hold: &Arc<Hold>, count: usize) -> Result<Vec<u64>> {
     let engine = hold.engine();
     let shared_reads = engine.backend.shared_reads().ok_or_else(no_longer_shares)?;
     let request = shared_reads.mint_several(hold.holding(), count);
-    let mut tokens = engine.with_timeout(&hold.lock_queue().spec, request).await?;
+    let tokens = engine.with_timeout(&hold.lock_queue().spec, request).await;
+    let mut tokens =
+        tokens.inspect_err(|error| hold.report_failure(error, "readers failed to get their fencing tokens"))?;
     tokens.sort_unstable();
     tokens.dedup();
     Ok(tokens)
