@@ -10,15 +10,18 @@ use pilotman_core::backend::{
     Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Neighbours, Prepared, RecordStore,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
-use pilotman_session::{Sessions, VisitKind, delegate_records, delegate_to_sessions};
+use pilotman_session::{Lookups, Sessions, VisitKind, delegate_records, delegate_to_sessions};
 
 use crate::connect::Connector;
+use crate::inspect::LockState;
 use crate::locking::MySqlDriver;
 use crate::names::LockName;
 use crate::options::MySql;
 use crate::request::MySqlRequest;
-use crate::statements::check_session;
-use crate::{doctor, failure, inspect, list, prune, records};
+use crate::{doctor, inspect, list, prune, records};
+
+/// The most locks that one query inspects. Each adds up to three columns, which the server sums over all its locks.
+const MAX_NAMES: usize = 128;
 
 /// The MySQL and MariaDB backend, based on `GET_LOCK`. See the [crate documentation](crate).
 ///
@@ -29,6 +32,9 @@ use crate::{doctor, failure, inspect, list, prune, records};
 pub struct MySqlBackend {
     sessions: Sessions<MySqlDriver>,
     connector: Arc<Connector>,
+    inspections: Lookups<LockName, LockState>,
+    /// The questions whether anybody holds the mutex of an election.
+    leader_checks: Lookups<LockName, bool>,
 }
 
 impl MySqlBackend {
@@ -48,7 +54,8 @@ impl MySqlBackend {
         }
         let options = mysql.sessions.clone();
         let connector = Arc::new(Connector::new(mysql));
-        Ok(Self { sessions: Sessions::new(MySqlDriver(connector.clone()), options)?, connector })
+        let sessions = Sessions::new(MySqlDriver(connector.clone()), options)?;
+        Ok(Self { sessions, connector, inspections: Lookups::default(), leader_checks: Lookups::default() })
     }
 
     /// Returns the number of open sessions.
@@ -78,13 +85,8 @@ impl MySqlBackend {
     async fn inspect_in_full(&self, target: &Target, kind: VisitKind) -> Result<Inspection> {
         let name = self.name(target)?;
         let physical = name.as_str().to_owned();
-        let found = self.sessions.query(kind, move |session, is_checked| {
-            Box::pin(async move {
-                if !is_checked {
-                    session.rows(&check_session(session.id())).await.map_err(failure::statement_error)?;
-                }
-                inspect::find_with_token(session, &name).await
-            })
+        let found = self.sessions.look_up(kind, &self.inspections, name, MAX_NAMES, |session, names, is_checked| {
+            Box::pin(inspect::find_with_tokens(session, names, is_checked))
         });
         Ok(inspect::inspection(target, physical, found.await?))
     }
@@ -96,7 +98,9 @@ impl MySqlBackend {
         }
         let name = self.name(target)?;
         let is_held =
-            self.sessions.query(kind, move |session, is_checked| Box::pin(records::is_held(session, name, is_checked)));
+            self.sessions.look_up(kind, &self.leader_checks, name, MAX_NAMES, |session, names, is_checked| {
+                Box::pin(records::are_held(session, names, is_checked))
+            });
         let mut inspection = Inspection::default();
         inspection.holders.extend(is_held.await?.then(Holder::default));
         Ok(inspection)

@@ -1,6 +1,7 @@
 //! Finds lock holders, as far as the user's privileges allow.
 
 use std::collections::BTreeMap;
+use std::slice;
 
 use mysql_async::Row;
 use pilotman_core::backend::{Holder, Inspection, printable};
@@ -9,7 +10,7 @@ use pilotman_core::{Primitive, Result, Target};
 use crate::names::LockName;
 use crate::neighbours::marks;
 use crate::session::MySqlSession;
-use crate::statements::{LABELS_ATTRIBUTE, is_on, literal, number, text};
+use crate::statements::{self, LABELS_ATTRIBUTE, is_on, literal, number, text};
 use crate::{failure, tokens};
 
 /// The state of a lock.
@@ -30,33 +31,51 @@ pub(crate) struct KilledHolder {
     pub(crate) ending_id: Option<u64>,
 }
 
-/// Returns the state of a lock, with its last token.
-pub(crate) async fn find_with_token(session: &mut MySqlSession, name: &LockName) -> Result<LockState> {
-    // Read the token first, so that a delay doesn't make the holder out of date.
-    let token = tokens::last(session, name.as_str()).await;
-    Ok(LockState { token, ..find(session, name).await? })
+/// Returns the state of each lock, with its last token. `names` isn't empty.
+pub(crate) async fn find_with_tokens(
+    session: &mut MySqlSession,
+    names: &[LockName],
+    is_checked: bool,
+) -> Result<Vec<LockState>> {
+    if !is_checked {
+        session.rows(&statements::check_session(session.id())).await.map_err(failure::statement_error)?;
+    }
+    // Read the tokens first, so that a delay doesn't make the holders out of date.
+    let tokens = tokens::last_of_each(session, &names.iter().map(LockName::as_str).collect::<Vec<_>>()).await;
+    let states = find(session, names).await?;
+    Ok(states.into_iter().zip(tokens).map(|(state, token)| LockState { token, ..state }).collect())
 }
 
-/// Returns the state of a lock, without its last token.
-async fn find(session: &mut MySqlSession, name: &LockName) -> Result<LockState> {
-    let physical = name.on_server(session.is_mariadb()).to_owned();
-    let id = holder_id(session, name).await?;
-    let holder = match id {
-        Some(id) => describe_holders(session, &[id]).await?.remove(&id),
-        None => None,
+/// Returns the state of each lock, without its last token.
+async fn find(session: &mut MySqlSession, names: &[LockName]) -> Result<Vec<LockState>> {
+    let ids = holder_ids(session, names).await?;
+    let held: Vec<_> = names.iter().zip(&ids).filter_map(|(name, id)| Some((name, (*id)?))).collect();
+    let mut holders = BTreeMap::new();
+    let mut counts = Vec::new();
+    if !held.is_empty() {
+        holders = describe_holders(session, &held.iter().map(|(_, id)| *id).collect::<Vec<_>>()).await?;
+        counts = count_waiters_and_locks(session, &held).await;
+    }
+
+    let mut counts = counts.into_iter();
+    let state = |id: Option<u64>| {
+        let (waiters, locks_in_session) =
+            if id.is_some() { counts.next().unwrap_or_default() } else { (Some(0), None) };
+        let holder = id.and_then(|id| holders.get(&id).cloned());
+        LockState { id, holder, waiters, token: None, locks_in_session }
     };
-    let (waiters, locks_in_session) = match id {
-        Some(id) => count_waiters_and_locks(session, &physical, id).await,
-        None => (Some(0), None),
-    };
-    Ok(LockState { id, holder, waiters, token: None, locks_in_session })
+    Ok(ids.into_iter().map(state).collect())
 }
 
 /// Returns the connection id of the session that holds a lock.
 pub(crate) async fn holder_id(session: &mut MySqlSession, name: &LockName) -> Result<Option<u64>> {
-    let sql = format!("SELECT IS_USED_LOCK({})", literal(name.on_server(session.is_mariadb())));
+    Ok(holder_ids(session, slice::from_ref(name)).await?.pop().flatten())
+}
+
+async fn holder_ids(session: &mut MySqlSession, names: &[LockName]) -> Result<Vec<Option<u64>>> {
+    let sql = statements::holder_ids(names.iter().map(|name| name.on_server(session.is_mariadb())));
     let rows = session.rows(&sql).await.map_err(failure::statement_error)?;
-    Ok(rows.first().and_then(|row| number(row, 0)))
+    Ok((0..names.len()).map(|index| number(rows.first()?, index)).collect())
 }
 
 /// Describes the sessions with these connection ids. `ids` isn't empty.
@@ -90,29 +109,44 @@ pub(crate) async fn describe_holders(session: &mut MySqlSession, ids: &[u64]) ->
     Ok(holders)
 }
 
-/// Returns the number of waiters for a lock, and the number of locks that the holder's session holds. Both come from
-/// `performance_schema`, which few users have permission to read. They also need a `performance_schema` instrument that
-/// is off by default on MariaDB.
-async fn count_waiters_and_locks(session: &mut MySqlSession, name: &str, id: u64) -> (Option<usize>, Option<u64>) {
-    // MySQL shows names in lower case, and ignores case when it compares them.
-    let name = if session.is_mariadb() { literal(name) } else { format!("LOWER({})", literal(name)) };
-    // Compare bytes: the column's collation ignores accents, case and trailing spaces, but these can distinguish locks.
-    let has_name = format!("HEX(l.OBJECT_NAME)=HEX({name})");
+/// Returns the number of waiters for each lock, and the number of locks that its holder's session holds. `held` has the
+/// locks with their holders' connection ids. Both numbers come from `performance_schema`, which few users have
+/// permission to read. They also need a `performance_schema` instrument that is off by default on MariaDB.
+async fn count_waiters_and_locks(
+    session: &mut MySqlSession,
+    held: &[(&LockName, u64)],
+) -> Vec<(Option<usize>, Option<u64>)> {
+    const COLUMNS: usize = 3;
+    let columns = |(name, id): &(&LockName, u64)| {
+        let name = literal(name.on_server(session.is_mariadb()));
+        // MySQL shows names in lower case, and ignores case when it compares them.
+        let name = if session.is_mariadb() { name } else { format!("LOWER({name})") };
+        // Compare bytes: the column's collation ignores accents, case and trailing spaces, but these can distinguish
+        // locks.
+        let has_name = format!("HEX(l.OBJECT_NAME)=HEX({name})");
+        format!(
+            "CAST(SUM({has_name} AND l.LOCK_STATUS='PENDING') AS SIGNED), \
+             CAST(SUM(t.PROCESSLIST_ID={id} AND l.LOCK_STATUS='GRANTED') AS SIGNED), MAX({has_name})"
+        )
+    };
     let sql = format!(
-        "SELECT CAST(SUM({has_name} AND l.LOCK_STATUS='PENDING') AS SIGNED), \
-         CAST(SUM(t.PROCESSLIST_ID={id} AND l.LOCK_STATUS='GRANTED') AS SIGNED), MAX({has_name}) \
+        "SELECT {} \
          FROM performance_schema.metadata_locks l JOIN performance_schema.threads t ON t.THREAD_ID=l.OWNER_THREAD_ID \
          WHERE l.OBJECT_TYPE='USER LEVEL LOCK' AND {}",
+        held.iter().map(columns).collect::<Vec<_>>().join(","),
         marks::is_no_mark()
     );
-    let parse_counts = |row: &Row| Some((number(row, 0)?, number(row, 1)?, is_on(row, 2)));
-    match session.rows(&sql).await.ok().and_then(|rows| parse_counts(rows.first()?)) {
+    let rows = session.rows(&sql).await.unwrap_or_default();
+
+    let parse_counts = |row: &Row, first| Some((number(row, first)?, number(row, first + 1)?, is_on(row, first + 2)));
+    let counts = |index| match rows.first().and_then(|row| parse_counts(row, index * COLUMNS)) {
         // The column truncates long names. If no row has this lock's full name, the number of waiters is unknown.
         Some((waiters, held, is_listed)) if held > 0 => {
             (is_listed.then(|| usize::try_from(waiters).unwrap_or(usize::MAX)), Some(held))
         }
         _ => (None, None),
-    }
+    };
+    (0..held.len()).map(counts).collect()
 }
 
 /// Converts a lock's state into an `Inspection`.
@@ -133,7 +167,7 @@ pub(crate) async fn end_holder(
     name: &LockName,
     shown: Option<Vec<Holder>>,
 ) -> Result<Option<KilledHolder>> {
-    let found = find(session, name).await?;
+    let Some(found) = find(session, slice::from_ref(name)).await?.pop() else { return Ok(None) };
     let (Some(id), Some(mut holder)) = (found.id, found.holder) else { return Ok(None) };
     if shown.as_ref().is_some_and(|shown| !holder.is_among(shown)) {
         return Ok(None);

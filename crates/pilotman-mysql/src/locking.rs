@@ -15,7 +15,7 @@ use std::time::Duration;
 use mysql_async::prelude::Queryable;
 use pilotman_core::backend::{BoxFuture, within};
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
-use pilotman_session::{Attempted, Driver, Granted, HoldLimit, Session, Stop};
+use pilotman_session::{Attempted, Driver, Granted, HoldLimit, Minted, Session, Stop};
 
 use crate::connect::{Connector, IDLE_TIMEOUT_SECONDS};
 use crate::control;
@@ -249,6 +249,19 @@ impl Session for MySqlSession {
         } else {
             Err(Error::lost(LossReason::SessionEnded))
         }
+    }
+
+    async fn mint_each(&mut self, requests: &[MySqlRequest], _: usize) -> Result<Minted> {
+        if !self.is_usable() {
+            return Err(Error::lost(LossReason::SessionEnded));
+        }
+        let for_holds = Box::pin(self.mint_batch(requests)).await?;
+        Ok(Minted { for_holds, for_sharers: Vec::new() })
+    }
+
+    fn tokens_at_once(&self) -> usize {
+        // The batch's write relies on the session's locks and variables, which a proxy may not keep together.
+        self.attempts_at_once()
     }
 
     async fn ping(&mut self) -> Result<()> {

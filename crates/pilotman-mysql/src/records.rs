@@ -26,11 +26,11 @@ async fn run(
     last.map_err(|error| (results.len().saturating_sub(all.len() - sql.len()), error))
 }
 
-/// Returns whether any session holds a lock, in one round trip.
-pub(crate) async fn is_held(session: &mut MySqlSession, name: LockName, is_checked: bool) -> Result<bool> {
-    let sql = format!("SELECT IS_USED_LOCK({}) IS NOT NULL", literal(name.on_server(session.is_mariadb())));
+/// Returns for each lock whether any session holds it, in one round trip.
+pub(crate) async fn are_held(session: &mut MySqlSession, names: &[LockName], is_checked: bool) -> Result<Vec<bool>> {
+    let sql = statements::holder_ids(names.iter().map(|name| name.on_server(session.is_mariadb())));
     let rows = run(session, is_checked, &[&sql]).await.map_err(|(_, error)| failure::statement_error(error))?;
-    Ok(rows.first().is_some_and(|row| is_on(row, 0)))
+    Ok((0..names.len()).map(|index| rows.first().and_then(|row| text(row, index)).is_some()).collect())
 }
 
 fn parse_row(row: &Row) -> record_table::Row {
@@ -40,6 +40,17 @@ fn parse_row(row: &Row) -> record_table::Row {
         name: String::from_utf8_lossy(&bytes(6).unwrap_or_default()).into_owned(),
         numbers: [0, 1, 2, 3].map(|index| number(row, index)),
         value: bytes(4).and_then(|value| String::from_utf8(value).ok()),
+    }
+}
+
+async fn select_where(session: &mut MySqlSession, condition: &str, is_checked: bool) -> Result<Vec<record_table::Row>> {
+    let table = session.mysql().quoted_record_table();
+    let sql =
+        format!("SELECT token,revision,since,{NOW_MICROS},HEX(value),id,HEX(name) FROM {table} WHERE {condition}");
+    match run(session, is_checked, &[&sql]).await {
+        Ok(rows) => Ok(rows.iter().map(parse_row).collect()),
+        Err((_, error)) if failure::is_missing_table(&error) => Ok(Vec::new()),
+        Err((_, error)) => Err(failure::statement_error(error)),
     }
 }
 
@@ -53,6 +64,7 @@ fn is_free(name: &str, is_mariadb: bool) -> String {
 
 impl RecordTable for MySqlSession {
     const PAGE_ROWS: usize = 200;
+    const READS_AT_ONCE: usize = Self::PAGE_ROWS;
 
     fn prefix(&self) -> &str {
         &self.mysql().prefix
@@ -65,14 +77,11 @@ impl RecordTable for MySqlSession {
                 format!("id>_ascii X'{}' ORDER BY id LIMIT {}", hex(id.as_bytes()), Self::PAGE_ROWS)
             }
         };
-        let table = self.mysql().quoted_record_table();
-        let sql =
-            format!("SELECT token,revision,since,{NOW_MICROS},HEX(value),id,HEX(name) FROM {table} WHERE {condition}");
-        match run(self, is_checked, &[&sql]).await {
-            Ok(rows) => Ok(rows.iter().map(parse_row).collect()),
-            Err((_, error)) if failure::is_missing_table(&error) => Ok(Vec::new()),
-            Err((_, error)) => Err(failure::statement_error(error)),
-        }
+        select_where(self, &condition, is_checked).await
+    }
+
+    async fn select_each(&mut self, ids: &[String], is_checked: bool) -> Result<Vec<record_table::Row>> {
+        select_where(self, &format!("id IN ('{}')", ids.join("','")), is_checked).await
     }
 
     async fn upsert(&mut self, id: &str, name: &str, record: &NewRecord, is_checked: bool) -> Result<Upserted> {

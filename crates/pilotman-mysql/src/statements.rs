@@ -93,6 +93,12 @@ pub(crate) fn release<'a>(names: impl Iterator<Item = &'a str>) -> String {
     format!("SELECT {}", calls.join(","))
 }
 
+/// Returns the SQL that reads the connection id of each lock's holder, or null, as the columns of one row.
+pub(crate) fn holder_ids<'a>(names: impl Iterator<Item = &'a str>) -> String {
+    let calls: Vec<_> = names.map(|name| format!("IS_USED_LOCK({})", literal(name))).collect();
+    format!("SELECT {}", calls.join(","))
+}
+
 /// Returns a column as text, or `None` if it is null or doesn't exist.
 pub(crate) fn text(row: &Row, index: usize) -> Option<String> {
     match row.as_ref(index)? {

@@ -245,16 +245,21 @@ pub(crate) fn create_table_advice(table: &str) -> String {
     )
 }
 
-/// Returns the last token of a lock, if there is one and its table isn't locked.
-pub(crate) async fn last(session: &mut MySqlSession, name: &str) -> Option<u64> {
+/// Returns the last token of each lock, if there is one and the table isn't locked. `names` isn't empty.
+pub(crate) async fn last_of_each(session: &mut MySqlSession, names: &[&str]) -> Vec<Option<u64>> {
     let select = if session.is_mariadb() {
         // Versions before 10.1.2 skip the comment.
-        "/*M!100102 SET STATEMENT lock_wait_timeout=0 FOR */ SELECT token"
+        "/*M!100102 SET STATEMENT lock_wait_timeout=0 FOR */ SELECT"
     } else {
         // MySQL's shortest `lock_wait_timeout` is a second.
-        "SELECT /*+ MAX_EXECUTION_TIME(250) */ token"
+        "SELECT /*+ MAX_EXECUTION_TIME(250) */"
     };
-    read(session, select, name).await.ok().flatten()
+    let table = session.mysql().quoted_token_table();
+    // The server matches the names, because a table of the user's own may compare them in any way.
+    let token_of = |name: &&str| format!("(SELECT token FROM {table} WHERE name={} LIMIT 1)", binary_literal(name));
+    let sql = format!("{select} {}", names.iter().map(token_of).collect::<Vec<_>>().join(","));
+    let rows = session.rows(&sql).await.unwrap_or_default();
+    (0..names.len()).map(|index| number(rows.first()?, index)).collect()
 }
 
 async fn read(session: &mut MySqlSession, select: &str, name: &str) -> mysql_async::Result<Option<u64>> {

@@ -14,10 +14,10 @@ use pilotman_core::backend::{
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Name, NameRule, Primitive, Result, Target, Waiting};
 use pilotman_session::names::postgres::for_lock;
 use pilotman_session::table::compare_hosts;
-use pilotman_session::{Sessions, VisitKind, delegate_records, delegate_to_sessions};
+use pilotman_session::{Lookups, Sessions, VisitKind, delegate_records, delegate_to_sessions};
 
 use crate::connect::Connector;
-use crate::inspect::batch::Questions;
+use crate::inspect::{Lock, LockRow};
 use crate::key::PostgresKey;
 use crate::locking::PostgresDriver;
 use crate::options::{Postgres, Scope};
@@ -35,7 +35,7 @@ use crate::{doctor, inspect};
 pub struct PostgresBackend {
     sessions: Sessions<PostgresDriver>,
     connector: Arc<Connector>,
-    inspections: Arc<Questions>,
+    inspections: Lookups<Vec<Lock>, Vec<LockRow>>,
     /// The schema that the options select.
     schema: Option<String>,
 }
@@ -56,7 +56,7 @@ impl PostgresBackend {
         Ok(Self {
             sessions: Sessions::new(PostgresDriver(connector.clone()), options)?,
             connector,
-            inspections: Arc::default(),
+            inspections: Lookups::default(),
             schema,
         })
     }
@@ -90,11 +90,10 @@ impl PostgresBackend {
     async fn find_holders(&self, target: &Target, kind: VisitKind) -> Result<Inspection> {
         let locks = inspect::locks(target, |target| self.key(target))?;
         let physical = self.physical_name(target)?;
-        let inspections = self.inspections.clone();
-        let question = inspections.ask(locks);
-        let found = self
-            .sessions
-            .query(kind, move |session, _| Box::pin(async move { inspections.answer(session, &question).await }));
+        // The query costs the server about the same for any number of names.
+        let found = self.sessions.look_up(kind, &self.inspections, locks, usize::MAX, |session, inspections, _| {
+            Box::pin(inspect::batch::find_each(session, inspections))
+        });
         Ok(inspect::inspection(target, physical, &found.await?))
     }
 

@@ -1,12 +1,13 @@
-//! Makes several attempts on one session: in one statement if they suit the fast path, and otherwise one by one.
+//! Makes several attempts on one session: in one statement if they suit the fast path, and otherwise in a pipeline with
+//! one statement for each lock. Also draws the tokens of several holds in one statement.
 //!
 //! All statements of a batch share one [limit for their waits](crate::lock_timeout), counted from the batch's start.
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{OptionFuture, join, join_all};
 use pilotman_core::Result;
 use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
-use pilotman_session::{Attempted, Granted, Session};
+use pilotman_session::{Attempted, Granted, Minted, Session};
 
 use crate::exclusive::{Answer, Draws};
 use crate::request::PostgresRequest;
@@ -30,7 +31,7 @@ impl PostgresSession {
                 Err(error) => logs::debug!(%error, "a statement with several attempts failed"),
             }
         }
-        self.try_one_by_one(batch, began).await
+        self.try_lock_by_lock(batch, began).await
     }
 
     /// Fails if the statement fails. None of the locks is held then.
@@ -63,15 +64,77 @@ impl PostgresSession {
         Ok(results)
     }
 
-    async fn try_one_by_one(&mut self, batch: &[Attempt], began: Time) -> Vec<Result<Attempted<Cookie>>> {
+    async fn try_lock_by_lock(&mut self, batch: &[Attempt], began: Time) -> Vec<Result<Attempted<Cookie>>> {
+        // The positions of each lock's attempts.
+        let mut locks: Vec<Vec<usize>> = Vec::new();
+        for (position, (request, _)) in batch.iter().enumerate() {
+            match locks.iter_mut().find(|positions| batch[positions[0]].0.key == request.key) {
+                Some(positions) => positions.push(position),
+                None => locks.push(vec![position]),
+            }
+        }
+
         self.shares_lock_timeout = batch.iter().any(|(request, _)| request.wants_token);
         let session = &*self;
-        let results = session.pipeline(batch.iter().map(|(request, held)| session.attempt(request, held)), began).await;
+        let try_lock = async |positions: &Vec<usize>| {
+            let requests: Vec<_> = positions.iter().map(|position| batch[*position].0).collect();
+            session.try_one_lock(&requests, &batch[positions[0]].1).await
+        };
+        let results = session.pipeline(locks.iter().map(try_lock), began).await;
         self.shares_lock_timeout = false;
-        results
+
+        let mut results: Vec<_> = locks.into_iter().flatten().zip(results.into_iter().flatten()).collect();
+        results.sort_by_key(|(position, _)| *position);
+        results.into_iter().map(|(_, result)| result).collect()
     }
 
-    /// Runs the steps of all attempts at once, so that the driver pipelines their statements.
+    /// Makes attempts that differ at most in whether they want a token. The earliest ones get the grants.
+    async fn try_one_lock(&self, requests: &[PostgresRequest], held: &[Cookie]) -> Vec<Result<Attempted<Cookie>>> {
+        if let [request] = requests {
+            return vec![self.attempt(request, held).await];
+        }
+
+        // An unusable sequence fails only the attempts that want a token.
+        let fenced = requests.iter().find(|request| request.wants_token);
+        let token_error = OptionFuture::from(fenced.map(|request| self.prepare_token(request))).await;
+        let token_error = token_error.and_then(Result::err);
+        let error_of = |request: &PostgresRequest| token_error.clone().filter(|_| request.wants_token);
+        let count = requests.iter().filter(|request| error_of(request).is_none()).count();
+        let granted = if count > 0 { self.try_shared(&requests[0], count, held).await } else { Ok(Vec::new()) };
+
+        let mut cookies = granted.map(Vec::into_iter);
+        let results = requests.iter().map(|request| {
+            let cookie = match error_of(request) {
+                Some(error) => Err(error),
+                None => cookies.as_mut().map(Iterator::next).map_err(|error| error.clone()),
+            };
+            async move {
+                match cookie? {
+                    Some(cookie) => self.with_token(request, cookie).await.map(Attempted::Granted),
+                    None => Ok(Attempted::Contended),
+                }
+            }
+        });
+        join_all(results.collect::<Vec<_>>()).await
+    }
+
+    /// Returns a new token for each of `holds` holds with session scope, and up to `sharers` more.
+    pub(crate) async fn mint_batch(&mut self, holds: usize, sharers: usize) -> Result<Minted> {
+        let began = self.connector.environment.now();
+        let floor = self.token_floor();
+        let mut drawn = self.draw_numbers(holds + sharers).await?.into_iter();
+        let numbers: Vec<_> = (0..holds).map(|_| self.check_number(drawn.next().as_deref(), floor)).collect();
+        let for_sharers = self.sharer_tokens(drawn, floor);
+
+        self.shares_lock_timeout = numbers.iter().flatten().any(Drawn::needs_raise);
+        let session = &*self;
+        let tokens = numbers.into_iter().map(async |drawn| session.token_from(drawn?).await);
+        let for_holds = session.pipeline(tokens, began).await;
+        self.shares_lock_timeout = false;
+        Ok(Minted { for_holds, for_sharers })
+    }
+
+    /// Runs the steps of a batch at once, so that the driver pipelines their statements.
     async fn pipeline<F: Future>(&self, steps: impl Iterator<Item = F>, began: Time) -> Vec<F::Output> {
         let elapsed = self.connector.environment.now().since(began);
         let ((), results) = join(self.set_batch_start(elapsed), join_all(steps)).await;

@@ -65,7 +65,7 @@
 // - `exclusive`: prepared and batched statements for exclusive locks
 // - `pooler`: detects sessions that a pooler shares
 // - `waiting`: waits on the server
-// - `permits`: semaphores
+// - `permits`, `reads`: semaphores and read locks, of which a session can have several holds
 // - `tokens`: fencing tokens
 // - `records`, `hold_transaction`: records of elections and jobs, also inside a hold's transaction
 // - `table`: leases in a table
@@ -91,6 +91,7 @@ mod locking;
 mod options;
 mod permits;
 mod pooler;
+mod reads;
 mod records;
 mod request;
 mod schemas;

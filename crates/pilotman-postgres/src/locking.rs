@@ -11,19 +11,17 @@ use pilotman_core::clock::Sleep;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
 use pilotman_session::sql::server_state::CHECK_INTERVAL;
-use pilotman_session::{Attempted, Driver, Granted, QueueTimer, Session, Stop};
-use tokio_postgres::error::SqlState;
+use pilotman_session::{Attempted, Driver, Granted, Minted, QueueTimer, Session, Stop};
 
 use crate::connect::{Connector, Identity, Purpose};
 use crate::exclusive::MAX_CALLS;
 use crate::failure;
 use crate::hold_transaction::TransactionHold;
 use crate::options::Scope;
-use crate::permits::PermitOutcome;
 use crate::request::{Mode, PostgresRequest};
 use crate::session::{Cookie, PostgresSession};
 use crate::tokens::Drawn;
-use crate::{batch, permits, pooler, statements, waiting};
+use crate::{batch, permits, pooler, reads, statements, waiting};
 
 /// How many times to try to end a session over another connection.
 const TERMINATE_TRIES: u32 = 5;
@@ -70,10 +68,7 @@ impl PostgresSession {
     /// Tries to acquire a lock without waiting. `held` has a cookie for each hold that this session already has on the
     /// lock. A cookie is the index of a permit, or 0 for other locks.
     pub(crate) async fn attempt(&self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
-        if request.wants_token {
-            self.ensure_writable()?;
-            self.ensure_sequence().await?;
-        }
+        self.prepare_token(request).await?;
         let attempted = match self.scope() {
             Scope::Session => self.try_in_session(request, held).await?,
             _ => self.try_in_transaction(request).await?,
@@ -156,42 +151,34 @@ impl PostgresSession {
     }
 
     async fn try_in_session(&self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
-        let PostgresRequest { key, mode, .. } = *request;
-        if let Mode::Permit(permits) = mode {
-            return permits::attempt(self, key, permits, held).await;
+        if held.is_empty() && !matches!(request.mode, Mode::Permit(_)) {
+            return self.try_single_key(request, request.wants_token).await;
         }
-        if !held.is_empty() && mode == Mode::Shared {
-            // This session already has a read lock, so the server would let it overtake waiting writers.
-            let sql = format!(
-                "{}select case when {} and {} then {} end",
-                self.pooler_check(None),
-                waiting::WaitQueue::of(key).no_writer(),
-                statements::nobody_waits(key),
-                statements::attempt(key, Scope::Session, mode)
-            );
-            return match self.query_value(&sql).await {
-                Ok(value) if value.as_deref() == Some("t") => {
-                    Ok(Attempted::Granted(Granted { cookie: 0, token: None }))
-                }
-                Ok(_) => Ok(Attempted::Contended),
-                Err(error) => {
-                    // These two errors precede the grant. After any other, it is unknown how many times the session
-                    // holds the lock.
-                    if !matches!(error.code(), Some(&SqlState::OUT_OF_MEMORY | &SqlState::INSUFFICIENT_PRIVILEGE)) {
-                        self.mark_lost();
-                    }
-                    Err(failure::statement_error(error))
-                }
-            };
+        let cookie = self.try_shared(request, 1, held).await?.pop();
+        Ok(cookie.map_or(Attempted::Contended, |cookie| Attempted::Granted(Granted { cookie, token: None })))
+    }
+
+    /// Makes `count` attempts on a lock that admits several holders, in one statement. Returns a cookie for each grant.
+    pub(crate) async fn try_shared(
+        &self,
+        request: &PostgresRequest,
+        count: usize,
+        held: &[Cookie],
+    ) -> Result<Vec<Cookie>> {
+        match request.mode {
+            Mode::Permit(permits) => permits::attempt(self, request.key, permits, count, held).await,
+            Mode::Shared => reads::attempt(self, request.key, count, !held.is_empty()).await,
+            Mode::Exclusive | Mode::Write => {
+                Err(Error::new(ErrorKind::Internal, "a session can't hold an exclusive lock twice").no_effect(true))
+            }
         }
-        self.try_single_key(request, request.wants_token).await
     }
 
     async fn try_in_transaction(&self, request: &PostgresRequest) -> Result<Attempted<Cookie>> {
         let PostgresRequest { key, mode, .. } = *request;
         let attempt = match mode {
             Mode::Permit(permits) => {
-                let any = statements::try_any_permit(key, permits, &[], Scope::Transaction);
+                let any = statements::try_permits(key, permits, 1, &[], Scope::Transaction);
                 let count = statements::count_holders(key, permits, &[]);
                 // The `count` statement takes a lock on `pg_database` that lasts until the transaction ends. If a
                 // `VACUUM FULL` waited for that lock, it would block all logins meanwhile. Rolling back to the
@@ -208,13 +195,13 @@ impl PostgresSession {
         if let (Some(_), Ok(messages)) = (check, &mut found) {
             self.note_check(messages);
         }
-        match found.map(|messages| permits::parse_outcome(&messages, mode)) {
-            Ok(PermitOutcome::Granted(cookie)) => {
+        match found.map(|messages| permits::parse_outcome(&messages, mode).granted.pop()) {
+            Ok(Some(cookie)) => {
                 let key = if matches!(mode, Mode::Permit(_)) { key.permit(cookie) } else { key };
                 self.set_transaction_hold(Some(TransactionHold { key, mode }));
                 Ok(Attempted::Granted(Granted { cookie, token: None }))
             }
-            Ok(_) => match self.query("rollback").await {
+            Ok(None) => match self.query("rollback").await {
                 Ok(_) => Ok(Attempted::Contended),
                 Err(error) => Err(self.undo_after_error(error, "rollback").await),
             },
@@ -224,7 +211,7 @@ impl PostgresSession {
 
     /// Builds the grant, with a fencing token if the request asks for one. Releases the hold if drawing the token
     /// fails.
-    async fn with_token(&self, request: &PostgresRequest, cookie: Cookie) -> Result<Granted<Cookie>> {
+    pub(crate) async fn with_token(&self, request: &PostgresRequest, cookie: Cookie) -> Result<Granted<Cookie>> {
         if !request.wants_token {
             return Ok(Granted { cookie, token: None });
         }
@@ -255,6 +242,11 @@ impl PostgresSession {
     async fn prepare_wait(&self, request: &PostgresRequest) -> Result<()> {
         self.recheck_fault().await;
         self.leave_old_primary()?;
+        self.prepare_token(request).await
+    }
+
+    /// Fails if the request wants a token, and can't get one.
+    pub(crate) async fn prepare_token(&self, request: &PostgresRequest) -> Result<()> {
         if request.wants_token {
             self.ensure_writable()?;
             self.ensure_sequence().await?;
@@ -390,13 +382,17 @@ impl Session for PostgresSession {
         token
     }
 
-    async fn mint_several(&mut self, count: usize) -> Result<Vec<u64>> {
+    async fn mint_each(&mut self, requests: &[PostgresRequest], sharers: usize) -> Result<Minted> {
         if !self.is_usable() {
             return Err(Error::lost(LossReason::SessionEnded));
         }
         self.recheck_fault().await;
         self.ensure_writable()?;
-        self.more_tokens(count).await
+        Box::pin(self.mint_batch(requests.len(), sharers)).await
+    }
+
+    fn tokens_at_once(&self) -> usize {
+        self.attempts_at_once()
     }
 
     async fn ping(&mut self) -> Result<()> {

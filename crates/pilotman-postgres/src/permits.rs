@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use pilotman_core::Result;
-use pilotman_session::{Attempted, Granted, Stop};
+use pilotman_session::Stop;
 use tokio_postgres::SimpleQueryMessage;
 
 use crate::key::{PERMIT_KEYS, PostgresKey};
@@ -22,46 +22,47 @@ use crate::{statements, waiting};
 /// Without a notification, a waiter polls after a random delay of 1 to 1.5 times this interval.
 const POLL_INTERVAL: Duration = Duration::from_millis(700);
 
-/// The result of an attempt to acquire a permit.
-pub(crate) enum PermitOutcome {
-    Granted(Cookie),
-    /// The session got this permit, but now there are more holders than the caller allows.
-    TooMany(Cookie),
-    NoneFree,
+/// The permits that a statement has acquired.
+pub(crate) struct Acquired {
+    pub(crate) granted: Vec<Cookie>,
+    /// With these, the semaphore has more holders than the caller allows.
+    excess: Vec<Cookie>,
 }
 
-/// Parses the result of an attempt: the acquired permit's number (its `Cookie`) and the holder count.
-pub(crate) fn parse_outcome(messages: &[SimpleQueryMessage], mode: Mode) -> PermitOutcome {
-    let mut rows = statements::rows(messages).map(|row| row.get(0).and_then(|value| value.parse::<u32>().ok()));
-    match (rows.next().flatten(), rows.next().flatten(), mode) {
-        (None, ..) => PermitOutcome::NoneFree,
-        (Some(number), Some(held), Mode::Permit(permits)) if held > permits => PermitOutcome::TooMany(number),
-        (Some(number), ..) => PermitOutcome::Granted(number),
+/// Parses the result of an attempt: the numbers of the acquired permits, and the holder count.
+pub(crate) fn parse_outcome(messages: &[SimpleQueryMessage], mode: Mode) -> Acquired {
+    let mut rows = statements::rows(messages).map(|row| row.get(0).unwrap_or_default());
+    let numbers = rows.next().unwrap_or_default().trim_matches(['{', '}']);
+    let mut granted: Vec<Cookie> = numbers.split(',').filter_map(|number| number.parse().ok()).collect();
+    let too_many = match (rows.next().and_then(|holders| holders.parse::<u32>().ok()), mode) {
+        (Some(holders), Mode::Permit(permits)) => holders.saturating_sub(permits),
+        _ => 0,
+    };
+    let excess = granted.split_off(granted.len().saturating_sub(too_many as usize));
+    Acquired { granted, excess }
+}
+
+/// Releases the permits that are too many, and returns the others.
+async fn release_excess(session: &PostgresSession, gate: PostgresKey, acquired: Acquired) -> Result<Vec<Cookie>> {
+    if !acquired.excess.is_empty() {
+        let unlock = |number: &Cookie| format!("select {};", statements::unlock(gate.permit(*number), Mode::Exclusive));
+        session.query_in_wait(&acquired.excess.iter().map(unlock).collect::<String>()).await?;
     }
+    Ok(acquired.granted)
 }
 
-/// Returns the acquired permit, or releases it if there are too many holders.
-async fn keep_or_release(session: &PostgresSession, gate: PostgresKey, found: PermitOutcome) -> Result<Option<Cookie>> {
-    match found {
-        PermitOutcome::Granted(number) => Ok(Some(number)),
-        PermitOutcome::NoneFree => Ok(None),
-        PermitOutcome::TooMany(number) => {
-            let unlock = statements::unlock(gate.permit(number), Mode::Exclusive);
-            session.query_in_wait(&format!("select {unlock}")).await?;
-            Ok(None)
-        }
-    }
-}
-
-/// Tries to acquire a permit without waiting. `permits` is the caller's limit, and `held` lists the permits that this
-/// session already holds.
+/// Tries to acquire `count` permits without waiting, and returns those that it got. `permits` is the caller's limit, and
+/// `held` lists the permits that this session already holds.
+///
+/// No other attempt on this semaphore may run on the session meanwhile: the server would grant it the same permits.
 pub(crate) async fn attempt(
     session: &PostgresSession,
     gate: PostgresKey,
     permits: u32,
+    count: usize,
     held: &[Cookie],
-) -> Result<Attempted<Cookie>> {
-    let try_permit = statements::try_any_permit(gate, permits, held, Scope::Session);
+) -> Result<Vec<Cookie>> {
+    let try_permit = statements::try_permits(gate, permits, count, held, Scope::Session);
     let all_permit_rows = gate.permit(0).pg_locks_condition(PERMIT_KEYS);
     let sql = format!(
         "{}select case when {} then (select p from (select {try_permit} as p offset 0) s where {} is not null) end;{}",
@@ -77,10 +78,7 @@ pub(crate) async fn attempt(
             return Err(session.undo_after_error(error, &undo).await);
         }
     };
-    Ok(match keep_or_release(session, gate, parse_outcome(&messages, Mode::Permit(permits))).await? {
-        Some(cookie) => Attempted::Granted(Granted { cookie, token: None }),
-        None => Attempted::Contended,
-    })
+    release_excess(session, gate, parse_outcome(&messages, Mode::Permit(permits))).await
 }
 
 /// Waits for a permit. `permits` is the caller's limit. Returns `None` if `stop` ended the wait.
@@ -119,10 +117,11 @@ async fn wait_at_gate(
         if stop.is_requested() {
             return Ok(None);
         }
-        let try_permit = statements::try_any_permit(gate, permits, &[], Scope::Session);
+        let try_permit = statements::try_permits(gate, permits, 1, &[], Scope::Session);
         let sql = format!("select {try_permit};{}", statements::count_holders(gate, permits, &[]));
         let messages = session.query_in_wait(&sql).await?;
-        if let Some(cookie) = keep_or_release(session, gate, parse_outcome(&messages, Mode::Permit(permits))).await? {
+        let acquired = parse_outcome(&messages, Mode::Permit(permits));
+        if let Some(cookie) = release_excess(session, gate, acquired).await?.pop() {
             return Ok(Some(cookie));
         }
         let pause = POLL_INTERVAL

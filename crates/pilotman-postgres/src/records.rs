@@ -40,8 +40,25 @@ fn is_missing_table(error: &tokio_postgres::Error) -> bool {
     error.code() == Some(&SqlState::UNDEFINED_TABLE)
 }
 
+impl PostgresSession {
+    async fn select_where(&self, condition: &str) -> Result<Vec<Row>> {
+        let sql = format!(
+            "select where {} is null;\
+             select token,revision,(extract(epoch from since)*1000000)::int8,{NOW_MICROS},\
+             pg_catalog.encode(value,'hex'),id,name from {} where {condition}",
+            self.lock_timeout_sql(),
+            self.connector.postgres.quoted_record_table(),
+        );
+        match self.read(&sql).await {
+            Err(error) if is_missing_table(&error) => Ok(Vec::new()),
+            messages => Ok(statements::rows(&messages.map_err(failure::statement_error)?).map(parse_row).collect()),
+        }
+    }
+}
+
 impl RecordTable for PostgresSession {
     const PAGE_ROWS: usize = 500;
+    const READS_AT_ONCE: usize = Self::PAGE_ROWS;
 
     fn prefix(&self) -> &str {
         &self.connector.postgres.prefix
@@ -55,17 +72,12 @@ impl RecordTable for PostgresSession {
                 format!("id>'{id}' and id~'^[a-z]+:[0-9a-f]+$' order by id limit {}", Self::PAGE_ROWS)
             }
         };
-        let sql = format!(
-            "select where {} is null;\
-             select token,revision,(extract(epoch from since)*1000000)::int8,{NOW_MICROS},\
-             pg_catalog.encode(value,'hex'),id,name from {} where {condition}",
-            self.lock_timeout_sql(),
-            self.connector.postgres.quoted_record_table(),
-        );
-        match self.read(&sql).await {
-            Err(error) if is_missing_table(&error) => Ok(Vec::new()),
-            messages => Ok(statements::rows(&messages.map_err(failure::statement_error)?).map(parse_row).collect()),
-        }
+        self.select_where(&condition).await
+    }
+
+    async fn select_each(&mut self, ids: &[String], _: bool) -> Result<Vec<Row>> {
+        // With an array, batches of all sizes share one entry in `pg_stat_statements`.
+        self.select_where(&format!("id=any('{{{}}}')", ids.join(","))).await
     }
 
     async fn upsert(&mut self, id: &str, name: &str, record: &NewRecord, _: bool) -> Result<Upserted> {

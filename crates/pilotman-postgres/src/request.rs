@@ -58,4 +58,9 @@ impl Request for PostgresRequest {
             _ => false,
         }
     }
+
+    fn can_try_with(&self, other: &Self) -> bool {
+        // One statement makes these attempts, and it has one limit of permits.
+        self.mode == other.mode
+    }
 }

@@ -128,9 +128,9 @@ pub(crate) fn nobody_waits(key: PostgresKey) -> String {
     format!("not exists(select from pg_catalog.pg_locks where not granted and {})", key.pg_locks_condition(1))
 }
 
-/// Returns an expression that acquires the lowest free permit that is not in `held`. Its value is the permit's number,
-/// or null. `gate` is the semaphore's first key, at which waiters queue; the keys of the permits follow it.
-pub(crate) fn try_any_permit(gate: PostgresKey, permits: u32, held: &[u32], scope: Scope) -> String {
+/// Returns an expression that acquires the lowest `count` free permits that are not in `held`. Its value is an array of
+/// their numbers. `gate` is the semaphore's first key, at which waiters queue; the keys of the permits follow it.
+pub(crate) fn try_permits(gate: PostgresKey, permits: u32, count: usize, held: &[u32], scope: Scope) -> String {
     let PostgresKey::Big(gate) = gate else { return "null".to_owned() };
     let name = lock_function("pg_try_advisory", scope, Mode::Exclusive);
     // Each call can acquire a permit, so the order and number of calls matter. The planner can reorder conditions, but
@@ -144,7 +144,8 @@ pub(crate) fn try_any_permit(gate: PostgresKey, permits: u32, held: &[u32], scop
         }
     };
     format!(
-        "(select i from (select pg_catalog.generate_series(0::int8,{}) as i offset 0) s where {attempt} limit 1)",
+        "array(select i from (select pg_catalog.generate_series(0::int8,{}) as i offset 0) s \
+         where {attempt} limit {count})",
         permits - 1
     )
 }

@@ -212,16 +212,21 @@ impl PostgresSession {
         Ok(token)
     }
 
-    /// Returns up to `count` more tokens for a hold with session scope, in one statement.
+    /// Draws `count` numbers in one statement, for holds with session scope. Returns the values of
+    /// [`Self::next_number_sql`].
+    pub(crate) async fn draw_numbers(&self, count: usize) -> Result<Vec<String>> {
+        let sql = format!("select {} from pg_catalog.generate_series(1,{count})", self.next_number_sql());
+        let messages = self.query(&sql).await.map_err(failure::statement_error)?;
+        Ok(statements::rows(&messages).filter_map(|row| row.get(0)).map(str::to_owned).collect())
+    }
+
+    /// Returns the drawn numbers that are tokens for the sharers of a hold.
     ///
     /// The hold's own token is above those of all earlier holders. So any number that is greater still is a token, and
     /// needs no raise. If the sequence has gone back or was dropped since, the next grant repairs it.
-    pub(crate) async fn more_tokens(&self, count: usize) -> Result<Vec<u64>> {
-        let floor = self.token_floor();
-        let sql = format!("select {} from pg_catalog.generate_series(1,{count})", self.next_number_sql());
-        let messages = self.query(&sql).await.map_err(failure::statement_error)?;
-        let numbers = statements::rows(&messages).filter_map(|row| row.get(0)?.split_once(' ')?.0.parse().ok());
-        Ok(numbers.map_while(|number| self.sequence().tokens.accept(number, floor)).collect())
+    pub(crate) fn sharer_tokens(&self, drawn: impl Iterator<Item = String>, floor: TokenFloor) -> Vec<u64> {
+        let numbers = drawn.filter_map(|drawn| drawn.split_once(' ')?.0.parse().ok());
+        numbers.map_while(|number| self.sequence().tokens.accept(number, floor)).collect()
     }
 
     /// Continues the session's hold in a new transaction. Writing to the sequence has given the old one a transaction

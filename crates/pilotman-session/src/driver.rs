@@ -51,7 +51,7 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
         true
     }
 
-    /// Returns whether the sessions have [`Session::mint_several`].
+    /// Returns whether [`Session::mint_each`] creates tokens for sharers.
     #[doc(hidden)]
     fn can_mint_several(&self) -> bool {
         false
@@ -89,6 +89,14 @@ pub trait Request: Clone + Send + Sync + 'static {
     /// Returns whether a session that already holds this key through `other` may also serve this request.
     fn can_join(&self, other: &Self) -> bool;
 
+    /// Returns whether this request may be in one call of [`Session::try_lock_each`] with `other`, which has the same key
+    /// and which it [can join](Self::can_join). If not, it waits for the next call.
+    #[doc(hidden)]
+    fn can_try_with(&self, other: &Self) -> bool {
+        let _ = other;
+        false
+    }
+
     /// Returns whether the hold needs a session of its own. An upgradeable read does, because a later wait for the
     /// upgrade would block its session.
     fn is_alone(&self) -> bool {
@@ -122,6 +130,16 @@ pub enum Attempted<C> {
     Elsewhere,
 }
 
+/// The result of [`Session::mint_each`].
+#[doc(hidden)]
+#[derive(Debug, Default)]
+pub struct Minted {
+    /// One result for each request.
+    pub for_holds: Vec<Result<u64>>,
+    /// Tokens that are greater than those of all the session's holds. There may be fewer than were requested.
+    pub for_sharers: Vec<u64>,
+}
+
 /// A database session. A single task calls its methods sequentially. Each call runs to completion unless the session is
 /// closed.
 pub trait Session: Send + 'static {
@@ -152,6 +170,9 @@ pub trait Session: Send + 'static {
     ) -> impl Future<Output = Result<Attempted<Self::Cookie>>> + Send;
 
     /// Calls [`Self::try_lock`] for several different locks. Override it if the driver can pipeline statements.
+    ///
+    /// A key repeats only if the driver's `Request::can_try_with` allows that. The cookies then lack the grants of the
+    /// same call, so the driver must override this method, and keep those attempts from taking the same permit.
     ///
     /// # Errors
     ///
@@ -287,11 +308,24 @@ pub trait Session: Send + 'static {
     /// One round trip.
     fn mint(&mut self, request: &Self::Request) -> impl Future<Output = Result<u64>> + Send;
 
-    /// Implements `SharedReads::mint_several` for a hold of this session, in one round trip.
+    /// Calls [`Self::mint`] for several holds of this session. Also creates up to `sharers` tokens for
+    /// `SharedReads::mint_several`, if the driver [can](Driver::can_mint_several). An error concerns all of them.
     #[doc(hidden)]
-    fn mint_several(&mut self, count: usize) -> impl Future<Output = Result<Vec<u64>>> + Send {
-        let _ = count;
-        async { Err(pilotman_core::Error::unsupported("this driver creates its fencing tokens one by one")) }
+    fn mint_each(&mut self, requests: &[Self::Request], sharers: usize) -> impl Future<Output = Result<Minted>> + Send {
+        let _ = sharers;
+        async move {
+            let mut minted = Minted::default();
+            for request in requests {
+                minted.for_holds.push(self.mint(request).await);
+            }
+            Ok(minted)
+        }
+    }
+
+    /// Returns for how many holds [`Self::mint_each`] creates tokens. The whole batch shares one statement timeout.
+    #[doc(hidden)]
+    fn tokens_at_once(&self) -> usize {
+        1
     }
 
     /// Checks that the server answers.

@@ -24,8 +24,9 @@
 //!   only on a session without holds, so a release never queues behind a wait.
 //! - **Few connections.** Other queries, such as records and listings, queue for two sessions without holds.
 //!   Inspections and questions for the leader may use four.
-//! - **One task for each session.** The task runs the session's statements in order. If a caller drops its future, the
-//!   statement still completes, and the engine then releases any lock that the statement acquired.
+//! - **One task for each session.** The task runs all waiting requests of one kind as a batch, and the kinds take
+//!   turns. If a caller drops its future, a running statement still completes, and the engine then releases any lock
+//!   that the statement acquired.
 //! - **Loss detection.** The driver watches the socket if it can. A heartbeat detects servers that stop answering. When
 //!   a session ends, all its holds are lost at once.
 //! - **No unknown states.** If a statement isn't answered in time or can't be stopped, the session is closed, and the
@@ -115,12 +116,14 @@ mod tokens;
 mod url;
 
 pub use connection_limit::ConnectionLimit;
-#[doc(hidden)]
-pub use driver::HoldLimit;
 pub use driver::{Attempted, Driver, Granted, QueueTimer, Request, Session};
+#[doc(hidden)]
+pub use driver::{HoldLimit, Minted};
 pub use environment::EnvironmentCell;
 pub use object_name::ObjectNames;
 pub use options::SessionOptions;
+#[doc(hidden)]
+pub use pool::Lookups;
 pub use pool::{SessionHold, Sessions, VisitKind};
 pub use records::{RECORD_READ_LIMIT, from_hex, hex, listed_job, record_id};
 #[doc(hidden)]

@@ -42,11 +42,26 @@ pub trait RecordTable: Session {
     /// The number of rows in one page, which must be read and pruned within a heartbeat.
     const PAGE_ROWS: usize;
 
+    /// The most ids for [`Self::select_each`].
+    const READS_AT_ONCE: usize = 1;
+
     /// Returns the prefix of lock names. Applications with separate locks also have separate records.
     fn prefix(&self) -> &str;
 
     /// Returns the selected rows, and none if the table doesn't exist.
     fn select(&mut self, selection: Selection<'_>, is_checked: bool) -> impl Future<Output = Result<Vec<Row>>> + Send;
+
+    /// Returns the rows with these distinct ids, in any order. Override it with [`Self::READS_AT_ONCE`] if one statement
+    /// can read them, and no locked row can hold that statement up.
+    fn select_each(&mut self, ids: &[String], is_checked: bool) -> impl Future<Output = Result<Vec<Row>>> + Send {
+        async move {
+            let mut rows = Vec::new();
+            for id in ids {
+                rows.extend(self.select(Selection::Id(id), is_checked).await?);
+            }
+            Ok(rows)
+        }
+    }
 
     /// Atomically stores a record, unless the row has a later version. `since` becomes the server's time, unless the
     /// token is unchanged. `name` includes the prefix, and may be shortened or cleaned to fit its column.
@@ -164,6 +179,25 @@ async fn read(session: &mut impl RecordTable, key: RecordKey, is_checked: bool) 
     only_row(&session.select(Selection::Id(&id), is_checked).await?)?.map(Row::record).transpose()
 }
 
+async fn read_each(
+    session: &mut impl RecordTable,
+    keys: &[RecordKey],
+    is_checked: bool,
+) -> Result<Vec<Result<Option<Record>>>> {
+    let id_of = |key: &RecordKey| Ok(record_id(&with_prefix(session, key.clone())?));
+    let ids = keys.iter().map(id_of).collect::<Result<Vec<_>>>()?;
+    let mut distinct = ids.clone();
+    distinct.sort_unstable();
+    distinct.dedup();
+    let rows = session.select_each(&distinct, is_checked).await?;
+    let record_of = |id: &String| {
+        // A column of a fixed width pads the id.
+        let found: Vec<_> = rows.iter().filter(|row| row.id.trim_end() == id).collect();
+        only_row(&found)?.map(|row| row.record()).transpose()
+    };
+    Ok(ids.iter().map(record_of).collect())
+}
+
 async fn write(session: &mut impl RecordTable, key: RecordKey, record: NewRecord, is_checked: bool) -> Result<bool> {
     let key = with_prefix(session, key)?;
     let id = record_id(&key);
@@ -215,9 +249,15 @@ impl<D: Driver<Session: RecordTable>> Sessions<D> {
         lock_key: impl FnOnce(&Target) -> Option<LockKey<D>>,
     ) -> Result<Option<Record>> {
         if key.kind == RecordKind::Election {
-            let try_once = || {
-                let key = key.clone();
-                self.query(VisitKind::Lookup, move |session, is_checked| Box::pin(read(session, key, is_checked)))
+            let try_once = || async {
+                let lookup = self.look_up(
+                    VisitKind::Lookup,
+                    &self.0.election_reads,
+                    key.clone(),
+                    D::Session::READS_AT_ONCE,
+                    |session, keys, is_checked| Box::pin(read_each(session, keys, is_checked)),
+                );
+                lookup.await?
             };
             return self.repeat_while_blocked(try_once).await;
         }

@@ -1,4 +1,4 @@
-//! Makes several attempts, and creates their fencing tokens, in one round trip.
+//! Makes several attempts with their fencing tokens, or the tokens of several holds, in one round trip.
 
 use std::collections::HashMap;
 
@@ -47,11 +47,9 @@ impl MySqlSession {
         let mut without_token = Vec::new();
         for (request, rows) in requests.iter().zip(results) {
             answers.push(match self.read_attempt(rows.map(|rows| rows.first().and_then(|row| text(row, 0)))) {
-                Ok(Attempted::Granted(_)) if request.token => match self.token_of(request, &tokens).await {
+                Ok(Attempted::Granted(_)) if request.token => match self.token_of(request, &mut tokens).await {
                     Ok(token) => Ok(Attempted::Granted(Granted { cookie: (), token: Some(token) })),
                     Err(error) => {
-                        // Each further write could wait as long, and together they would outlast the heartbeat.
-                        tokens = Err(error.clone());
                         without_token.push(((*request).clone(), ()));
                         Err(error)
                     }
@@ -65,16 +63,31 @@ impl MySqlSession {
         answers
     }
 
-    /// Returns the token of a grant. If the batch has none for it, creates one the usual way, which also explains
+    /// Returns a new token for each of these holds, from one durable write.
+    pub(super) async fn mint_batch(&mut self, requests: &[MySqlRequest]) -> Result<Vec<Result<u64>>> {
+        let requests: Vec<_> = requests.iter().collect();
+        let sql = tokens::batch_statements(self, &requests).await?;
+        let results = self.rows_of_each(&sql).await;
+        let mut batch = tokens::finish_batch(self, &requests, results).await;
+        let mut tokens = Vec::with_capacity(requests.len());
+        for request in requests {
+            tokens.push(self.token_of(request, &mut batch).await);
+        }
+        Ok(tokens)
+    }
+
+    /// Returns the token of a hold. If the batch has none for it, creates one the usual way, which also explains
     /// an unusable table.
-    async fn token_of(&mut self, request: &MySqlRequest, batch: &Result<HashMap<String, u64>>) -> Result<u64> {
+    async fn token_of(&mut self, request: &MySqlRequest, batch: &mut Result<HashMap<String, u64>>) -> Result<u64> {
         let name = request.name.as_str();
         match batch.as_ref().map_err(Error::clone)?.get(name) {
             Some(token) => {
                 self.tokens().record_token(name, *token);
                 Ok(*token)
             }
-            None => tokens::next(self, name).await,
+            // A failure ends the batch. Each further write could wait as long, and together they would outlast the
+            // heartbeat.
+            None => tokens::next(self, name).await.inspect_err(|error| *batch = Err(error.clone())),
         }
     }
 }

@@ -23,6 +23,7 @@ mod proxysql;
 mod prune;
 mod races;
 mod records;
+mod rounds;
 mod sessions;
 mod settings;
 mod stopped;

@@ -1,11 +1,9 @@
-//! Lets concurrent inspections share a query.
+//! Reads the rows of several inspections with one query.
 //!
 //! Each read of `pg_locks` copies the server's whole lock table. With a query for each, inspecting all held locks
-//! would take quadratic time. So the first inspection that gets a session also answers those that wait for one. No
-//! answer is older than its question.
+//! would take quadratic time.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 
 use pilotman_core::Result;
 
@@ -17,57 +15,11 @@ use crate::waiting::WaitQueue;
 
 type Found = BTreeMap<PostgresKey, Vec<LockRow>>;
 
-/// One inspection: the locks of a name, and their rows once they have been read.
-pub(crate) struct Question {
-    locks: Vec<Lock>,
-    rows: OnceLock<Vec<LockRow>>,
-}
-
-/// The inspections that are under way.
-#[derive(Default)]
-pub(crate) struct Questions(Mutex<Vec<Weak<Question>>>);
-
-impl Questions {
-    fn all(&self) -> MutexGuard<'_, Vec<Weak<Question>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Adds these locks to the next query, unless the result is dropped before that.
-    pub(crate) fn ask(&self, locks: Vec<Lock>) -> Arc<Question> {
-        let question = Arc::new(Question { locks, rows: OnceLock::new() });
-        let mut all = self.all();
-        // Cleaning up only before the list grows keeps a burst linear.
-        if all.len() == all.capacity() {
-            all.retain(|other| other.strong_count() > 0);
-        }
-        all.push(Arc::downgrade(&question));
-        question
-    }
-
-    fn unanswered(&self) -> Vec<Arc<Question>> {
-        self.all().iter().filter_map(Weak::upgrade).filter(|question| question.rows.get().is_none()).collect()
-    }
-
-    /// Returns the rows of a question's locks.
-    pub(crate) async fn answer(&self, session: &mut PostgresSession, question: &Question) -> Result<Vec<LockRow>> {
-        if let Some(rows) = question.rows.get() {
-            return Ok(rows.clone());
-        }
-        let batch = self.unanswered();
-        let locks: Vec<_> = batch.iter().flat_map(|other| &other.locks).collect();
-        let found = read(session, &locks).await?;
-        for other in &batch {
-            other.rows_among(&found);
-        }
-        Ok(question.rows_among(&found).to_vec())
-    }
-}
-
-impl Question {
-    /// Takes the answer from `found`, unless another session has answered first.
-    fn rows_among(&self, found: &Found) -> &[LockRow] {
-        self.rows.get_or_init(|| self.locks.iter().flat_map(|lock| rows_of(lock, found)).collect())
-    }
+/// Returns the rows for each inspection, given the locks of its name.
+pub(crate) async fn find_each(session: &mut PostgresSession, inspections: &[Vec<Lock>]) -> Result<Vec<Vec<LockRow>>> {
+    let locks: Vec<_> = inspections.iter().flatten().collect();
+    let found = read(session, &locks).await?;
+    Ok(inspections.iter().map(|locks| locks.iter().flat_map(|lock| rows_of(lock, &found)).collect()).collect())
 }
 
 /// Returns the rows of these locks, with a query of its own.

@@ -21,7 +21,7 @@ const LONG_HEARTBEAT: Duration = Duration::from_secs(10);
 const ONE_LIMIT: Duration = Duration::from_millis(8500);
 
 /// Returns a client that runs on the test's only thread, so that concurrent attempts reach its session together.
-fn client_on_this_thread(postgres: Postgres) -> Locks {
+pub(crate) fn client_on_this_thread(postgres: Postgres) -> Locks {
     let options = LockOptions::default().operation_timeout(TIMEOUT);
     Locks::builder(PostgresBackend::new(postgres).unwrap()).options(options).runtime(Handle::current()).build()
 }

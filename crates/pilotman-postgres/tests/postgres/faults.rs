@@ -164,8 +164,9 @@ async fn wait_for_a_permit_replaces_its_silent_connection() {
     let guard = holder.semaphore(&name, 1).acquire().await.unwrap();
     let lock = waiter.semaphore(&name, 1);
     let wait = tokio::spawn(async move { lock.acquire().await });
-    let polls =
-        format!("select 1 from pg_stat_activity where application_name='{name}' and query like '%/select (select i %'");
+    let polls = format!(
+        "select 1 from pg_stat_activity where application_name='{name}' and query like '%/select array(select i %'"
+    );
     eventually("the waiter polls for a permit", || async { value(&admin, &polls).await.is_some() }).await;
     proxy.stall_existing();
     guard.release().await.unwrap();
@@ -216,7 +217,8 @@ async fn holds_survive_a_full_lock_table() {
     // Notifying a waiter needs entries too.
     let permit = ours.semaphore("one", 1).acquire().await.unwrap();
     let waiter = tokio::spawn(async move { theirs.semaphore("one", 1).acquire().await.map(drop) });
-    let polls = "select 1 from pg_stat_activity where application_name='other' and query like '%/select (select i %'";
+    let polls =
+        "select 1 from pg_stat_activity where application_name='other' and query like '%/select array(select i %'";
     eventually("the waiter has the gate", || async { value(&admin, polls).await.is_some() }).await;
     fill_except(0).await;
     let released = permit.release().await.unwrap();
@@ -236,7 +238,7 @@ async fn holds_survive_a_blocked_notification() {
     let waiter = tokio::spawn(async move { theirs.semaphore("one", 1).acquire().await.map(drop) });
     let sql = "set synchronous_commit=on;create table orders();notify orders";
     tokio::spawn(async move { application.batch_execute(sql).await });
-    for state in ["application_name='other' and query like '%/select (select i %'", "wait_event='SyncRep'"] {
+    for state in ["application_name='other' and query like '%/select array(select i %'", "wait_event='SyncRep'"] {
         let sql = format!("select 1 from pg_stat_activity where {state}");
         eventually(state, || async { value(&admin, &sql).await.is_some() }).await;
     }

@@ -26,6 +26,7 @@ mod physical;
 mod pooler;
 mod races;
 mod records;
+mod rounds;
 mod schemas;
 mod sessions;
 mod stopped;

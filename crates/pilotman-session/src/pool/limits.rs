@@ -10,7 +10,7 @@ use std::time::Duration;
 
 // Attempts
 
-/// A session that has spent this long on one command may be hung, so attempts use it only as a last resort.
+/// A session that has spent this long on one batch may be hung, so attempts use it only as a last resort.
 pub(crate) const HANG_THRESHOLD: Duration = Duration::from_millis(500);
 /// How many silent sessions an attempt replaces if its caller waits. The engine would end the wait at the first error,
 /// unless it has seen a rival.

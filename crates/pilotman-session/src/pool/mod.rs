@@ -10,6 +10,7 @@
 // - `state`: the pool itself
 // - `places`: decides which waiters may wait on the server
 // - `visit_turns`: the queue of a backend's own queries
+// - `lookups`: the reads that can share a query
 // - `turn_logins`: paces the logins for waiters' turns after a refusal
 // - `connect_gate`: decides who may open a session
 // - `task`: the task that runs a session's statements
@@ -25,6 +26,7 @@ mod force_release;
 mod hold_limit;
 mod limits;
 mod logins;
+mod lookups;
 mod places;
 mod registry;
 mod selection;
@@ -38,5 +40,6 @@ mod turn_logins;
 mod visit_turns;
 mod waits;
 
+pub use lookups::Lookups;
 pub use sessions::{SessionHold, Sessions};
 pub use visit_turns::VisitKind;

@@ -65,8 +65,8 @@ pub(crate) struct State<S: Session> {
     keys: HashMap<Key<S>, Vec<AttemptId>>,
     /// Attempts that were sent but not answered. Each may become a hold.
     pending: Vec<Pending<S>>,
-    /// When the current command began.
-    command_started_at: Option<Time>,
+    /// When the current batch began.
+    batch_started_at: Option<Time>,
 }
 
 /// What a session without holds can be reserved for.
@@ -85,7 +85,7 @@ pub(crate) enum Command<S: Session> {
     Release { ids: Vec<AttemptId>, reply: oneshot::Sender<Vec<Result<Released>>> },
     Abandon { id: AttemptId, reply: oneshot::Sender<()> },
     Mint { id: AttemptId, reply: oneshot::Sender<Result<u64>> },
-    MintSeveral { count: usize, reply: oneshot::Sender<Result<Vec<u64>>> },
+    MintSeveral { id: AttemptId, count: usize, reply: oneshot::Sender<Result<Vec<u64>>> },
     Confirm { reply: oneshot::Sender<Result<()>> },
     Upgrade { id: AttemptId, waits: bool, reply: oneshot::Sender<Result<bool>> },
     Visit(Visit<S>),
@@ -117,7 +117,7 @@ impl<S: Session> SessionHandle<S> {
             holds: BTreeMap::new(),
             keys: HashMap::new(),
             pending: Vec::new(),
-            command_started_at: None,
+            batch_started_at: None,
         };
         Self { commands, state: Mutex::new(state), callers: Arc::default() }
     }
@@ -266,13 +266,14 @@ impl<S: Session> State<S> {
         self.pending.retain(|pending| pending.id != id);
     }
 
-    /// Records the start of a command.
-    pub(crate) fn start_command(&mut self, now: Time) {
-        self.command_started_at = Some(now);
+    /// Records the start of a batch. From then on, its commands count as one.
+    pub(crate) fn start_batch(&mut self, command_count: usize, now: Time) {
+        self.batch_started_at = Some(now);
+        self.unfinished_commands -= command_count - 1;
     }
 
-    pub(crate) fn finish_command(&mut self) {
-        self.command_started_at = None;
+    pub(crate) fn finish_batch(&mut self) {
+        self.batch_started_at = None;
         self.unfinished_commands -= 1;
     }
 
@@ -299,7 +300,7 @@ impl<S: Session> State<S> {
     }
 
     pub(crate) fn may_be_hung(&self, now: Time) -> bool {
-        self.command_started_at.is_some_and(|started_at| now >= started_at.after(HANG_THRESHOLD))
+        self.batch_started_at.is_some_and(|started_at| now >= started_at.after(HANG_THRESHOLD))
     }
 
     /// Returns whether the session holds this lock, and has no other hold or attempt.

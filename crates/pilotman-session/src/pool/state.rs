@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use pilotman_connect::PoolLookups;
-use pilotman_core::backend::{AttemptId, Budget, next_pause};
+use pilotman_core::backend::{AttemptId, Budget, Record, RecordKey, next_pause};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, ErrorKind, Primitive, Result};
 use tokio::runtime::Handle;
@@ -17,6 +17,7 @@ use crate::driver::{Driver, Request, Session};
 use crate::environment::EnvironmentCell;
 use crate::pool::connect_gate::ConnectGate;
 use crate::pool::limits::{MAX_BROKEN_SESSIONS, MAX_BUSY_LOCKS, RETRY_INTERVAL};
+use crate::pool::lookups::Lookups;
 use crate::pool::places::Places;
 use crate::pool::registry::Registry;
 use crate::pool::session_handle::{Command, Key, SessionHandle};
@@ -43,6 +44,7 @@ pub(crate) struct Pool<D: Driver> {
     /// Each caller that waits for a lock has a clone.
     pub(crate) waiters: Arc<()>,
     pub(crate) visit_turns: VisitTurns,
+    pub(crate) election_reads: Lookups<RecordKey, Result<Option<Record>>>,
     pub(crate) connect_gate: ConnectGate,
     pub(crate) lookups: PoolLookups,
     /// How long the server took to answer the latest attempt, in nanoseconds.
@@ -63,6 +65,7 @@ impl<D: Driver> Pool<D> {
             busy_locks: Mutex::default(),
             waiters: Arc::new(()),
             visit_turns: VisitTurns::new(),
+            election_reads: Lookups::default(),
             registry: Arc::new(Registry::new(options.warm)),
             driver,
             options,

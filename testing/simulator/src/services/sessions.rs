@@ -7,12 +7,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Backend, BoxFuture, Environment, Inspection, NewRecord, OPERATION_LIMIT, Prepared, Record, RecordKey, RecordStore,
-    within,
+    Backend, BoxFuture, Environment, Inspection, NewRecord, OPERATION_LIMIT, Prepared, Record, RecordKey, RecordKind,
+    RecordStore, within,
 };
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Name, Primitive, Result, Target, Waiting};
-use pilotman_session::{Attempted, ConnectionLimit, Driver, Granted, Request, Session, SessionOptions, Sessions, Stop};
+use pilotman_session::{
+    Attempted, ConnectionLimit, Driver, Granted, Lookups, Minted, Request, Session, SessionOptions, Sessions, Stop,
+    VisitKind,
+};
 
 use super::Service;
 use super::connection::{Connection, Database, KEEPALIVE_HEARTBEATS};
@@ -39,7 +42,8 @@ struct Settings {
     watches_socket: bool,
     /// Behind a pooler, one session can't end another.
     ends_remotely: bool,
-    attempts_at_once: usize,
+    /// The most attempts, tokens or reads in one statement.
+    batch_size: usize,
 }
 
 pub(super) struct SessionService {
@@ -69,7 +73,7 @@ impl SessionService {
             shares_sessions,
             watches_socket: world.chance(70),
             ends_remotely: world.chance(70),
-            attempts_at_once: world.pick(&[1, 2]),
+            batch_size: world.pick(&[1, 4]),
         };
         world.note(None, format_args!("sessions: {settings:?}"));
         Self {
@@ -111,7 +115,8 @@ impl Service for SessionService {
             // A statement may take a heartbeat, and a tenth more.
             repair: OPERATION_LIMIT.max(options.heartbeat) * 9 / 8,
             overtaking: self.overtaking,
-            requests_at_once: self.settings.attempts_at_once as u32,
+            // Tokens and checks take their turns between the attempts and the releases.
+            requests_at_once: self.settings.batch_size.div_ceil(2) as u32,
             is_overloaded: false,
         }
     }
@@ -128,7 +133,7 @@ impl Service for SessionService {
         let driver =
             SimulatedDriver { database: self.database.clone(), link, open: Arc::default(), settings, shortage };
         let sessions = Sessions::new(driver, options).expect("the options are valid");
-        Arc::new(SessionBackend { sessions })
+        Arc::new(SessionBackend { sessions, inspections: Lookups::default(), election_reads: Lookups::default() })
     }
 
     fn holders(&self) -> Vec<(String, usize)> {
@@ -264,6 +269,10 @@ impl Request for LockRequest {
         self.target == other.target && matches!(self.target.primitive, Primitive::Read | Primitive::Permit(_))
     }
 
+    fn can_try_with(&self, _: &Self) -> bool {
+        true
+    }
+
     fn is_alone(&self) -> bool {
         self.target.primitive == Primitive::UpgradeableRead
     }
@@ -303,8 +312,28 @@ impl Session for SimulatedSession {
         }
     }
 
+    async fn try_lock_each(&mut self, requests: &[(LockRequest, Vec<u128>)]) -> Vec<Result<Attempted<u128>>> {
+        let claims: Vec<_> =
+            requests.iter().map(|(request, _)| (self.new_claim(request), request.needs_token)).collect();
+        let try_each = move |table: &mut Table| {
+            let try_one = |(claim, needs_token): (Claim, bool)| {
+                let cookie = claim.id;
+                let is_granted = table.acquire(claim, Duration::MAX);
+                is_granted.then(|| Granted { cookie, token: needs_token.then(|| table.next_token()) })
+            };
+            claims.into_iter().map(try_one).collect::<Vec<_>>()
+        };
+        let targets: Vec<_> = requests.iter().map(|(request, _)| &request.target).collect();
+        match self.connection.query(("try", targets), try_each).await {
+            Ok(grants) => {
+                grants.into_iter().map(|grant| Ok(grant.map_or(Attempted::Contended, Attempted::Granted))).collect()
+            }
+            Err(error) => requests.iter().map(|_| Err(error.clone())).collect(),
+        }
+    }
+
     fn attempts_at_once(&self) -> usize {
-        self.settings.attempts_at_once
+        self.settings.batch_size
     }
 
     async fn lock(&mut self, request: &LockRequest, mut stop: Stop) -> Result<Option<Granted<u128>>> {
@@ -383,8 +412,15 @@ impl Session for SimulatedSession {
         self.connection.query("mint", Table::next_token).await
     }
 
-    async fn mint_several(&mut self, count: usize) -> Result<Vec<u64>> {
-        self.connection.query("mint", move |table| table.next_tokens(count)).await
+    async fn mint_each(&mut self, requests: &[LockRequest], sharers: usize) -> Result<Minted> {
+        let holds = requests.len();
+        let mut tokens = self.connection.query("mint", move |table| table.next_tokens(holds + sharers)).await?;
+        let for_sharers = tokens.split_off(holds);
+        Ok(Minted { for_holds: tokens.into_iter().map(Ok).collect(), for_sharers })
+    }
+
+    fn tokens_at_once(&self) -> usize {
+        self.settings.batch_size
     }
 
     async fn ping(&mut self) -> Result<()> {
@@ -436,6 +472,8 @@ impl Drop for SimulatedSession {
 #[derive(Debug)]
 struct SessionBackend {
     sessions: Sessions<SimulatedDriver>,
+    inspections: Lookups<Target, Inspection>,
+    election_reads: Lookups<RecordKey, Option<Record>>,
 }
 
 impl SessionBackend {
@@ -485,8 +523,18 @@ impl Backend for SessionBackend {
     }
 
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        let target = target.clone();
-        self.query("inspect", move |table, _| table.inspect(&target))
+        let limit = self.sessions.driver().settings.batch_size;
+        Box::pin(self.sessions.look_up(
+            VisitKind::Lookup,
+            &self.inspections,
+            target.clone(),
+            limit,
+            |session, targets, _| {
+                let targets = targets.to_vec();
+                let inspect = move |table: &mut Table| targets.iter().map(|target| table.inspect(target)).collect();
+                Box::pin(session.connection.query("inspect", inspect))
+            },
+        ))
     }
 
     fn records(&self) -> Option<&dyn RecordStore> {
@@ -497,7 +545,15 @@ impl Backend for SessionBackend {
 impl RecordStore for SessionBackend {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
         let key = key.clone();
-        self.query("read", move |table, now| table.read(&key, now))
+        if key.kind != RecordKind::Election {
+            return self.query("read", move |table, now| table.read(&key, now));
+        }
+        let limit = self.sessions.driver().settings.batch_size;
+        Box::pin(self.sessions.look_up(VisitKind::Lookup, &self.election_reads, key, limit, |session, keys, _| {
+            let (keys, world) = (keys.to_vec(), session.connection.link.world.clone());
+            let read = move |table: &mut Table| keys.iter().map(|key| table.read(key, world.now())).collect();
+            Box::pin(session.connection.query("read", read))
+        }))
     }
 
     fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {

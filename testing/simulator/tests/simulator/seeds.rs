@@ -35,12 +35,9 @@ fn seeds_with_a_tight_interval_pass() {
 /// The simulator's README describes each of these.
 #[test]
 fn known_failures_fail_as_listed() {
-    for (seed, checker) in [
-        (40_011_359, Checker::Contention),
-        (70_041_727, Checker::Retries),
-        (70_090_925, Checker::Served),
-        (1_010_028_879, Checker::Losses),
-    ] {
+    for (seed, checker) in
+        [(40_011_359, Checker::Contention), (70_041_727, Checker::Retries), (70_090_925, Checker::Served)]
+    {
         let report = Run::new(seed).simulate();
         let is_as_listed = report.violations.iter().all(|violation| violation.checker == checker);
         assert!(!report.is_clean() && report.breakdown.is_none() && is_as_listed, "{report}");

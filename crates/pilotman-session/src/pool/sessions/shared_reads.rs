@@ -19,6 +19,6 @@ impl<D: Driver> SharedReads for Sessions<D> {
     }
 
     fn mint_several<'a>(&'a self, hold: &'a Holding, count: usize) -> BoxFuture<'a, Result<Vec<u64>>> {
-        Box::pin(Self::ask_holder(hold, move |reply| Command::MintSeveral { count, reply }))
+        Box::pin(Self::ask_holder(hold, move |reply| Command::MintSeveral { id: hold.attempt.id, count, reply }))
     }
 }

@@ -7,10 +7,14 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::Sessions;
 use crate::driver::{Driver, Request, Session};
+use crate::pool::lookups::Lookups;
 use crate::pool::session_handle::{Command, VisitReply};
 use crate::pool::state::Pool;
 use crate::pool::visit_turns::VisitKind;
 use crate::row_lock::is_blocked;
+
+/// Answers each question. The last argument is that of [`Sessions::visit_holder`].
+type ReadEach<S, Q, A> = for<'a> fn(&'a mut S, &'a [Q], bool) -> BoxFuture<'a, Result<Vec<A>>>;
 
 impl<D: Driver> Sessions<D> {
     /// Runs a function on a session, for example to query the holders of a lock. The function must leave the session
@@ -45,32 +49,99 @@ impl<D: Driver> Sessions<D> {
         T: Send + 'static,
         F: for<'a> FnOnce(&'a mut D::Session, bool) -> BoxFuture<'a, Result<T>> + Clone + Send + 'static,
     {
-        let work = async move {
-            let permits = self.0.permits_to_visit(kind).await?;
-            let (handle, _) = self.0.session_to_visit().await?;
-            let (command, answer) = unchecked_command(query.clone(), permits);
-            let caller = handle.callers.join();
-            handle.send(command);
-            let answer = answer.await.map_err(|_| interrupted_error())?;
-            drop(caller);
+        self.in_turn(kind, self.query_unchecked(kind, query)).await
+    }
 
-            match answer {
-                Err(error) if may_be_outage(&error) => {
-                    self.visit_checked(kind, move |session| query(session, true)).await
-                }
-                answer => answer,
-            }
+    /// Like [`Self::query`], but one query answers up to `limit` of the open `lookups`. `read` returns an answer for
+    /// each question that it gets, and it gets at least one.
+    #[doc(hidden)]
+    pub async fn look_up<Q, A>(
+        &self,
+        kind: VisitKind,
+        lookups: &Lookups<Q, A>,
+        question: Q,
+        limit: usize,
+        read: ReadEach<D::Session, Q, A>,
+    ) -> Result<A>
+    where
+        Q: Clone + Send + 'static,
+        A: Send + 'static,
+    {
+        let mut question = lookups.ask(question);
+        let turns = tokio::select! {
+            biased;
+            Ok(answer) = &mut question.answer => return Ok(answer),
+            turns = self.wait_for_turns(kind) => turns?,
         };
-        self.in_turn(kind, work).await
+
+        // From here on, the caller stays even if another one answers it. Its query occupies a session, so passing the
+        // turn on would make the pool open one more.
+        let lookups = lookups.clone();
+        let own = question.number;
+        let query = self.query_unchecked(kind, move |session, is_checked| {
+            Box::pin(async move {
+                let (numbers, questions) = lookups.batch(own, limit);
+                if questions.is_empty() {
+                    return Ok(());
+                }
+                match read(session, &questions, is_checked).await {
+                    Ok(answers) => lookups.answer(numbers, answers),
+                    // The cause may be another caller's question, such as a name that the server rejects.
+                    Err(error) if questions.len() > 1 && !may_be_outage(&error) && session.is_usable() => {
+                        lookups.answer(numbers, read(session, &questions[..1], is_checked).await?);
+                    }
+                    Err(error) => return Err(error),
+                }
+                Ok(())
+            })
+        });
+        let queried = self.with_turns(turns, query).await;
+        question.answer.try_recv().or_else(|_| {
+            queried?;
+            Err(Error::new(ErrorKind::Internal, "a query has returned too few answers"))
+        })
+    }
+
+    /// Runs a function without checking its session. Repeats it with that check if the session may be at fault.
+    async fn query_unchecked<T, F>(&self, kind: VisitKind, query: F) -> Result<T>
+    where
+        T: Send + 'static,
+        F: for<'a> FnOnce(&'a mut D::Session, bool) -> BoxFuture<'a, Result<T>> + Clone + Send + 'static,
+    {
+        let permits = self.0.permits_to_visit(kind).await?;
+        let (handle, _) = self.0.session_to_visit().await?;
+        let (command, answer) = unchecked_command(query.clone(), permits);
+        let caller = handle.callers.join();
+        handle.send(command);
+        let answer = answer.await.map_err(|_| interrupted_error())?;
+        drop(caller);
+
+        match answer {
+            Err(error) if may_be_outage(&error) => self.visit_checked(kind, move |session| query(session, true)).await,
+            answer => answer,
+        }
     }
 
     /// Runs `work` once it is the caller's turn.
     async fn in_turn<T>(&self, kind: VisitKind, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
+        let turns = self.wait_for_turns(kind).await?;
+        self.with_turns(turns, work).await
+    }
+
+    async fn wait_for_turns(&self, kind: VisitKind) -> Result<Vec<SlotPermit<&Slots>>> {
         // The first login has its own time limit, and its failure concerns all callers at once.
         if let Some(first_login) = self.ready() {
             first_login.await?;
         }
-        let mut turns = self.0.turns_to_visit(kind).await?;
+        self.0.turns_to_visit(kind).await
+    }
+
+    /// Runs `work`, and then passes the turns on.
+    async fn with_turns<T>(
+        &self,
+        mut turns: Vec<SlotPermit<&Slots>>,
+        work: impl Future<Output = Result<T>> + Send,
+    ) -> Result<T> {
         let visited = work.await;
         if !visited.as_ref().is_err_and(may_be_outage) {
             for turn in &mut turns {

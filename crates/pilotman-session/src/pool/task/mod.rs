@@ -1,22 +1,24 @@
-//! The task that runs the statements of a session, in order.
+//! The task that runs the statements of a session, one [batch](backlog) at a time.
 
+mod backlog;
+mod batches;
 mod refusal;
 mod stall;
 mod waiting;
 mod watchdog;
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, Released, within};
+use pilotman_core::Error;
+use pilotman_core::backend::within;
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::unstable::logs;
-use pilotman_core::{Error, LossReason, Result};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::mpsc;
 
+use self::backlog::{Backlog, Barrier, Batch};
 use self::watchdog::{EndReason, SessionResult, Watchdog};
-use crate::driver::{Attempted, Request, Session};
+use crate::driver::Session;
 use crate::pool::limits::SHORTAGE_IDLE_TIMEOUT;
 use crate::pool::registry::SessionDropGuard;
 use crate::pool::session_handle::{Command, SessionHandle, Visit, VisitReply};
@@ -28,7 +30,7 @@ pub(crate) struct Task<S: Session> {
     session: S,
     commands: mpsc::UnboundedReceiver<Command<S>>,
     /// The commands that were taken from the channel, but haven't run yet.
-    backlog: VecDeque<Command<S>>,
+    backlog: Backlog<S>,
     handle: Arc<SessionHandle<S>>,
     watchdog: Watchdog<S>,
     idle: Duration,
@@ -38,12 +40,6 @@ pub(crate) struct Task<S: Session> {
     /// What has failed and ends the session. It is logged only after the holders have been told.
     failure: Option<(&'static str, Error)>,
 }
-
-type QueuedAttempt<S> =
-    (AttemptId, <S as Session>::Request, oneshot::Sender<Result<Attempted<<S as Session>::Cookie>>>);
-
-/// Holds to release, and where to send the results.
-type Releases = (Vec<AttemptId>, oneshot::Sender<Vec<Result<Released>>>);
 
 impl<S: Session> Task<S> {
     pub(crate) fn new(
@@ -55,7 +51,7 @@ impl<S: Session> Task<S> {
         let handle = drop_guard.handle.clone();
         let watchdog = Watchdog::new(drop_guard, session.closed());
         let opened_at = watchdog.last_reply_at;
-        let backlog = VecDeque::new();
+        let backlog = Backlog::new(handle.clone());
         Self { session, commands, backlog, handle, watchdog, idle, opened_at, visit_reply: None, failure: None }
     }
 
@@ -67,19 +63,20 @@ impl<S: Session> Task<S> {
         }
     }
 
-    /// Runs the next command of the backlog, or waits for one.
+    /// Runs the next batch of the round, or begins another round.
     async fn step(&mut self) -> SessionResult {
-        let Some(command) = self.backlog.pop_front() else { return self.receive().await };
+        let Some(batch) = self.backlog.next_batch(&self.session) else { return self.begin_round().await };
 
-        self.handle.state().start_command(self.watchdog.clock().now());
-        let was_urgent = is_urgent(&command);
-        let performed = self.perform(command).await.and_then(|()| self.ensure_usable());
+        self.handle.state().start_batch(batch.command_count(), self.watchdog.clock().now());
+        let can_be_slow = matches!(batch, Batch::Mints(_) | Batch::Visit(_));
+        let performed = self.perform(batch).await.and_then(|()| self.ensure_usable());
+        let was_slow = can_be_slow && self.handle.state().may_be_hung(self.watchdog.clock().now());
         if performed.is_err() {
             self.handle.state().close();
         }
-        self.handle.state().finish_command();
+        self.handle.state().finish_batch();
 
-        // Wake the callers that need a session. Before `finish_command`, they would find this one still busy, and go
+        // Wake the callers that need a session. Before `finish_batch`, they would find this one still busy, and go
         // back to sleep.
         if let Some(registry) = self.watchdog.guard.registry.upgrade() {
             registry.freed.notify_waiters();
@@ -88,29 +85,20 @@ impl<S: Session> Task<S> {
             reply();
         }
 
-        // Each queued command may be slow, as on a locked token table. Let newer releases go first.
-        if !was_urgent && self.backlog.back().is_some_and(can_be_overtaken) {
-            let next = self.commands.try_recv().ok();
-            self.fill_backlog(next);
+        // The rest of the round may be as slow, as on a locked token table. Let newer releases go first.
+        if was_slow {
+            self.backlog.fill(&mut self.commands);
         }
         performed
     }
 
-    /// Fills the backlog, and stops after a command that can't be overtaken. Puts the releases first, so that they need
-    /// one round trip and don't wait for slow commands. That is safe, because no release depends on an unanswered
-    /// attempt.
-    fn fill_backlog(&mut self, mut next: Option<Command<S>>) {
-        while let Some(command) = next {
-            next = if can_be_overtaken(&command) { self.commands.try_recv().ok() } else { None };
-            let goes_first = match &command {
-                // Without a hold, the attempt may still be in the backlog. If this command overtook it, the attempt
-                // could then win a lock that nobody releases.
-                Command::Abandon { id, .. } => self.handle.state().held(*id).is_some(),
-                command => is_urgent(command),
-            };
-            let position = if goes_first { self.backlog.partition_point(is_release) } else { self.backlog.len() };
-            self.backlog.insert(position, command);
+    async fn begin_round(&mut self) -> SessionResult {
+        if self.backlog.is_empty() {
+            self.receive().await?;
         }
+        self.backlog.fill(&mut self.commands);
+        self.backlog.begin_round();
+        Ok(())
     }
 
     /// Waits for commands. If none comes in time, pings the server, or ends this session if the pool has more idle
@@ -132,7 +120,7 @@ impl<S: Session> Task<S> {
             () = &mut self.watchdog.closed => return Err(EndReason::Closed),
             () = timer => return self.ping_or_end_surplus(has_holds).await,
         };
-        self.fill_backlog(Some(command));
+        self.backlog.push(command);
         Ok(())
     }
 
@@ -155,7 +143,9 @@ impl<S: Session> Task<S> {
         } else {
             self.watchdog.run(ping).await
         };
-        self.fill_backlog(next);
+        if let Some(command) = next {
+            self.backlog.push(command);
+        }
         answer?.map_err(|error| {
             self.failure = Some(("a session failed its heartbeat", error));
             EndReason::Unknown
@@ -167,40 +157,25 @@ impl<S: Session> Task<S> {
         if self.session.is_usable() { Ok(()) } else { Err(self.watchdog.broken(EndReason::Unknown)) }
     }
 
-    async fn perform(&mut self, command: Command<S>) -> SessionResult {
-        match command {
-            Command::Try { id, request, reply } => self.try_each((id, request, reply)).await?,
-            Command::Wait { id, request, reply } => {
+    async fn perform(&mut self, batch: Batch<S>) -> SessionResult {
+        match batch {
+            Batch::Releases(releases) => self.release_each(releases).await,
+            Batch::Checks(replies) => self.confirm_each(replies).await,
+            Batch::Mints(mints) => self.mint_each(mints).await,
+            Batch::Visit(visit) => self.visit(visit).await,
+            Batch::Attempts(attempts) => self.try_each(attempts).await,
+            Batch::Barrier(Barrier::Wait { id, request, reply }) => {
                 self.wait(id, request, reply).await?;
                 self.handle.state().unreserve();
+                Ok(())
             }
-            // It has come too late to stop its wait.
-            Command::Displace { .. } => {}
-            Command::Release { ids, reply } => self.release_each((ids, reply)).await?,
-            Command::Abandon { id, reply } => {
-                self.release(&[id]).await?;
-                let _ = reply.send(());
-            }
-            Command::Mint { id, reply } => {
-                let request = self.handle.state().held(id).map(|held| held.request.clone());
-                let _ = reply.send(match request {
-                    Some(request) => self.watchdog.run(self.session.mint(&request)).await?,
-                    None => Err(Error::lost(LossReason::Gone)),
-                });
-            }
-            Command::MintSeveral { count, reply } => {
-                let _ = reply.send(self.watchdog.run(self.session.mint_several(count)).await?);
-            }
-            Command::Confirm { reply } => self.confirm_each(reply).await?,
-            Command::Upgrade { id, waits, reply } => self.upgrade(id, waits, reply).await?,
-            Command::Visit(visit) => self.visit(visit).await?,
-            Command::End { .. } => {
+            Batch::Barrier(Barrier::Upgrade { id, waits, reply }) => self.upgrade(id, waits, reply).await,
+            Batch::Barrier(Barrier::End { reply }) => {
                 // `end` answers it.
-                self.backlog.push_back(command);
-                return Err(EndReason::Requested);
+                self.backlog.push(Command::End { reply });
+                Err(EndReason::Requested)
             }
         }
-        Ok(())
     }
 
     async fn visit(&mut self, visit: Visit<S>) -> SessionResult {
@@ -214,155 +189,6 @@ impl<S: Session> Task<S> {
         self.visit_reply = visited?.ok();
         self.handle.state().unreserve();
         Ok(())
-    }
-
-    /// Takes the next command of the backlog if `is_wanted` accepts it.
-    fn next_if(&mut self, is_wanted: impl FnOnce(&Command<S>) -> bool) -> Option<Command<S>> {
-        self.backlog.front().filter(|next| is_wanted(next))?;
-        // This command joins the running batch, for which `finish_command` is called only once.
-        self.handle.state().unfinished_commands -= 1;
-        self.backlog.pop_front()
-    }
-
-    /// Makes an attempt, together with attempts that arrived after it.
-    async fn try_each(&mut self, first: QueuedAttempt<S>) -> SessionResult {
-        let mut batch = vec![first];
-        while batch.len() < self.session.attempts_at_once() {
-            let has_distinct_key = |command: &Command<S>| match command {
-                Command::Try { request, .. } => batch.iter().all(|(_, other, _)| other.key() != request.key()),
-                _ => false,
-            };
-            let Some(Command::Try { id, request, reply }) = self.next_if(has_distinct_key) else { break };
-            batch.push((id, request, reply));
-        }
-
-        let (batch, refused, requests) = {
-            let mut shared = self.handle.state();
-            // The server would grant a session the same lock twice, so refuse requests that conflict with this
-            // session's own holds. Also skip those whose caller is gone: a grant would block the caller's next attempt.
-            let is_sent = |(id, request, reply): &QueuedAttempt<S>| {
-                shared.can_join(request) && !reply.is_closed() && !shared.is_turned_away(*id)
-            };
-            let (sent, unsent) = batch.into_iter().partition::<Vec<_>, _>(is_sent);
-            let mut refused = Vec::new();
-            for (id, _, reply) in unsent {
-                let answer = if shared.is_turned_away(id) { Attempted::Elsewhere } else { Attempted::Contended };
-                refused.push((reply, answer));
-                shared.remove_pending(id);
-            }
-            let with_cookies = |(_, request, _): &QueuedAttempt<S>| (request.clone(), shared.cookies(request.key()));
-            let requests: Vec<_> = sent.iter().map(with_cookies).collect();
-            (sent, refused, requests)
-        };
-        // Send replies after unlocking the mutex, because the callers' wakers may run arbitrary code.
-        for (reply, answer) in refused {
-            let _ = reply.send(Ok(answer));
-        }
-
-        let answers = match &requests[..] {
-            [] => return Ok(()),
-            all if self.session.refusal().is_some() => Ok(all.iter().filter_map(|_| self.refuse_attempt()).collect()),
-            [(request, held)] => {
-                self.watchdog.run(async { Ok(vec![self.session.try_lock(request, held).await]) }).await?
-            }
-            several => self.watchdog.run(async { Ok(self.session.try_lock_each(several).await) }).await?,
-        };
-        let answers = answers.unwrap_or_default();
-
-        // A session that has no holds and still can't make attempts, as on an old primary, only takes up room.
-        let is_useless =
-            answers.iter().all(|answer| matches!(answer, Ok(Attempted::Elsewhere))) && !self.handle.state().has_holds();
-        let usable = self.ensure_usable();
-
-        let mut answers = answers.into_iter();
-        for (id, request, reply) in batch {
-            let answer = match answers.next() {
-                // The lock ends with this session.
-                Some(Ok(Attempted::Granted(_))) if usable.is_err() => Err(session_ended_error()),
-                Some(answer) => answer,
-                None => Err(session_ended_error()),
-            };
-            {
-                let mut shared = self.handle.state();
-                shared.remove_pending(id);
-                match &answer {
-                    Ok(Attempted::Granted(granted)) => shared.add_hold(id, request, granted.cookie.clone()),
-                    _ if is_useless => shared.close(),
-                    _ => {}
-                }
-            }
-            // If the caller is gone, an `Abandon` command follows and releases any grant.
-            let _ = reply.send(answer);
-        }
-        if is_useless { Err(EndReason::Requested) } else { usable }
-    }
-
-    /// Releases holds, together with releases that arrived after them.
-    async fn release_each(&mut self, (mut ids, reply): Releases) -> SessionResult {
-        let mut replies = vec![(ids.len(), reply)];
-        while let Some(Command::Release { ids: more, reply }) =
-            self.next_if(|command| matches!(command, Command::Release { .. }))
-        {
-            replies.push((more.len(), reply));
-            ids.extend(more);
-        }
-        let mut answers = self.release(&ids).await?.into_iter();
-        for (count, reply) in replies {
-            let _ = reply.send(answers.by_ref().take(count).collect());
-        }
-        Ok(())
-    }
-
-    /// Shows that the session still has its holds. One ping serves the callers that have asked before it.
-    async fn confirm_each(&mut self, reply: oneshot::Sender<Result<()>>) -> SessionResult {
-        let mut replies = vec![reply];
-        while let Some(Command::Confirm { reply }) = self.next_if(|command| matches!(command, Command::Confirm { .. }))
-        {
-            replies.push(reply);
-        }
-        self.watchdog.run(self.session.ping()).await?.map_err(|error| {
-            self.failure = Some(("a session failed the check of its holds", error));
-            self.watchdog.broken(EndReason::Unknown)
-        })?;
-        for reply in replies {
-            let _ = reply.send(Ok(()));
-        }
-        Ok(())
-    }
-
-    /// Releases the holds of these attempts.
-    async fn release(&mut self, ids: &[AttemptId]) -> SessionResult<Vec<Result<Released>>> {
-        let mut was_held = Vec::new();
-        let mut holds = Vec::new();
-        {
-            let mut shared = self.handle.state();
-            for id in ids {
-                let held = shared.remove_hold(*id);
-                was_held.push(held.is_some());
-                holds.extend(held.map(|held| (held.request, held.cookie)));
-            }
-        }
-
-        let mut server_answers = Vec::new();
-        // Each chunk has its own time limit, so that many releases don't end a session on a slow network.
-        for part in holds.chunks(self.session.releases_at_once().max(1)) {
-            server_answers.extend(self.watchdog.run(self.session.unlock(part)).await?.map_err(|error| {
-                self.failure = Some(("a release failed; closing the session", error));
-                self.watchdog.broken(EndReason::Unknown)
-            })?);
-        }
-
-        let mut server_answers = server_answers.into_iter();
-        Ok(was_held
-            .into_iter()
-            .map(|was_held| {
-                if was_held && server_answers.next().unwrap_or(false) {
-                    Ok(Released::Free { others_wait: false })
-                } else {
-                    Ok(Released::Gone(LossReason::Gone))
-                }
-            })
-            .collect())
     }
 
     async fn end(mut self, reason: EndReason) {
@@ -381,15 +207,9 @@ impl<S: Session> Task<S> {
 
         self.commands.close();
         while let Some(command) = self.commands.recv().await {
-            self.backlog.push_back(command);
+            self.backlog.push(command);
         }
-        // Dropping the other commands tells their callers that the session has ended.
-        let mut end_replies = Vec::new();
-        for command in self.backlog {
-            if let Command::End { reply } = command {
-                end_replies.push(reply);
-            }
-        }
+        let end_replies = self.backlog.into_end_replies();
 
         // A proxy may have closed only this end of the connection.
         let may_live_on = matches!(reason, EndReason::Unknown) || !unsettled.is_empty();
@@ -413,22 +233,6 @@ impl<S: Session> Task<S> {
             }
         }
     }
-}
-
-fn is_release<S: Session>(command: &Command<S>) -> bool {
-    matches!(command, Command::Release { .. })
-}
-
-/// Returns whether a command goes before attempts. The readers of a shared hold wait for its tokens, and for its check
-/// instead of a release.
-fn is_urgent<S: Session>(command: &Command<S>) -> bool {
-    is_release(command) || matches!(command, Command::Confirm { .. } | Command::MintSeveral { .. })
-}
-
-/// Returns whether later commands may leave the channel before this one has run. A wait looks for its cancellation only
-/// in the channel, and nothing runs after `End`.
-fn can_be_overtaken<S: Session>(command: &Command<S>) -> bool {
-    !matches!(command, Command::Wait { .. } | Command::Upgrade { .. } | Command::End { .. })
 }
 
 /// Returns the error for a session that ended before the server answered.

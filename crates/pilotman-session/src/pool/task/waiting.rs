@@ -1,12 +1,11 @@
 //! The commands that wait on the server. While one runs, it reads the channel to notice its cancellation.
 
-use std::collections::VecDeque;
-
 use pilotman_core::backend::AttemptId;
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, LossReason, Result};
 use tokio::sync::{mpsc, oneshot};
 
+use super::backlog::Backlog;
 use super::watchdog::{EndReason, SessionResult};
 use super::{Task, session_ended_error};
 use crate::driver::Session;
@@ -17,7 +16,7 @@ use crate::stop::{Stop, StopReason, Stopper};
 struct Inbox<'a, S: Session> {
     id: AttemptId,
     commands: &'a mut mpsc::UnboundedReceiver<Command<S>>,
-    backlog: &'a mut VecDeque<Command<S>>,
+    backlog: &'a mut Backlog<S>,
     handle: &'a SessionHandle<S>,
 }
 
@@ -45,7 +44,7 @@ impl<S: Session> Inbox<'_, S> {
     }
 
     async fn next_interruption(&mut self) -> Interruption {
-        // `finish_command` is not called for a command that is handled here.
+        // `finish_batch` is not called for a command that is handled here.
         let finish = || self.handle.state().unfinished_commands -= 1;
         while let Some(command) = self.commands.recv().await {
             match command {
@@ -60,10 +59,10 @@ impl<S: Session> Inbox<'_, S> {
                     return Interruption::Displaced { declined };
                 }
                 Command::Abandon { .. } | Command::End { .. } => {
-                    self.backlog.push_back(command);
+                    self.backlog.push(command);
                     break;
                 }
-                _ => self.backlog.push_back(command),
+                _ => self.backlog.push(command),
             }
         }
         Interruption::Unwanted
@@ -80,9 +79,9 @@ impl<S: Session> Inbox<'_, S> {
                 Command::Displace { .. } => {}
                 // The hold's previous owner asks. The wait would have ended with the session, and must go on.
                 Command::Confirm { reply } => _ = reply.send(Ok(())),
-                _ => return self.backlog.push_back(command),
+                _ => return self.backlog.push(command),
             }
-            // `finish_command` is not called for a command that is handled here.
+            // `finish_batch` is not called for a command that is handled here.
             self.handle.state().unfinished_commands -= 1;
         }
     }
