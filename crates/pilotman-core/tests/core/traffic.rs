@@ -165,13 +165,13 @@ async fn questions_about_one_name_share_requests_and_get_current_answers() {
     }
 }
 
-fn start_reads(lock: &Lock, count: usize, limit: Duration) -> JoinSet<Result<Guard>> {
-    let mut reads = JoinSet::new();
+fn start_waits(lock: &Lock, count: usize, limit: Duration) -> JoinSet<Result<Guard>> {
+    let mut waits = JoinSet::new();
     for _ in 0..count {
         let lock = lock.clone();
-        reads.spawn(async move { lock.acquire_timeout(limit).await });
+        waits.spawn(async move { lock.acquire_timeout(limit).await });
     }
-    reads
+    waits
 }
 
 #[tokio::test(start_paused = true)]
@@ -182,7 +182,7 @@ async fn short_lines_of_readers_share_if_the_process_has_many() {
         for name in 0..names {
             let lock = locks.rw_lock(name.to_string());
             writers.push(lock.write().await.unwrap());
-            lines.push(start_reads(lock.reader(), 4, SECOND));
+            lines.push(start_waits(lock.reader(), 4, SECOND));
         }
         sleep(ROUND_TRIP * 3).await;
         drop(writers);
@@ -195,14 +195,19 @@ async fn short_lines_of_readers_share_if_the_process_has_many() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn readers_with_timeouts_share_after_a_long_write() {
+async fn readers_with_timeouts_share_their_turn_between_two_writers() {
     let (locks, _) = open(Server::default());
     let lock = locks.rw_lock("a");
     let writer = lock.write().await.unwrap();
-    let readers = start_reads(lock.reader(), 50, SECOND * 2);
-    sleep(SECOND * 9 / 5).await;
+    let mut readers = start_waits(lock.reader(), 50, SECOND * 2);
+    sleep(SECOND).await;
+    // With other options, this writer waits at the server, like that of another process.
+    let _next_writer = start_waits(lock.clone().lease(SECOND * 30).writer(), 1, Duration::MAX);
+    sleep(SECOND / 2).await;
     drop(writer);
-    assert_eq!(readers.join_all().await.iter().filter(|read| read.is_ok()).count(), 50);
+    while let Some(read) = readers.join_next().await {
+        drop(read.unwrap().unwrap());
+    }
 }
 
 /// Returns how many of these calls are served from the fourth to the tenth second.
@@ -243,14 +248,14 @@ async fn token_of_a_permit_goes_to_no_waiter_that_came_after_its_request() {
     let nearby = Locks::new(MemoryBackend::shared("successor"));
     let semaphore = locks.semaphore("a", 2);
     let [first, _second] = [semaphore.acquire().await.unwrap(), semaphore.acquire().await.unwrap()];
-    let leaving = start_reads(&semaphore, 1, SECOND);
+    let leaving = start_waits(&semaphore, 1, SECOND);
     sleep(ROUND_TRIP).await;
     drop(first);
 
     // The server has drawn the token of the hand-off. All names share its counter.
     sleep(ROUND_TRIP * 3 / 5).await;
     let newer = nearby.mutex("b").acquire().await.unwrap().token();
-    let late = start_reads(&semaphore, 1, SECOND);
+    let late = start_waits(&semaphore, 1, SECOND);
     sleep(ROUND_TRIP / 5).await;
     drop(leaving);
     assert!(late.join_all().await.remove(0).unwrap().token() > newer);
