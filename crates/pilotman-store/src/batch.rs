@@ -1,11 +1,12 @@
 //! Sends the requests of several changes as one. The [line](crate::line) decides who gets a seat in such a *batch*.
 //!
 //! A batch has its slot before its members decide what to write. Each then hands in its part or leaves, without waiting
-//! for anything. So no lease counts while its write stands in line.
+//! for anything; see [`Seat`]. So no lease counts while its write stands in line.
 //!
 //! The request runs for as long as any member waits for it. If it fails, each member gets the error, and its change goes
 //! on as it does after the failure of a request of its own.
 
+use std::marker::PhantomData;
 use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt;
@@ -107,14 +108,14 @@ impl<V> Drop for Gathering<V> {
     }
 }
 
-/// The right to add one part to a batch. The batch waits for it, so use or drop it before the next `await`.
+/// A [`Seat`] on its way to a caller in line.
 #[derive(Clone)]
-pub(crate) struct Seat<V> {
+pub(crate) struct Invitation<V> {
     gathering: Arc<Gathering<V>>,
     batch: Shared<BoxFuture<'static, ()>>,
 }
 
-impl<V: Clone + Send + Sync + 'static> Seat<V> {
+impl<V: Clone + Send + Sync + 'static> Invitation<V> {
     /// Opens a batch on a slot.
     pub(crate) fn open<S: Store<Version = V>>(requests: Arc<Requests<S>>, permit: Permit) -> Self {
         let (complete, parts) = oneshot::channel();
@@ -128,23 +129,49 @@ impl<V: Clone + Send + Sync + 'static> Seat<V> {
         Self { gathering, batch: batch.boxed().shared() }
     }
 
-    pub(crate) async fn get(self, key: &str) -> Result<Snapshot<V>> {
-        let (reply, answer) = oneshot::channel();
-        locked(&self.gathering.parts).gets.push((key.to_owned(), reply));
-        self.wait_for(answer).await
+    pub(crate) fn accept(self) -> Seat<V> {
+        Seat { invitation: self, _is_not_send: PhantomData }
+    }
+}
+
+/// The right to add one part to a batch.
+///
+/// The whole batch waits until each seat is used or dropped, so none may be kept across an `await`. The compiler checks
+/// that: a seat isn't `Send`, and every future of a backend has to be.
+pub(crate) struct Seat<V> {
+    invitation: Invitation<V>,
+    _is_not_send: PhantomData<*const ()>,
+}
+
+impl<V> Seat<V> {
+    pub(crate) fn get(self, key: &str) -> Booking<Snapshot<V>> {
+        self.hand_in(|parts, reply| parts.gets.push((key.to_owned(), reply)))
     }
 
-    pub(crate) async fn put(self, put: BatchPut<V>) -> Result<BatchOutcome<V>> {
-        let (reply, answer) = oneshot::channel();
-        locked(&self.gathering.parts).puts.push((put, reply));
-        self.wait_for(answer).await
+    pub(crate) fn put(self, put: BatchPut<V>) -> Booking<BatchOutcome<V>> {
+        self.hand_in(|parts, reply| parts.puts.push((put, reply)))
     }
 
-    async fn wait_for<T>(self, mut answer: oneshot::Receiver<Result<T>>) -> Result<T> {
-        locked(&self.gathering.parts).budgets.push(Budget::current());
-        drop(self.gathering);
+    fn hand_in<T>(self, add: impl FnOnce(&mut Parts<V>, oneshot::Sender<Result<T>>)) -> Booking<T> {
+        let Invitation { gathering, batch } = self.invitation;
+        let (reply, answer) = oneshot::channel();
+        let mut parts = locked(&gathering.parts);
+        add(&mut parts, reply);
+        parts.budgets.push(Budget::current());
+        Booking { batch, answer }
+    }
+}
+
+/// A part that has been handed in. If this is dropped before the batch leaves, the part is left out.
+pub(crate) struct Booking<T> {
+    batch: Shared<BoxFuture<'static, ()>>,
+    answer: oneshot::Receiver<Result<T>>,
+}
+
+impl<T: Send> Booking<T> {
+    pub(crate) async fn answer(mut self) -> Result<T> {
         self.batch.await;
-        answer.try_recv().unwrap_or_else(|_| Err(missing_answer()))
+        self.answer.try_recv().unwrap_or_else(|_| Err(missing_answer()))
     }
 }
 

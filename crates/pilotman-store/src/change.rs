@@ -23,11 +23,12 @@ use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::unstable::retry::Backoff;
 use pilotman_core::{Error, Result};
 
+use crate::batch::Seat;
 use crate::line::{Need, Step};
-use crate::lock::{Lock, Turn, WriteOutcome};
+use crate::lock::{Lock, SealedWrite, Turn, WriteOutcome};
 use crate::lock_record::{LockRecord, Stamp};
 use crate::requests::allow_another_timeout;
-use crate::retries::{Basis, Next, Retries, may_repeat_at_once};
+use crate::retries::{Basis, CONFLICT_TIMEOUTS, Next, Retries};
 use crate::slot::Slot;
 use crate::traffic::Traffic;
 use crate::view::{SharedView, View};
@@ -110,19 +111,22 @@ impl<S: Store> Lock<S> {
                 return Ok(result);
             }
 
-            change.line_up_for_write(&seen).await?;
-            let nonce = self.requests.nonce();
-            let mut draft = change.draft(&seen, &nonce);
-            let result = match decide(&mut draft) {
-                Decision::Keep(_) if !seen.is_current() => continue,
-                Decision::Keep(result) | Decision::Defer(result) => return Ok(result),
-                // A batch has read a lock that others use. The change reads it again, on a slot of its own.
-                Decision::Write(_) if !change.slot.is_entered() => continue,
-                Decision::Write(result) => result,
+            let (write, result) = {
+                let seat = change.line_up_for_write(&seen).await?;
+                let nonce = self.requests.nonce();
+                let mut draft = change.draft(&seen, &nonce);
+                match decide(&mut draft) {
+                    Decision::Keep(_) if !seen.is_current() => continue,
+                    Decision::Keep(result) | Decision::Defer(result) => return Ok(result),
+                    // A batch has read a lock that others use. The change reads it again, on a slot of its own.
+                    Decision::Write(_) if seat.is_none() && !change.slot.is_entered() => continue,
+                    Decision::Write(result) => (change.seal(&seen, draft, seat)?, result),
+                }
             };
 
-            let pause_of_others = draft.traffic.pause_of_others;
-            let ControlFlow::Continue(next) = change.write(&seen, draft).await else { return Ok(result) };
+            let nonce = write.sealed.record.nonce.clone();
+            let pause_of_others = write.pause_of_others;
+            let ControlFlow::Continue(next) = change.write(&seen, write).await else { return Ok(result) };
             // The error of the last write says by itself whether that write is in doubt.
             if !matches!(next, Next::Fail(_)) {
                 change.in_doubt.writes.push((nonce, result));
@@ -142,6 +146,13 @@ impl<S: Store> Seen<S> {
     fn is_current(&self) -> bool {
         self.basis != Basis::Cached
     }
+}
+
+/// A write that a change has decided on.
+struct Write<V> {
+    sealed: SealedWrite<V>,
+    decided: Time,
+    pause_of_others: Duration,
 }
 
 /// The writes of one change that may have been applied. That includes conflicts, because a client or a proxy may have
@@ -176,8 +187,6 @@ struct Change<'a, S: Store, T> {
     /// `None` during a pause, and if a renewal goes out of turn.
     turn: Option<Turn<'a>>,
     slot: Slot<'a, S>,
-    /// Whether the next request may be part of a batch.
-    may_share: bool,
     /// A view that needs no request, until the first try takes it.
     first_view: Option<Seen<S>>,
     may_peek: bool,
@@ -201,10 +210,11 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
             slot.enter().await?;
         }
 
-        let retries = match kind {
-            ChangeKind::Wait => Retries::without_time_limit(),
-            _ => Retries::new(requests.now(), requests.environment().operation_timeout()),
+        let gives_up = match kind {
+            ChangeKind::Wait => Time::NEVER,
+            _ => requests.now().after(requests.environment().operation_timeout() * CONFLICT_TIMEOUTS),
         };
+        let retries = Retries::new(gives_up, may_share);
         let may_peek = matches!(start, Start::Peek);
         let first_view = match start {
             Start::Pushed(object) => lock.pushed_view(object)?.map(|view| Seen { view, basis: Basis::Current }),
@@ -212,7 +222,7 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
         };
         let in_doubt = InDoubt { writes: Vec::new(), follows_failure: false };
         let pauses = Backoff::default();
-        Ok(Self { lock, kind, turn, slot, may_share, first_view, may_peek, previous: None, in_doubt, retries, pauses })
+        Ok(Self { lock, kind, turn, slot, first_view, may_peek, previous: None, in_doubt, retries, pauses })
     }
 
     /// Returns the view for the next try. A read that fails is repeated if its error asks for that.
@@ -237,45 +247,27 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
             self.may_peek = false;
             return Ok(Seen { view: self.lock.peek(&mut self.slot).await?, basis: Basis::Cached });
         }
-        let view = self.read().await?;
+        let earlier_token = self.previous.as_ref().map(|view| view.record.token);
+        let view = self.lock.refresh(&mut self.slot, &mut self.retries, earlier_token).await?;
         let is_unchanged = self.previous.as_ref().is_some_and(|previous| previous.record.nonce == view.record.nonce);
         Ok(Seen { view, basis: if is_unchanged { Basis::Unchanged } else { Basis::Current } })
     }
 
-    /// Gets a current view. One broken connection must not fail a whole batch of callers. So a read whose batch fails
-    /// goes in a second one, and then alone.
-    async fn read(&mut self) -> Result<SharedView<S>> {
-        let earlier_token = self.previous.as_ref().map(|view| view.record.token);
-        let mut has_failed = false;
-        loop {
-            self.slot.enter_for(self.need(Step::Read)).await.map_err(|error| error.no_effect(true))?;
-            let is_in_batch = self.slot.has_seat();
-            match self.lock.refresh(&mut self.slot, earlier_token).await {
-                Err(error) if is_in_batch && may_repeat_at_once(&error) => {
-                    self.may_share = !has_failed;
-                    has_failed = true;
-                }
-                view => return view,
-            }
-        }
-    }
-
-    fn need(&self, step: Step) -> Need {
-        Need { step, may_share: self.may_share }
-    }
-
     /// Waits for a batch, or for the permission to insert. That too must come before the decision, so this assumes that
     /// the change will write. On a lock that nobody else is using, it nearly always does.
-    async fn line_up_for_write(&mut self, seen: &Seen<S>) -> Result<()> {
+    async fn line_up_for_write(&mut self, seen: &Seen<S>) -> Result<Option<Seat<S::Version>>> {
         if self.lock.requests.store.batches().is_none() {
-            return Ok(());
+            return Ok(None);
         }
-        self.may_share &= self.lock.may_share_requests(self.kind);
+        if !self.lock.may_share_requests(self.kind) {
+            self.retries.go_alone();
+        }
         let step = if seen.view.version.is_none() { Step::Insert } else { Step::Update };
-        if self.may_share || step == Step::Insert {
-            self.slot.enter_for(self.need(step)).await.map_err(|error| self.in_doubt.mark(error))?;
+        let need = Need { step, may_share: self.retries.may_share() };
+        if !need.may_share && step == Step::Update {
+            return Ok(None);
         }
-        Ok(())
+        self.slot.enter_for(need).await.map_err(|error| self.in_doubt.mark(error))
     }
 
     fn draft<'v>(&self, seen: &'v Seen<S>, nonce: &'v str) -> Draft<'v, S::Version> {
@@ -296,22 +288,27 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
         }
     }
 
-    /// Writes the draft. Returns what follows, unless that has succeeded.
-    async fn write(&mut self, seen: &Seen<S>, draft: Draft<'_, S::Version>) -> ControlFlow<(), Next> {
+    fn seal(
+        &self,
+        seen: &Seen<S>,
+        draft: Draft<'_, S::Version>,
+        seat: Option<Seat<S::Version>>,
+    ) -> Result<Write<S::Version>> {
         let Draft { mut record, nonce, is_renewal, traffic, now: decided, .. } = draft;
         record.round = Some(traffic.after_write(is_renewal && self.retries.conflicts() == 0));
-        let new_token = Some(record.token).filter(|token| *token > seen.view.record.token);
-        let is_in_batch = self.slot.has_seat();
-        match self.lock.write(&mut self.slot, &seen.view, record, nonce).await {
+        let sealed = self.lock.seal(&seen.view, record, nonce, seat).map_err(|error| self.in_doubt.mark(error))?;
+        Ok(Write { sealed, decided, pause_of_others: traffic.pause_of_others })
+    }
+
+    /// Sends the write. Returns what follows, unless that has succeeded.
+    async fn write(&mut self, seen: &Seen<S>, write: Write<S::Version>) -> ControlFlow<(), Next> {
+        let Write { sealed, decided, .. } = write;
+        let new_token = Some(sealed.record.token).filter(|token| *token > seen.view.record.token);
+        let is_batched_attempt = sealed.is_in_batch() && self.kind.is_attempt();
+        match self.lock.write(&mut self.slot, &seen.view, sealed).await {
             Ok(WriteOutcome::Written) => ControlFlow::Break(()),
-            Ok(WriteOutcome::Conflict) => {
-                self.may_share = false;
-                ControlFlow::Continue(self.retries.after_conflict(seen.basis, decided))
-            }
-            Ok(WriteOutcome::Unsent) => {
-                self.may_share = false;
-                ControlFlow::Continue(Next::Reread)
-            }
+            Ok(WriteOutcome::Conflict) => ControlFlow::Continue(self.retries.after_conflict(seen.basis, decided)),
+            Ok(WriteOutcome::Unsent) => ControlFlow::Continue(self.retries.after_unsent_write()),
             Ok(WriteOutcome::Locked) => {
                 // The other renewals of the engine's call wait for this one, so the limit must follow the lease.
                 let limit = operation_limit(Some(*locked(&self.lock.lease)));
@@ -320,13 +317,10 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
             }
             Err(error) => {
                 self.note_failure(&error, &seen.view.record, new_token);
-                ControlFlow::Continue(match self.retries.after_error(error) {
-                    // A brief fault must not fail all callers at once. The engine repeats the other changes by itself.
-                    Next::Fail(error) if is_in_batch && self.kind.is_attempt() && error.is_retryable() => {
-                        self.may_share = false;
-                        Next::Retry
-                    }
-                    next => next,
+                ControlFlow::Continue(if is_batched_attempt {
+                    self.retries.after_error_of_batched_attempt(error)
+                } else {
+                    self.retries.after_error(error)
                 })
             }
         }

@@ -8,6 +8,7 @@ use pilotman_core::{Error, Name, Result};
 use crate::change::Decision;
 use crate::clock::Comparison;
 use crate::lock::Lock;
+use crate::slot::Route;
 use crate::view::View;
 use crate::{BatchOutcome, Family, Put, PutOutcome, Store, StoreBackend};
 
@@ -113,7 +114,7 @@ impl<S: Store> StoreBackend<S> {
             holder: None,
             keeps_foreign: view.record.has_foreign_hold(),
         };
-        let outcome = self.requests.slot().put(&lock.key, put, true).await?;
+        let outcome = self.requests.slot().put(&lock.key, put, Route::Alone, true).await?;
         Ok(matches!(outcome, BatchOutcome::Answered(PutOutcome::Written { .. })))
     }
 }

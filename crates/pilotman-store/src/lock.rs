@@ -10,12 +10,14 @@ use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 use tokio::sync::{MutexGuard, Notify};
 
+use crate::batch::Seat;
 use crate::change::ChangeKind;
 use crate::clock::{micros, stamp};
 use crate::lock_record::{LockRecord, MAX_BYTES, Mode};
 use crate::own_attempts::OwnAttempts;
 use crate::requests::Requests;
-use crate::slot::Slot;
+use crate::retries::Retries;
+use crate::slot::{Route, Slot};
 use crate::view::{SharedView, View};
 use crate::{BatchOutcome, Object, Put, PutOutcome, Snapshot, Store, locked};
 
@@ -46,6 +48,19 @@ pub(crate) struct Lock<S: Store> {
 
 /// Keeps this process's changes of one lock from conflicting with each other. Exclusion doesn't depend on it.
 pub(crate) type Turn<'a> = MutexGuard<'a, ()>;
+
+/// A write whose text is final. If it is part of a batch, it has been handed in.
+pub(crate) struct SealedWrite<V> {
+    pub(crate) record: LockRecord,
+    body: String,
+    route: Route<V>,
+}
+
+impl<V> SealedWrite<V> {
+    pub(crate) fn is_in_batch(&self) -> bool {
+        matches!(self.route, Route::Batch(_))
+    }
+}
 
 pub(crate) enum WriteOutcome {
     Written,
@@ -161,8 +176,13 @@ impl<S: Store> Lock<S> {
     }
 
     /// Gets a current view. `earlier_token` is the lock's token in the change's previous one.
-    pub(crate) async fn refresh(&self, slot: &mut Slot<'_, S>, earlier_token: Option<u64>) -> Result<SharedView<S>> {
-        let snapshot = slot.get(&self.key).await?;
+    pub(crate) async fn refresh(
+        &self,
+        slot: &mut Slot<'_, S>,
+        retries: &mut Retries,
+        earlier_token: Option<u64>,
+    ) -> Result<SharedView<S>> {
+        let snapshot = slot.get(&self.key, retries).await?;
         let view = self.view_of(snapshot, self.last_view().as_deref())?;
         self.own_attempts.report_rivals(&view.record, earlier_token, self.requests.environment());
         Ok(self.remember(view))
@@ -173,14 +193,14 @@ impl<S: Store> Lock<S> {
         locked(&self.throttled).replace(record.nonce.clone()).is_none_or(|nonce| nonce != record.nonce)
     }
 
-    /// Replaces `view` with `record`, if the store still has that version.
-    pub(crate) async fn write(
+    /// Prepares the write that replaces `view` with `record`.
+    pub(crate) fn seal(
         &self,
-        slot: &mut Slot<'_, S>,
         view: &View<S::Version>,
         mut record: LockRecord,
         nonce: &str,
-    ) -> Result<WriteOutcome> {
+        seat: Option<Seat<S::Version>>,
+    ) -> Result<SealedWrite<S::Version>> {
         record.name = record.name.or_else(|| self.name.clone());
         record.call_waiters(&view.record, nonce, self.requests.now());
         let body = record.seal(nonce)?;
@@ -189,13 +209,24 @@ impl<S: Store> Lock<S> {
                 Error::unsupported(format!("the lock has {} holders, and no room for more", view.record.holds.len()));
             return Err(error.with_advice("share holds within each process, or spread them over several names"));
         }
+        let route = Route::choose(seat, &self.key, &body, view.version.as_ref());
+        Ok(SealedWrite { record, body, route })
+    }
+
+    /// Replaces `view`, if the store still has that version.
+    pub(crate) async fn write(
+        &self,
+        slot: &mut Slot<'_, S>,
+        view: &View<S::Version>,
+        SealedWrite { mut record, body, route }: SealedWrite<S::Version>,
+    ) -> Result<WriteOutcome> {
         let owner_id = record.mutex_holder().and_then(|hold| hold.owner_id()).unwrap_or_default();
         let holder = record.shown(&owner_id);
         let keeps_foreign = record.has_foreign_hold();
         let put = Put { body: &body, expected: view.version.as_ref(), holder, keeps_foreign };
         *locked(&self.last_write) = self.requests.now();
         let may_wait = !self.may_be_locked.swap(true, Ordering::Relaxed);
-        let outcome = match slot.put(&self.key, put, may_wait).await? {
+        let outcome = match slot.put(&self.key, put, route, may_wait).await? {
             BatchOutcome::Answered(outcome) => outcome,
             BatchOutcome::Locked => return Ok(WriteOutcome::Locked),
             BatchOutcome::Unsent => return Ok(WriteOutcome::Unsent),

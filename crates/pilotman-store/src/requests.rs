@@ -9,10 +9,11 @@ use pilotman_core::clock::Time;
 use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{Error, Result};
 
-use crate::batch::Seat;
+use crate::batch::Invitation;
 use crate::clock::StoreClock;
 use crate::line::Line;
 use crate::lock_record::Stamp;
+use crate::retries::Retries;
 use crate::slot::Slot;
 use crate::{Snapshot, Store, locked};
 
@@ -22,7 +23,7 @@ pub(crate) struct Requests<S: Store> {
     is_ready: AtomicBool,
     /// Locked during a setup. Contains the last one that failed.
     setup: tokio::sync::Mutex<Option<(Time, Error)>>,
-    pub(crate) line: Line<Seat<S::Version>>,
+    pub(crate) line: Line<Invitation<S::Version>>,
     shortest_request: Mutex<Option<Duration>>,
     last_write: Mutex<Option<Duration>>,
     pub(crate) store_clock: StoreClock,
@@ -125,7 +126,7 @@ impl<S: Store> Requests<S> {
 
     /// Reads a key. Repeats the request after a transient error.
     pub(crate) async fn get(self: &Arc<Self>, key: &str) -> Result<Snapshot<S::Version>> {
-        repeat(self.environment(), || async { self.slot().get(key).await }).await
+        repeat(self.environment(), || async { self.slot().get(key, &mut Retries::new(Time::NEVER, false)).await }).await
     }
 
     /// Deletes a key if it is unchanged. Repeats the request after a transient error.

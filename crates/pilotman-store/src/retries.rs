@@ -1,4 +1,5 @@
-//! Decides what a change does after a write that hasn't succeeded. It does no I/O.
+//! Decides what a change does after a request that hasn't succeeded, and whether its next one may be part of a
+//! [batch](crate::batch). It does no I/O.
 
 use std::time::Duration;
 
@@ -50,16 +51,49 @@ pub(crate) struct Retries {
     /// Since when the row has been locked without changing.
     locked_since: Option<Time>,
     gives_up: Time,
+    /// Once this is false, the change goes alone until its end.
+    may_share: bool,
+    has_repeated_read: bool,
 }
 
 impl Retries {
-    /// For a change that may have any number of conflicts.
-    pub(crate) fn without_time_limit() -> Self {
-        Self { conflicts: 0, false_conflicts: 0, has_retried: false, locked_since: None, gives_up: Time::NEVER }
+    /// For a change that ends as crowded if it still has conflicts at the time `gives_up`.
+    pub(crate) fn new(gives_up: Time, may_share: bool) -> Self {
+        Self {
+            conflicts: 0,
+            false_conflicts: 0,
+            has_retried: false,
+            locked_since: None,
+            gives_up,
+            may_share,
+            has_repeated_read: false,
+        }
     }
 
-    pub(crate) fn new(now: Time, operation_timeout: Duration) -> Self {
-        Self { gives_up: now.after(operation_timeout * CONFLICT_TIMEOUTS), ..Self::without_time_limit() }
+    pub(crate) fn may_share(&self) -> bool {
+        self.may_share
+    }
+
+    /// For a change whose view shows that others use the lock.
+    pub(crate) fn go_alone(&mut self) {
+        self.may_share = false;
+    }
+
+    /// Returns whether a read whose batch has failed is repeated at once. One broken connection must not fail a whole
+    /// batch of callers, so the read goes in a second batch, and then alone.
+    pub(crate) fn repeats_batched_read(&mut self, error: &Error) -> bool {
+        if !may_repeat_at_once(error) {
+            return false;
+        }
+        self.may_share &= !self.has_repeated_read;
+        self.has_repeated_read = true;
+        true
+    }
+
+    /// For a write that a batch has left out, because only a request of its own shows what is wrong with it.
+    pub(crate) fn after_unsent_write(&mut self) -> Next {
+        self.go_alone();
+        Next::Reread
     }
 
     pub(crate) fn conflicts(&self) -> u32 {
@@ -68,6 +102,8 @@ impl Retries {
 
     /// For a write that was decided at the time `decided`, and whose condition has failed.
     pub(crate) fn after_conflict(&mut self, basis: Basis, decided: Time) -> Next {
+        // A write that waits in line after its read would lose every further race too.
+        self.go_alone();
         if self.false_conflicts == MAX_FALSE_CONFLICTS {
             return Next::Fail(always_conflicts());
         }
@@ -118,10 +154,22 @@ impl Retries {
         self.has_retried = true;
         Next::Retry
     }
+
+    /// For an attempt whose batch has failed. A brief fault must not fail all callers at once, so each gets a last try
+    /// of its own. The engine repeats the other changes by itself.
+    pub(crate) fn after_error_of_batched_attempt(&mut self, error: Error) -> Next {
+        match self.after_error(error) {
+            Next::Fail(error) if error.is_retryable() => {
+                self.go_alone();
+                Next::Retry
+            }
+            next => next,
+        }
+    }
 }
 
 /// Returns whether a read may be repeated without a pause. After a silence, that would make the timeouts add up.
-pub(crate) fn may_repeat_at_once(error: &Error) -> bool {
+fn may_repeat_at_once(error: &Error) -> bool {
     error.is_retryable() && error.retry_after().is_none() && !error.is_silent()
 }
 
@@ -151,14 +199,14 @@ mod tests {
 
     #[test]
     fn an_outdated_view_is_read_again_and_counts_as_no_conflict() {
-        let mut retries = Retries::new(at(0), SECOND);
+        let mut retries = Retries::new(at(12), true);
         assert!(matches!(retries.after_conflict(Basis::Cached, at(0)), Next::Reread));
         assert_eq!(retries.conflicts(), 0);
     }
 
     #[test]
-    fn conflicts_end_a_change_after_twelve_timeouts() {
-        let mut retries = Retries::new(at(0), SECOND);
+    fn conflicts_end_a_change_after_its_time() {
+        let mut retries = Retries::new(at(12), true);
         for second in 0..=12 {
             assert!(matches!(retries.after_conflict(Basis::Current, at(second)), Next::BackOff));
         }
@@ -167,13 +215,13 @@ mod tests {
 
     #[test]
     fn a_late_first_conflict_gets_another_try() {
-        let mut retries = Retries::new(at(0), SECOND);
+        let mut retries = Retries::new(at(12), true);
         assert!(matches!(retries.after_conflict(Basis::Current, at(60)), Next::BackOff));
     }
 
     #[test]
     fn only_false_conflicts_in_a_row_end_a_wait() {
-        let mut retries = Retries::without_time_limit();
+        let mut retries = Retries::new(Time::NEVER, true);
         let almost_too_many = [Basis::Unchanged; 63];
         for basis in [&almost_too_many[..], &[Basis::Current], &almost_too_many, &[Basis::Unchanged]].concat() {
             assert!(matches!(retries.after_conflict(basis, at(3600)), Next::BackOff));
@@ -183,7 +231,7 @@ mod tests {
 
     #[test]
     fn pauses_for_a_locked_row_double_until_the_limit_unless_the_row_changes() {
-        let mut retries = Retries::new(at(0), SECOND * 3);
+        let mut retries = Retries::new(at(36), true);
         let mut after = |basis, second| retries.after_locked_row(basis, at(second), SECOND * 2, SECOND * 16);
         for (second, pause) in [(0, 1), (1, 1), (2, 2), (4, 4), (8, 4)] {
             assert!(matches!(after(Basis::Unchanged, second), Next::AwaitRow(time) if time == SECOND * pause));
@@ -196,7 +244,7 @@ mod tests {
 
     #[test]
     fn an_outage_gets_one_retry_and_a_mistake_none() {
-        let mut retries = Retries::new(at(0), SECOND);
+        let mut retries = Retries::new(at(12), true);
         assert!(fails_with(retries.after_error(Error::misconfigured("denied")), "denied"));
         assert!(matches!(retries.after_error(Error::unavailable("reset")), Next::Retry));
         assert!(fails_with(retries.after_error(Error::unavailable("reset")), "reset"));
@@ -204,12 +252,25 @@ mod tests {
 
     #[test]
     fn a_requested_pause_does_not_use_up_the_retry() {
-        let mut retries = Retries::new(at(0), SECOND);
+        let mut retries = Retries::new(at(12), true);
         for _ in 0..3 {
             let throttled = Error::unavailable("slow down").with_retry_after(Some(SECOND));
             assert!(matches!(retries.after_error(throttled), Next::Pause(_)));
         }
         assert!(matches!(retries.after_error(Error::unavailable("reset")), Next::Retry));
+    }
+
+    #[test]
+    fn a_failed_batch_is_shared_once_more_and_then_its_members_go_alone() {
+        let reset = || Error::unavailable("reset");
+        let mut read = Retries::new(at(12), true);
+        let mut attempt = Retries::new(at(12), true);
+        for may_share in [true, false] {
+            assert!(read.repeats_batched_read(&reset()));
+            assert!(matches!(attempt.after_error_of_batched_attempt(reset()), Next::Retry));
+            assert_eq!([read.may_share(), attempt.may_share()], [may_share; 2]);
+        }
+        assert!(fails_with(attempt.after_error(reset()), "reset"));
     }
 
     #[test]

@@ -7,9 +7,10 @@ use std::time::Duration;
 use pilotman_core::Result;
 use pilotman_core::backend::Budget;
 
-use crate::batch::{MAX_BODY, Seat, missing_answer};
+use crate::batch::{Booking, Invitation, MAX_BODY, Seat, missing_answer};
 use crate::line::{Need, Permit, Place, RowWait, Step};
 use crate::requests::Requests;
+use crate::retries::Retries;
 use crate::{BatchOutcome, BatchPut, Batches, Put, PutOutcome, Snapshot, Store};
 
 /// One of the store's [`max_requests`](Store::max_requests), from its first request on. A change keeps its slot from the
@@ -19,16 +20,40 @@ use crate::{BatchOutcome, BatchPut, Batches, Put, PutOutcome, Snapshot, Store};
 /// instead, which lasts for one request.
 pub(crate) struct Slot<'a, S: Store> {
     requests: &'a Arc<Requests<S>>,
-    place: Option<Place<Seat<S::Version>>>,
+    permit: Option<Permit>,
     /// What [`Store::expect_requests`] has returned.
     announcement: Option<Box<dyn Send + Sync>>,
     /// How long the last answer took.
     took: Duration,
 }
 
+/// How a write reaches the store.
+pub(crate) enum Route<V> {
+    /// On the change's own slot.
+    Alone,
+    Batch(Booking<BatchOutcome<V>>),
+    /// The change had a seat, but its text is too long for a batch.
+    TooLong,
+}
+
+impl<V: Clone> Route<V> {
+    /// Hands the write in if there is a seat.
+    pub(crate) fn choose(seat: Option<Seat<V>>, key: &str, body: &str, expected: Option<&V>) -> Self {
+        match seat {
+            None => Self::Alone,
+            Some(_) if body.len() > MAX_BODY => Self::TooLong,
+            Some(seat) => Self::Batch(seat.put(BatchPut {
+                key: key.to_owned(),
+                body: body.to_owned(),
+                expected: expected.cloned(),
+            })),
+        }
+    }
+}
+
 impl<'a, S: Store> Slot<'a, S> {
     pub(crate) fn new(requests: &'a Arc<Requests<S>>) -> Self {
-        Self { requests, place: None, announcement: None, took: Duration::ZERO }
+        Self { requests, permit: None, announcement: None, took: Duration::ZERO }
     }
 
     /// Tells the store that requests will follow.
@@ -37,63 +62,50 @@ impl<'a, S: Store> Slot<'a, S> {
     }
 
     pub(crate) fn is_entered(&self) -> bool {
-        self.place.is_some()
-    }
-
-    pub(crate) fn has_seat(&self) -> bool {
-        matches!(self.place, Some(Place::Shared(_)))
+        self.permit.is_some()
     }
 
     /// Waits until a request can be sent at once, by itself.
     pub(crate) async fn enter(&mut self) -> Result<()> {
-        if self.permit().is_some() { Ok(()) } else { self.enter_for(Need { step: Step::Read, may_share: false }).await }
+        if self.is_entered() {
+            return Ok(());
+        }
+        self.enter_for(Need { step: Step::Read, may_share: false }).await.map(drop)
     }
 
-    /// Waits until a request with this need can be sent at once.
-    pub(crate) async fn enter_for(&mut self, need: Need) -> Result<()> {
+    /// Waits until a request with this need can be sent at once. Returns a seat if it is to be part of a batch.
+    pub(crate) async fn enter_for(&mut self, need: Need) -> Result<Option<Seat<S::Version>>> {
         let requests = self.requests;
-        let place = match self.place.take().and_then(|place| self.reuse(place, need)) {
-            Some(place) => place,
+        let place = match self.permit.take().and_then(|permit| self.reuse(permit, need)) {
+            Some(permit) => Place::Own(permit),
             None => {
                 requests.ready().await?;
                 self.announce();
                 requests.line.enter(need, requests.now(), requests.store.has_connection()).await?
             }
         };
-        self.place = Some(match place {
+        let place = match place {
             Place::Own(permit) if need.may_share => {
-                requests.line.invite(need.step, permit, |permit| Seat::open(requests.clone(), permit))
+                requests.line.invite(need.step, permit, |permit| Invitation::open(requests.clone(), permit))
             }
             place => place,
-        });
-        Ok(())
+        };
+        match place {
+            Place::Own(permit) => {
+                self.permit = Some(permit);
+                Ok(None)
+            }
+            Place::Shared(invitation) => Ok(Some(invitation.accept())),
+        }
     }
 
-    /// Returns the place if it suits the next request too.
-    fn reuse(&self, place: Place<Seat<S::Version>>, need: Need) -> Option<Place<Seat<S::Version>>> {
-        let Place::Own(Permit { slot, row_wait }) = place else { return None };
+    /// Returns the permit if it suits the next request too.
+    fn reuse(&self, Permit { slot, row_wait }: Permit, need: Need) -> Option<Permit> {
         let row_wait = match need.step {
             Step::Insert => Some(row_wait.or_else(|| self.requests.line.try_row_wait())?),
             Step::Read | Step::Update => None,
         };
-        Some(Place::Own(Permit { slot, row_wait }))
-    }
-
-    fn take_seat(&mut self) -> Option<Seat<S::Version>> {
-        match self.place.take() {
-            Some(Place::Shared(seat)) => Some(seat),
-            place => {
-                self.place = place;
-                None
-            }
-        }
-    }
-
-    fn permit(&mut self) -> Option<&mut Permit> {
-        match &mut self.place {
-            Some(Place::Own(permit)) => Some(permit),
-            _ => None,
-        }
+        Some(Permit { slot, row_wait })
     }
 
     pub(crate) async fn send<T: Send>(&mut self, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
@@ -118,7 +130,7 @@ impl<'a, S: Store> Slot<'a, S> {
         let now = requests.now();
         let timeout = requests.environment().operation_timeout();
         self.took = now.since(sent);
-        if let Some(permit) = self.permit() {
+        if let Some(permit) = &mut self.permit {
             permit.slot.record(answer.is_ok().then_some(now));
         }
         if answer.as_ref().is_err_and(|error| !error.has_no_effect()) && self.took >= timeout / 2 {
@@ -128,12 +140,20 @@ impl<'a, S: Store> Slot<'a, S> {
         answer.inspect(|_| requests.note_answer(self.took))
     }
 
-    pub(crate) async fn get(&mut self, key: &str) -> Result<Snapshot<S::Version>> {
-        let snapshot = match self.take_seat() {
-            Some(seat) => self.await_answer(seat.get(key)).await,
-            None => self.send(self.requests.store.get(key)).await,
-        };
-        self.after_read(snapshot)
+    /// Reads a key, in a batch for as long as `retries` allows that.
+    pub(crate) async fn get(&mut self, key: &str, retries: &mut Retries) -> Result<Snapshot<S::Version>> {
+        loop {
+            let need = Need { step: Step::Read, may_share: retries.may_share() };
+            let booking = self.enter_for(need).await.map_err(|error| error.no_effect(true))?.map(|seat| seat.get(key));
+            let snapshot = match booking {
+                Some(booking) => match self.await_answer(booking.answer()).await {
+                    Err(error) if retries.repeats_batched_read(&error) => continue,
+                    snapshot => snapshot,
+                },
+                None => self.await_answer(self.requests.store.get(key)).await,
+            };
+            return self.after_read(snapshot);
+        }
     }
 
     pub(crate) async fn peek(&mut self, key: &str) -> Result<Snapshot<S::Version>> {
@@ -153,19 +173,20 @@ impl<'a, S: Store> Slot<'a, S> {
         &mut self,
         key: &str,
         put: Put<'_, S::Version>,
+        route: Route<S::Version>,
         may_wait: bool,
     ) -> Result<BatchOutcome<S::Version>> {
         let requests = self.requests;
-        let outcome = match (self.take_seat(), requests.store.batches()) {
-            (Some(_), _) if put.body.len() > MAX_BODY => BatchOutcome::Unsent,
-            (Some(seat), _) => self.await_answer(seat.put(BatchPut::new(key, &put))).await?,
-            (None, Some(store)) => {
+        let outcome = match (route, requests.store.batches()) {
+            (Route::TooLong, _) => BatchOutcome::Unsent,
+            (Route::Batch(booking), _) => self.await_answer(booking.answer()).await?,
+            (Route::Alone, Some(store)) => {
                 self.enter().await?;
-                let granted = self.permit().and_then(|permit| permit.row_wait.take());
+                let granted = self.permit.as_mut().and_then(|permit| permit.row_wait.take());
                 let row_wait = granted.or_else(|| may_wait.then(|| requests.line.try_row_wait()).flatten());
                 self.await_answer(put_by_itself(store, key, put, row_wait)).await?
             }
-            (None, None) => BatchOutcome::Answered(self.send(requests.store.put(key, put)).await?),
+            (Route::Alone, None) => BatchOutcome::Answered(self.send(requests.store.put(key, put)).await?),
         };
         if let BatchOutcome::Answered(outcome) = &outcome {
             requests.note_write(self.took);

@@ -53,7 +53,7 @@ pub(crate) trait Service {
 
 pub(crate) fn choose(world: &Arc<World>, plan: &Plan, seed: u64, defect: Option<Defect>) -> Box<dyn Service> {
     if crate::is_store(seed) {
-        return Box::new(store::StoreService::new(world, plan, defect));
+        return Box::new(store::StoreService::new(world, plan, seed, defect));
     }
     if plan.standbys.is_none() && world.chance(60) {
         Box::new(leases::LeaseService::new(world, plan))

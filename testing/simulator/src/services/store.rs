@@ -3,7 +3,10 @@
 //!
 //! The seed chooses between a store with watches and a clock of whole seconds, as on Kubernetes, and one that is polled
 //! and has an exact clock, as a table. A version is the text itself, as with an ETag that is a hash. On the polled
-//! store, every second process also peeks, as on MongoDB.
+//! store, every second process also peeks, as on MongoDB. In most seeds, the others have a few connections and send
+//! batches, as on PostgreSQL's table.
+
+mod batches;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -16,7 +19,7 @@ use pilotman_core::{Error, Name, Result};
 use serde::Deserialize;
 use serde_json::Value;
 
-use self::protocol::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
+use self::protocol::{Batches, Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
 use super::{Service, repair_time};
 use crate::Defect;
 use crate::crowd::{LONGEST_ROUND_TRIP, ROUND_TRIPS_PER_PROCESS};
@@ -31,6 +34,8 @@ mod protocol {
     include!(concat!(env!("OUT_DIR"), "/protocol.rs"));
 }
 
+/// The connections of a process with batches, by seed. A batch forms only if its members lack connections of their own.
+const CONNECTIONS: [Option<u32>; 7] = [None, Some(1), Some(1), Some(2), Some(2), Some(4), Some(4)];
 const LONGEST_POLL: Duration = ms(400);
 /// Tokens rise over lost data only if the store's clock has ticked, and no late message has an older time.
 const RESTORE_TIME: Duration = ms(3500);
@@ -59,6 +64,8 @@ struct Server {
     /// The process of each attempt, by id.
     attempts: BTreeMap<String, usize>,
     watchers: Vec<Watcher>,
+    /// Until when a write of each process keeps a key's row locked.
+    row_locks: BTreeMap<(String, usize), Duration>,
     down_until: Duration,
 }
 
@@ -139,6 +146,8 @@ pub(super) struct StoreService {
     world: Arc<World>,
     server: Arc<Mutex<Server>>,
     watches: bool,
+    /// How many requests a process with batches has in flight. `None` if no process has batches.
+    connections: Option<u32>,
     commit: Duration,
     cleanup: Duration,
     lease: Duration,
@@ -147,12 +156,13 @@ pub(super) struct StoreService {
 }
 
 impl StoreService {
-    pub(super) fn new(world: &Arc<World>, plan: &Plan, defect: Option<Defect>) -> Self {
+    pub(super) fn new(world: &Arc<World>, plan: &Plan, seed: u64, defect: Option<Defect>) -> Self {
         DEFECT.set(defect);
         let watches = world.chance(50);
-        world.note(None, format_args!("store: watches = {watches}"));
+        let connections = CONNECTIONS[(seed % CONNECTIONS.len() as u64) as usize].filter(|_| !watches);
+        world.note(None, format_args!("store: watches = {watches}, connections for batches = {connections:?}"));
         let resolution = if watches { Client::<true>::CLOCK_RESOLUTION } else { Client::<false>::CLOCK_RESOLUTION };
-        let (objects, backup, successors, writes, attempts, watchers, down_until) = Default::default();
+        let (objects, backup, successors, writes, attempts, watchers, row_locks, down_until) = Default::default();
         let server = Server {
             world: world.clone(),
             resolution,
@@ -162,6 +172,7 @@ impl StoreService {
             writes,
             attempts,
             watchers,
+            row_locks,
             down_until,
         };
         let commit = if plan.is_quiet || plan.crowd.is_some() {
@@ -180,6 +191,7 @@ impl StoreService {
             world: world.clone(),
             server,
             watches,
+            connections,
             commit,
             cleanup,
             lease,
@@ -203,18 +215,19 @@ impl Service for StoreService {
             reaction: ms(2),
             repair: self.repair,
             overtaking: None,
-            requests_at_once: super::FEWEST_SLOTS,
+            requests_at_once: self.connections.unwrap_or(super::FEWEST_SLOTS),
             is_overloaded: self.is_overloaded,
         }
     }
 
     fn backend(&self, link: Arc<Link>) -> Arc<dyn Backend> {
         link.record_round_trip(self.commit);
-        let (server, commit) = (self.server.clone(), self.commit);
+        let server = self.server.clone();
+        let Self { commit, connections, .. } = *self;
         if self.watches {
-            Arc::new(StoreBackend::new(Client::<true> { server, link, commit }))
+            Arc::new(StoreBackend::new(Client::<true> { server, link, commit, connections }))
         } else {
-            Arc::new(StoreBackend::new(Client::<false> { server, link, commit }))
+            Arc::new(StoreBackend::new(Client::<false> { server, link, commit, connections }))
         }
     }
 
@@ -264,6 +277,7 @@ struct Client<const WATCHES: bool> {
     link: Arc<Link>,
     /// The longest time that the server needs for a write. Reads overtake it.
     commit: Duration,
+    connections: Option<u32>,
 }
 
 impl<const WATCHES: bool> fmt::Debug for Client<WATCHES> {
@@ -315,6 +329,14 @@ impl<const WATCHES: bool> Store for Client<WATCHES> {
         !WATCHES && self.link.process % 2 == 1
     }
 
+    fn batches(&self) -> Option<&dyn Batches<Version>> {
+        (self.connections.is_some() && !self.can_peek()).then_some(self)
+    }
+
+    fn max_requests(&self) -> usize {
+        self.batches().and(self.connections).map_or(64, |connections| connections as usize)
+    }
+
     /// Often shows a held lock as free or missing.
     async fn peek(&self, key: &str) -> Result<Snapshot<Version>> {
         let key = key.to_owned();
@@ -329,7 +351,7 @@ impl<const WATCHES: bool> Store for Client<WATCHES> {
     async fn put(&self, key: &str, put: Put<'_, Version>) -> Result<PutOutcome<Version>> {
         let (key, body, expected) = (key.to_owned(), Version::from(put.body), put.expected.cloned());
         let (request, process) = (("put", key.clone(), body.clone()), self.link.process);
-        self.call(request, self.link.world.up_to(self.commit), move |server| {
+        self.call(request, self.begin_commit([&key]), move |server| {
             server.put(process, &key, body.clone(), expected.as_ref())
         })
         .await
