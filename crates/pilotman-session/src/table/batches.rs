@@ -4,8 +4,8 @@
 
 use std::collections::{HashMap, HashSet};
 
-use pilotman_core::Result;
 use pilotman_core::backend::BoxFuture;
+use pilotman_core::{Error, Result};
 use pilotman_store::{BatchOutcome, BatchPut, Batches, Put, PutOutcome, RowWait, Snapshot};
 
 use super::dialect::Refusal;
@@ -13,7 +13,7 @@ use super::key;
 use super::reply::Reply;
 use super::requests::RequestError::Refused;
 use super::requests::{Connections, Table};
-use super::statements::{NewRow, digits};
+use super::statements::NewRow;
 
 impl<C: Connections> Batches<u128> for Table<C> {
     fn commits_by_itself(&self) -> bool {
@@ -63,7 +63,7 @@ impl<C: Connections> Table<C> {
 
         let for_all = |outcome| vec![outcome; rows.len()];
         match self.run_write(sql, is_insert, row_wait).await {
-            Ok(reply) => Ok(outcomes(&rows, &reply)),
+            Ok(reply) => outcomes(&rows, &reply),
             Err(Refused(Refusal::MissingTable, _)) if !is_insert => {
                 Ok(for_all(BatchOutcome::Answered(PutOutcome::Conflict)))
             }
@@ -76,20 +76,25 @@ impl<C: Connections> Table<C> {
     }
 }
 
-/// Finds each write's outcome in the ids and versions of a reply. Two writes can have the same id, so only the version
-/// shows which has won.
-fn outcomes(rows: &[NewRow<'_>], reply: &Reply) -> Vec<BatchOutcome<u128>> {
-    let found: HashSet<_> = reply.rows.iter().filter_map(|row| Some((&**row.first()?, &**row.get(1)?))).collect();
+/// Finds each write's outcome in the reply, which lists the positions of the written rows, and then of the locked ones.
+fn outcomes(rows: &[NewRow<'_>], reply: &Reply) -> Result<Vec<BatchOutcome<u128>>> {
+    let unreadable = || Error::unavailable("the server didn't say which rows it has written").may_have_taken_effect();
+    let [lists] = &reply.rows[..] else { return Err(unreadable()) };
+    let positions = |column: usize| -> Result<HashSet<usize>> {
+        let words = lists.get(column).into_iter().flat_map(|list| list.split_whitespace());
+        words.map(|word| word.parse().map_err(|_| unreadable())).collect()
+    };
+    let written = positions(0)?;
+    let locked = positions(1)?;
     let time = reply.status.as_ref().and_then(|status| status.now);
-    let outcome = |row: &NewRow<'_>| {
-        let has = |version| found.contains(&(row.id, &*digits(version)));
-        if has(row.version) {
+    let outcome = |(position, row): (usize, &NewRow<'_>)| {
+        if written.contains(&position) {
             BatchOutcome::Answered(PutOutcome::Written { version: row.version, time })
-        } else if row.expected.is_some_and(has) {
+        } else if locked.contains(&position) {
             BatchOutcome::Locked
         } else {
             BatchOutcome::Answered(PutOutcome::Conflict)
         }
     };
-    rows.iter().map(outcome).collect()
+    Ok((1..).zip(rows).map(outcome).collect())
 }

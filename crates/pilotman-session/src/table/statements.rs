@@ -133,25 +133,27 @@ impl Statements {
             .after(USE_INDEX)
     }
 
-    /// Inserts several rows on PostgreSQL. Returns the status, the id and the version of each that was inserted.
+    /// Inserts several rows on PostgreSQL. Returns the status, and the [positions] of the rows that were inserted.
     pub(super) fn insert_batch(&self, rows: &[NewRow<'_>]) -> Request {
         let Self { dialect: Dialect { now, .. }, table } = self;
+        let columns = new_columns(rows);
         // All processes insert in the same order, so they can't deadlock.
-        let mut rows = Vec::from_iter(rows);
-        rows.sort_by_key(|row| row.id);
-        let columns = new_columns(&rows);
+        let insert = format!(
+            "INSERT INTO {table} (id,version,written,body) SELECT id,version,{now},pg_catalog.decode(hex,'hex') \
+             FROM pilotman_new ORDER BY id COLLATE \"C\" ON CONFLICT (id) DO NOTHING RETURNING version::text"
+        );
+        let inserted = positions("SELECT n FROM pilotman_new WHERE version=ANY(ARRAY(TABLE pilotman_inserted))");
         Request::query(format!(
-            "INSERT INTO {table} (id,version,written,body) \
-             SELECT id,version,{now},pg_catalog.decode(hex,'hex') FROM unnest({columns}) v(id,version,hex) \
-             ON CONFLICT (id) DO NOTHING RETURNING written::text,'off'::text,id::text,version::text"
+            "WITH pilotman_new AS (SELECT * FROM unnest({columns}) WITH ORDINALITY v(id,version,hex,n)),\
+             pilotman_inserted AS ({insert}) SELECT ({now})::text,'off'::text,{inserted}"
         ))
     }
 
-    /// Updates several rows on PostgreSQL, and leaves out those that another session has locked. Returns the status, the
-    /// id and the version of each row as it was before, and again of each that was updated.
+    /// Updates several rows on PostgreSQL. Returns the status, the [positions] of the rows that were updated, and those
+    /// of the rows that were left out because another session has locked them.
     pub(super) fn update_batch(&self, rows: &[NewRow<'_>]) -> Request {
         let Self { dialect: Dialect { now, .. }, table } = self;
-        let columns = new_columns(&Vec::from_iter(rows));
+        let columns = new_columns(rows);
         let expected = array(rows.iter().map(|row| digits(row.expected.unwrap_or_default())));
         // With outdated statistics, a plain join may read the whole index for each row. The arrays bound the work.
         let is_in_batch = "id=ANY(ARRAY(SELECT id FROM pilotman_new))";
@@ -162,12 +164,17 @@ impl Statements {
         let update = format!(
             "UPDATE {table} t SET version=v.version,written={now},body=pg_catalog.decode(v.hex,'hex') \
              FROM pilotman_new v WHERE t.id=v.id AND t.version=v.expected AND t.id=ANY(ARRAY({lockable})) \
-             RETURNING t.id,t.version"
+             RETURNING v.n"
         );
+        let updated = positions("TABLE pilotman_updated");
+        let locked = positions(&format!(
+            "SELECT n FROM pilotman_new WHERE CASE WHEN n<>ALL(ARRAY(TABLE pilotman_updated)) \
+             THEN expected=ANY(ARRAY(SELECT version::text FROM {table} WHERE {is_in_batch})) END"
+        ));
         Request::query(format!(
-            "WITH pilotman_new AS (SELECT * FROM unnest({columns},{expected}) v(id,version,hex,expected)),\
-             pilotman_updated AS ({update}) SELECT ({now})::text,'off'::text,id::text,version::text \
-             FROM (SELECT id,version FROM {table} WHERE {is_in_batch} UNION ALL TABLE pilotman_updated) r"
+            "WITH pilotman_new AS \
+             (SELECT * FROM unnest({columns},{expected}) WITH ORDINALITY v(id,version,hex,expected,n)),\
+             pilotman_updated AS ({update}) SELECT ({now})::text,'off'::text,{updated},{locked}"
         ))
         .after(USE_INDEX)
     }
@@ -243,11 +250,19 @@ impl Statements {
 }
 
 /// Returns PostgreSQL's arrays of the ids, the new versions, and the bodies in hexadecimal.
-fn new_columns(rows: &[&NewRow<'_>]) -> String {
+fn new_columns(rows: &[NewRow<'_>]) -> String {
     let ids = array(rows.iter().map(|row| row.id));
     let versions = array(rows.iter().map(|row| digits(row.version)));
     let bodies = array(rows.iter().map(|row| hex(row.body.as_bytes())));
     format!("{ids},{versions},{bodies}")
+}
+
+/// Returns PostgreSQL's expression for the results of `query`, separated by spaces. They are positions in a batch, from 1.
+///
+/// The reply to a write has nothing longer. The server sends it before the commit once it exceeds 8 kB, and blocks if the
+/// client's machine is cut off. All rows of the batch would then stay locked until TCP gives up.
+fn positions(query: &str) -> String {
+    format!("pg_catalog.array_to_string(ARRAY({query}),' ')")
 }
 
 /// Returns PostgreSQL's array of words that need no escaping. It is one literal, so that batches of all sizes share an

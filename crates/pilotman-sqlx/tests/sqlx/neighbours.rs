@@ -1,8 +1,8 @@
 //! Tests that heavy traffic on PostgreSQL's lock table harms nobody else: not the holders, not the other replicas, and
 //! not the server's operator.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pilotman::postgres::tokio_postgres::{self, NoTls, SimpleQueryMessage};
@@ -227,7 +227,7 @@ async fn client_that_pauses_before_its_commit_costs_another_replica_no_lock_unde
     for is_new in [true, false] {
         let prefix = unique("invoice");
         let is_paused = Arc::new(AtomicBool::new(false));
-        let pool = PausingPool { url: server.url(), is_paused: is_paused.clone() };
+        let pool = PausingPool { url: server.url(), is_paused: is_paused.clone(), writes: Arc::default() };
         let paused = Locks::builder().use_backend(table_backend(pool)).build().unwrap();
         if !is_new {
             finish_all(take_many(&paused, &prefix, 100, SECOND * 30).await).await;
@@ -248,6 +248,27 @@ async fn client_that_pauses_before_its_commit_costs_another_replica_no_lock_unde
     }
 }
 
+/// The server sends a longer reply before it commits. If the client's machine is cut off by then, the server blocks, and
+/// keeps all rows of the batch locked.
+#[tokio::test(flavor = "multi_thread")]
+async fn replies_to_writes_fit_the_servers_buffer_whatever_the_names() {
+    const BUFFER: usize = 8192;
+    let server = server_with_commits_of(0);
+    let writes = Arc::<Mutex<Vec<Exchange>>>::default();
+    let pool = PausingPool { url: server.url(), is_paused: Arc::default(), writes: writes.clone() };
+    let locks = Locks::builder().use_backend(table_backend(pool)).build().unwrap();
+    let name = "x".repeat(240);
+    finish_all(take_many(&locks, &name, 250, SECOND * 600).await).await;
+
+    let writes = writes.lock().unwrap();
+    for statement in ["INSERT", "UPDATE"] {
+        let is_large = |write: &Exchange| write.sql.contains(statement) && write.sql.matches(&name).count() > 34;
+        assert!(writes.iter().any(is_large), "no {statement} has more ids than fit into the buffer");
+    }
+    let longest = writes.iter().map(|write| write.reply_bytes).max().unwrap();
+    assert!(longest < BUFFER / 2, "a reply has {longest} bytes");
+}
+
 /// Tries to take a hundred locks again and again, until the returned set is dropped.
 fn try_many(locks: &Locks, prefix: &str) -> JoinSet<()> {
     let attempts = |number| {
@@ -266,10 +287,17 @@ struct PausingPool {
     url: String,
     /// Makes each connection that has written wait before its `COMMIT`.
     is_paused: Arc<AtomicBool>,
+    writes: Arc<Mutex<Vec<Exchange>>>,
+}
+
+struct Exchange {
+    sql: String,
+    reply_bytes: usize,
 }
 
 struct PausingConnection {
     client: tokio_postgres::Client,
+    writes: Arc<Mutex<Vec<Exchange>>>,
     is_paused: Arc<AtomicBool>,
     has_written: bool,
 }
@@ -284,7 +312,12 @@ impl Pool for PausingPool {
     async fn get(&self, _: Duration) -> pilotman::Result<PausingConnection> {
         let (client, connection) = tokio_postgres::connect(&self.url, NoTls).await.unwrap();
         tokio::spawn(connection);
-        Ok(PausingConnection { client, is_paused: self.is_paused.clone(), has_written: false })
+        Ok(PausingConnection {
+            client,
+            writes: self.writes.clone(),
+            is_paused: self.is_paused.clone(),
+            has_written: false,
+        })
     }
 }
 
@@ -305,7 +338,13 @@ impl Client for PausingConnection {
             }
             _ => None,
         };
-        Ok(messages.into_iter().filter_map(row).collect())
+        let rows: Rows = messages.into_iter().filter_map(row).collect();
+        if self.has_written {
+            // Each value follows its length, which takes four bytes.
+            let reply_bytes = rows.iter().flatten().map(|value| 4 + value.len()).sum();
+            self.writes.lock().unwrap().push(Exchange { sql: sql.to_owned(), reply_bytes });
+        }
+        Ok(rows)
     }
 }
 
