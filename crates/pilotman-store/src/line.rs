@@ -5,7 +5,9 @@
 //!
 //! 1. Whoever gets a slot invites those in line who need the same [`Step`], if both sides may share a request. So a
 //!    batch has only those who were waiting anyway, and nobody waits for company.
-//! 2. A write that waits for another session's row never occupies the last of several slots. Otherwise a few locked rows
+//! 2. Nobody is invited while each could have a free slot at once. A batch's statement costs the server many times as
+//!    much as a plain one, and several connections work in parallel.
+//! 3. A write that waits for another session's row never occupies the last of several slots. Otherwise a few locked rows
 //!    would stop all renewals. An insert can't avoid such a wait, so it needs a [`RowWait`] before its slot. An update
 //!    without one leaves a locked row out.
 
@@ -73,8 +75,14 @@ pub(crate) struct Line<Seat> {
 
 /// The callers in line that may share a request.
 struct Company<Seat> {
-    invitations: BTreeMap<Rank, oneshot::Sender<Seat>>,
+    guests: BTreeMap<Rank, Guest<Seat>>,
     next_number: u64,
+}
+
+struct Guest<Seat> {
+    invitation: oneshot::Sender<Seat>,
+    /// Whether it has asked for a slot of its own. It may have one, and still wait for the program's pool.
+    has_asked: bool,
 }
 
 /// Within a step, this is the order of the line.
@@ -95,7 +103,7 @@ struct Ticket<'a, Seat> {
 
 impl<Seat> Drop for Ticket<'_, Seat> {
     fn drop(&mut self) {
-        locked(&self.line.company).invitations.remove(&self.rank);
+        locked(&self.line.company).guests.remove(&self.rank);
     }
 }
 
@@ -105,7 +113,7 @@ impl<Seat: Clone + Send> Line<Seat> {
         Self {
             slots: Arc::new(Slots::new(slots)),
             row_waits: Arc::new(Slots::new(row_waits)),
-            company: Mutex::new(Company { invitations: BTreeMap::new(), next_number: 0 }),
+            company: Mutex::new(Company { guests: BTreeMap::new(), next_number: 0 }),
         }
     }
 
@@ -135,6 +143,9 @@ impl<Seat: Clone + Send> Line<Seat> {
         for _ in 0..YIELDS {
             yield_now().await;
         }
+        if let Some(guest) = locked(&self.company).guests.get_mut(&ticket.rank) {
+            guest.has_asked = true;
+        }
         match budget.wait_in_line(select(&mut ticket.invitation, own)).await? {
             Either::Left((seat, _)) => Ok(Place::Shared(seat.expect("only `invite` takes an invitation"))),
             Either::Right((own, _)) => own,
@@ -146,12 +157,15 @@ impl<Seat: Clone + Send> Line<Seat> {
         let mut company = locked(&self.company);
         company.next_number += 1;
         let rank = Rank { step, can_wait: !is_urgent, since, number: company.next_number };
-        company.invitations.insert(rank, sender);
+        company.guests.insert(rank, Guest { invitation: sender, has_asked: false });
         Ticket { line: self, rank, invitation }
     }
 
     /// Lets those who wait for `step` share a slot. If there are any, `open_batch` turns the slot into a seat.
     pub(crate) fn invite(&self, step: Step, permit: Permit, open_batch: impl FnOnce(Permit) -> Seat) -> Place<Seat> {
+        if self.has_slots_for_company(step) {
+            return Place::Own(permit);
+        }
         let guests = locked(&self.company).take(step);
         if guests.is_empty() {
             return Place::Own(permit);
@@ -162,6 +176,17 @@ impl<Seat: Clone + Send> Line<Seat> {
             let _ = guest.send(seat.clone());
         }
         Place::Shared(seat)
+    }
+
+    /// Returns whether everybody in the company could send a request of their own at once.
+    fn has_slots_for_company(&self, step: Step) -> bool {
+        let company = locked(&self.company);
+        let count = company.guests.len();
+        if company.guests.values().any(|guest| guest.has_asked) {
+            return false;
+        }
+        drop(company);
+        has_free(&self.slots, count) && (step != Step::Insert || has_free(&self.row_waits, count))
     }
 
     /// Returns the permission to wait for a row, unless that could occupy the last slot.
@@ -176,13 +201,18 @@ impl<Seat: Clone + Send> Line<Seat> {
     }
 }
 
+fn has_free(slots: &Arc<Slots>, count: usize) -> bool {
+    let taken: Option<Vec<_>> = (0..count).map(|_| slots.try_acquire_owned()).collect();
+    taken.is_some()
+}
+
 impl<Seat> Company<Seat> {
     /// Removes the first callers of a step, as many as fit into a batch beside their host.
     fn take(&mut self, step: Step) -> Vec<oneshot::Sender<Seat>> {
         let first = Rank { step, can_wait: false, since: Time::ZERO, number: 0 };
-        let of_step = self.invitations.range(first..).map(|(rank, _)| *rank).take_while(|rank| rank.step == step);
+        let of_step = self.guests.range(first..).map(|(rank, _)| *rank).take_while(|rank| rank.step == step);
         let ranks: Vec<_> = of_step.take(MAX_BATCH - 1).collect();
-        ranks.iter().filter_map(|rank| self.invitations.remove(rank)).collect()
+        ranks.iter().filter_map(|rank| self.guests.remove(rank)).map(|guest| guest.invitation).collect()
     }
 }
 

@@ -252,8 +252,18 @@ fn acquires_renewals_and_releases_each_share_one_commit() {
 }
 
 #[test]
-fn renewals_go_alone_if_the_client_can_stall_before_its_commit() {
+fn requests_go_alone_while_each_has_a_free_connection() {
     with_table(4, async |table, locks| {
+        for (prefix, count, writes) in [("few", 4, vec![1; 8]), ("more", 5, vec![5, 5])] {
+            release_all(take_many(&locks, prefix, count).await).await;
+            assert_eq!(table.writes(), writes);
+        }
+    });
+}
+
+#[test]
+fn renewals_go_alone_if_the_client_can_stall_before_its_commit() {
+    with_table(2, async |table, locks| {
         table.faults().sends_commit_separately = true;
         let guards = take_many(&locks, "x", 3).await;
         table.sleep(LEASE / 2).await;
@@ -393,7 +403,7 @@ fn a_caller_that_has_waited_for_the_pool_gets_a_whole_timeout_in_a_newcomers_bat
             release_all(vec![newcomer]).await;
         };
         tokio::join!(release_all(vec![waiter]), late_release);
-        assert_eq!(table.writes(), [2, 2]);
+        assert_eq!(table.writes(), [1, 1, 2]);
     });
 }
 
