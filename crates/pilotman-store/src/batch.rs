@@ -22,14 +22,17 @@ use crate::{Put, PutOutcome, Snapshot, Store, locked};
 /// A longer text goes alone, which bounds the size of a batch.
 pub(crate) const MAX_BODY: usize = 8000;
 
-/// A database that can read or write the rows of several keys in one statement.
-pub trait Batches<V>: Sync {
+/// A database that can read the rows of several keys in one statement.
+pub trait BatchReads<V>: Sync {
+    /// Reads the keys. Returns one result for each, in their order. A key can appear twice.
+    fn get_batch<'a>(&'a self, keys: &'a [String]) -> BoxFuture<'a, Result<Vec<Result<Snapshot<V>>>>>;
+}
+
+/// A database that can write the rows of several keys in one statement. It must have [`BatchReads`] too.
+pub trait BatchWrites<V>: Sync {
     /// Returns whether a batch commits without a further request. Otherwise one connection that falls silent keeps all
     /// its rows locked, and no other connection can renew their holds. So renewals then go alone.
     fn commits_by_itself(&self) -> bool;
-
-    /// Reads the keys. Returns one result for each, in their order.
-    fn get_batch<'a>(&'a self, keys: &'a [String]) -> BoxFuture<'a, Result<Vec<Result<Snapshot<V>>>>>;
 
     /// Makes the writes in one transaction. Returns one outcome for each, in their order. Either all are inserts, which
     /// may wait for a row, or all are updates, which must not. A key can appear twice.
@@ -180,12 +183,13 @@ pub(crate) fn missing_answer() -> Error {
 }
 
 async fn send<S: Store>(requests: &Requests<S>, mut permit: Permit, parts: Parts<S::Version>) {
-    let store = requests.store.batches().expect("only a store with batches has seats");
     let (keys, get_replies) = still_wanted(parts.gets);
     let (puts, put_replies) = still_wanted(parts.puts);
     let is_answered = if !keys.is_empty() {
+        let store = requests.store.batch_reads().expect("only a store that can batch reads has seats");
         reply(get_replies, store.get_batch(&keys).await)
     } else if !puts.is_empty() {
+        let store = requests.store.batch_writes().expect("only a store that can batch writes has seats for them");
         let outcomes = store.put_batch(&puts, permit.row_wait.take()).await;
         reply(put_replies, outcomes.map(|outcomes| outcomes.into_iter().map(Ok).collect()))
     } else {

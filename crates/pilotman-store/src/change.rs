@@ -256,7 +256,7 @@ impl<'a, S: Store, T: Send> Change<'a, S, T> {
     /// Waits for a batch, or for the permission to insert. That too must come before the decision, so this assumes that
     /// the change will write. On a lock that nobody else is using, it nearly always does.
     async fn line_up_for_write(&mut self, seen: &Seen<S>) -> Result<Option<Seat<S::Version>>> {
-        if self.lock.requests.store.batches().is_none() {
+        if self.lock.requests.store.batch_writes().is_none() {
             return Ok(None);
         }
         if !self.lock.may_share_requests(self.kind) {

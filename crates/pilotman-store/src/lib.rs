@@ -98,7 +98,7 @@ mod view;
 
 pub use backend::StoreBackend;
 #[doc(hidden)]
-pub use batch::{BatchOutcome, BatchPut, Batches};
+pub use batch::{BatchOutcome, BatchPut, BatchReads, BatchWrites};
 #[doc(hidden)]
 pub use doctor::BLOCKED_WRITES;
 #[doc(hidden)]

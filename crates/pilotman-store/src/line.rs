@@ -1,7 +1,7 @@
 //! Decides who gets the store's next free slot, and who goes along. It does no I/O.
 //!
 //! There is one line. Renewals and releases go first, and the others in the order in which their calls began. A store
-//! that has [batches](crate::Batches) adds these rules:
+//! that has [batches](crate::batch) adds these rules:
 //!
 //! 1. Whoever gets a slot invites those in line who need the same [`Step`], if both sides may share a request. So a
 //!    batch has only those who were waiting anyway, and nobody waits for company.

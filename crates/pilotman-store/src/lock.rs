@@ -146,7 +146,7 @@ impl<S: Store> Lock<S> {
     /// If others use the lock, a write that waits in line after its read loses every race against them. And in a batch,
     /// one replica would take all the jobs that are due at once.
     pub(crate) fn may_share_requests(&self, kind: ChangeKind) -> bool {
-        let Some(store) = self.requests.store.batches() else { return false };
+        let Some(store) = self.requests.store.batch_writes() else { return false };
         if self.is_job_or_election.load(Ordering::Relaxed) {
             return false;
         }

@@ -124,9 +124,12 @@ impl<S: Store> Requests<S> {
         Slot::new(self)
     }
 
-    /// Reads a key. Repeats the request after a transient error.
+    /// Reads a key for a caller that won't write it. So the read can't lose a race, and may always be part of a batch.
+    /// Repeats the request after a transient error.
     pub(crate) async fn get(self: &Arc<Self>, key: &str) -> Result<Snapshot<S::Version>> {
-        repeat(self.environment(), || async { self.slot().get(key, &mut Retries::new(Time::NEVER, false)).await }).await
+        let may_share = self.store.batch_reads().is_some();
+        repeat(self.environment(), || async { self.slot().get(key, &mut Retries::new(Time::NEVER, may_share)).await })
+            .await
     }
 
     /// Deletes a key if it is unchanged. Repeats the request after a transient error.

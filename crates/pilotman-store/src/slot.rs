@@ -11,7 +11,7 @@ use crate::batch::{Booking, Invitation, MAX_BODY, Seat, missing_answer};
 use crate::line::{Need, Permit, Place, RowWait, Step};
 use crate::requests::Requests;
 use crate::retries::Retries;
-use crate::{BatchOutcome, BatchPut, Batches, Put, PutOutcome, Snapshot, Store};
+use crate::{BatchOutcome, BatchPut, BatchWrites, Put, PutOutcome, Snapshot, Store};
 
 /// One of the store's [`max_requests`](Store::max_requests), from its first request on. A change keeps its slot from the
 /// read to the write. If the write waited in line again, the read would go stale meanwhile.
@@ -177,7 +177,7 @@ impl<'a, S: Store> Slot<'a, S> {
         may_wait: bool,
     ) -> Result<BatchOutcome<S::Version>> {
         let requests = self.requests;
-        let outcome = match (route, requests.store.batches()) {
+        let outcome = match (route, requests.store.batch_writes()) {
             (Route::TooLong, _) => BatchOutcome::Unsent,
             (Route::Batch(booking), _) => self.await_answer(booking.answer()).await?,
             (Route::Alone, Some(store)) => {
@@ -200,7 +200,7 @@ impl<'a, S: Store> Slot<'a, S> {
 
 /// A write that must not wait for its row goes as a batch of one.
 async fn put_by_itself<V: Clone + Send + Sync>(
-    store: &dyn Batches<V>,
+    store: &dyn BatchWrites<V>,
     key: &str,
     put: Put<'_, V>,
     row_wait: Option<RowWait>,

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use pilotman_core::backend::{BoxFuture, Environment, Finding, Page};
 use pilotman_core::{Error, Name, Result};
 
-use crate::Batches;
+use crate::{BatchReads, BatchWrites};
 
 type KeyPage<V> = Page<(String, Snapshot<V>)>;
 
@@ -103,9 +103,15 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         put: Put<'_, Self::Version>,
     ) -> impl Future<Output = Result<PutOutcome<Self::Version>>> + Send;
 
-    /// Returns the store's requests for several keys, if it has them.
+    /// Returns the store's read of several keys, if it has one.
     #[doc(hidden)]
-    fn batches(&self) -> Option<&dyn Batches<Self::Version>> {
+    fn batch_reads(&self) -> Option<&dyn BatchReads<Self::Version>> {
+        None
+    }
+
+    /// Returns the store's writes of several keys, if it has them.
+    #[doc(hidden)]
+    fn batch_writes(&self) -> Option<&dyn BatchWrites<Self::Version>> {
         None
     }
 

@@ -1,12 +1,12 @@
-//! Reads and writes the rows of several locks in one statement, on PostgreSQL. The store decides which locks.
+//! Reads and writes the rows of several locks in one statement. The store decides which locks.
 //!
-//! MySQL has no batches: there, one that waits for a row also blocks other rows, and the gaps between them.
+//! MySQL has only batches of reads: there, a write that waits for a row also blocks other rows, and the gaps between them.
 
 use std::collections::{HashMap, HashSet};
 
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, Result};
-use pilotman_store::{BatchOutcome, BatchPut, Batches, Put, PutOutcome, RowWait, Snapshot};
+use pilotman_store::{BatchOutcome, BatchPut, BatchReads, BatchWrites, Put, PutOutcome, RowWait, Snapshot};
 
 use super::dialect::Refusal;
 use super::key;
@@ -15,13 +15,15 @@ use super::requests::RequestError::Refused;
 use super::requests::{Connections, Table};
 use super::statements::NewRow;
 
-impl<C: Connections> Batches<u128> for Table<C> {
-    fn commits_by_itself(&self) -> bool {
-        C::MULTI_STATEMENT
-    }
-
+impl<C: Connections> BatchReads<u128> for Table<C> {
     fn get_batch<'a>(&'a self, ids: &'a [String]) -> BoxFuture<'a, Result<Vec<Result<Snapshot<u128>>>>> {
         Box::pin(self.read_rows(ids))
+    }
+}
+
+impl<C: Connections> BatchWrites<u128> for Table<C> {
+    fn commits_by_itself(&self) -> bool {
+        C::MULTI_STATEMENT
     }
 
     fn put_batch<'a>(

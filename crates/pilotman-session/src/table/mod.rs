@@ -2,7 +2,7 @@
 //! [`sql`](crate::sql).
 //!
 //! Each request commits by itself. The next one relies on no state in the session, so the table works behind a pooler in
-//! transaction mode. On PostgreSQL, one request can serve many locks.
+//! transaction mode. One request can read many locks, and on PostgreSQL also write them.
 //!
 //! A program's pool can return a connection inside a transaction, as sqlx does after a cancelled `begin`. There, a read
 //! may be outdated, a write doesn't commit, and MySQL's `CREATE TABLE` commits the program's work. So each request on

@@ -126,11 +126,16 @@ impl Statements {
         })
     }
 
-    /// Reads several rows on PostgreSQL, as [`Self::select`] reads one.
+    /// Reads several rows, as [`Self::select`] reads one.
     pub(super) fn select_batch(&self, ids: &[&str]) -> Request {
-        let (columns, ids) = (self.select_columns(), array(ids.iter().copied()));
-        Request::query(format!("{columns} FROM (SELECT 1) one LEFT JOIN {} ON id=ANY({ids})", self.table))
-            .after(USE_INDEX)
+        let condition = if self.dialect.is_postgres {
+            format!("id=ANY({})", array(ids.iter().copied()))
+        } else {
+            // The limit only overrides `sql_select_limit`. A row that it cut off would pass for a free lock.
+            format!("id IN ('{}') LIMIT {}", ids.join("','"), i32::MAX)
+        };
+        let columns = self.select_columns();
+        self.by_index(Request::query(format!("{columns} FROM (SELECT 1) one LEFT JOIN {} ON {condition}", self.table)))
     }
 
     /// Inserts several rows on PostgreSQL. Returns the status, and the [positions] of the rows that were inserted.

@@ -7,7 +7,9 @@ use std::time::{Duration, SystemTime};
 use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Page, within};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Name, Result};
-use pilotman_store::{Batches, Family, Object, Put, PutOutcome, RowWait, Snapshot, Store, StoreBackend, TextFilter};
+use pilotman_store::{
+    BatchReads, BatchWrites, Family, Object, Put, PutOutcome, RowWait, Snapshot, Store, StoreBackend, TextFilter,
+};
 
 use super::dialect::Refusal;
 use super::key;
@@ -169,7 +171,11 @@ impl<C: Connections> Store for Table<C> {
         self.write_row(id, put, None).await
     }
 
-    fn batches(&self) -> Option<&dyn Batches<u128>> {
+    fn batch_reads(&self) -> Option<&dyn BatchReads<u128>> {
+        Some(self)
+    }
+
+    fn batch_writes(&self) -> Option<&dyn BatchWrites<u128>> {
         C::DIALECT.is_postgres.then_some(self)
     }
 

@@ -3,15 +3,17 @@
 use std::time::Duration;
 
 use pilotman::backend::Backend;
-use pilotman::{ErrorKind, Guard, HoldState, Locks, Release};
+use pilotman::{ErrorKind, Guard, HoldState, Locks, Primitive, Release};
 use pilotman_sqlx::{mysql, postgres};
 use pilotman_testkit::proxy::Proxy;
 use pilotman_testkit::servers::mysql::{Flavour, MySql};
 use pilotman_testkit::servers::postgres::{PgBouncer, Pooling, Postgres};
 use pilotman_testkit::servers::shared;
 use pilotman_testkit::wait::until_async as until;
+use sqlx::mysql::MySqlPoolOptions;
 use sqlx::pool::PoolOptions;
 use sqlx::{Executor, MySqlPool, PgPool};
+use tokio::task::JoinSet;
 
 use crate::{assert_error, open, unique, url_of};
 
@@ -70,6 +72,30 @@ async fn driver_and_pool_exclude_each_other_but_not_sessions() {
     let pool: PgPool = pool_of_two(&url);
     let refused = postgres::lock_in(&mut pool.begin().await.unwrap(), &leases, &name, postgres::Wait::No).await;
     assert_error(&refused.unwrap_err(), ErrorKind::Misconfigured, "doesn't exclude");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_that_share_a_statement_each_get_their_own_row() {
+    let limited = MySqlPoolOptions::new().max_connections(2).after_connect(|connection, _| {
+        Box::pin(async { connection.execute("SET sql_select_limit=1").await.map(drop) })
+    });
+    let limited = with_backend(mysql::table_backend(limited.connect_lazy(&url_of("mariadb")).unwrap()));
+    for locks in [with_pool(&url_of("postgres")), limited] {
+        let names: Vec<_> = (0..40).map(|_| unique("Tür '\\,")).collect();
+        let mut guards = Vec::new();
+        for name in names.iter().step_by(3) {
+            guards.push(take(&locks, name).await);
+        }
+        let inspect = |(index, name): (usize, &String)| {
+            let (locks, name) = (locks.clone(), name.clone());
+            async move { (index, locks.inspect(&name, Primitive::Mutex).await.unwrap()) }
+        };
+        for (index, inspection) in JoinSet::from_iter(names.iter().enumerate().map(inspect)).join_all().await {
+            let tokens: Vec<_> = inspection.holders.iter().map(|holder| holder.token).collect();
+            let expected = index.is_multiple_of(3).then(|| guards[index / 3].token());
+            assert_eq!(tokens, Vec::from_iter(expected), "{}", names[index]);
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,6 +9,7 @@ mod records;
 mod retries;
 mod rounds;
 mod simulated;
+mod table;
 mod throughput;
 mod waiters;
 

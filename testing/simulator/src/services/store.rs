@@ -19,7 +19,7 @@ use pilotman_core::{Error, Name, Result};
 use serde::Deserialize;
 use serde_json::Value;
 
-use self::protocol::{Batches, Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
+use self::protocol::{BatchReads, BatchWrites, Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
 use super::{Service, repair_time};
 use crate::Defect;
 use crate::crowd::{LONGEST_ROUND_TRIP, ROUND_TRIPS_PER_PROCESS};
@@ -329,12 +329,16 @@ impl<const WATCHES: bool> Store for Client<WATCHES> {
         !WATCHES && self.link.process % 2 == 1
     }
 
-    fn batches(&self) -> Option<&dyn Batches<Version>> {
+    fn batch_reads(&self) -> Option<&dyn BatchReads<Version>> {
+        self.batch_writes().is_some().then_some(self)
+    }
+
+    fn batch_writes(&self) -> Option<&dyn BatchWrites<Version>> {
         (self.connections.is_some() && !self.can_peek()).then_some(self)
     }
 
     fn max_requests(&self) -> usize {
-        self.batches().and(self.connections).map_or(64, |connections| connections as usize)
+        self.batch_writes().and(self.connections).map_or(64, |connections| connections as usize)
     }
 
     /// Often shows a held lock as free or missing.

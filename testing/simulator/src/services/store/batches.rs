@@ -6,7 +6,7 @@ use std::time::Duration;
 use pilotman_core::Result;
 use pilotman_core::backend::BoxFuture;
 
-use super::protocol::{BatchOutcome, BatchPut, Batches, Put, PutOutcome, RowWait, Snapshot, Store};
+use super::protocol::{BatchOutcome, BatchPut, BatchReads, BatchWrites, Put, PutOutcome, RowWait, Snapshot, Store};
 use super::{Client, Server, Version};
 use crate::history::Event;
 use crate::world::lock;
@@ -39,18 +39,20 @@ impl<const WATCHES: bool> Client<WATCHES> {
     }
 }
 
-impl<const WATCHES: bool> Batches<Version> for Client<WATCHES> {
-    /// Every second process with batches is like diesel, whose renewals go alone.
-    fn commits_by_itself(&self) -> bool {
-        self.link.process.is_multiple_of(4)
-    }
-
+impl<const WATCHES: bool> BatchReads<Version> for Client<WATCHES> {
     fn get_batch<'a>(&'a self, keys: &'a [String]) -> BoxFuture<'a, Result<Vec<Result<Snapshot<Version>>>>> {
         let keys = keys.to_vec();
         Box::pin(self.call(("get_batch", keys.clone()), Duration::ZERO, move |server| {
             let snapshot = |key| Ok(Snapshot { object: server.objects.get(key).cloned(), now: server.time() });
             keys.iter().map(snapshot).collect()
         }))
+    }
+}
+
+impl<const WATCHES: bool> BatchWrites<Version> for Client<WATCHES> {
+    /// Every second process with batches is like diesel, whose renewals go alone.
+    fn commits_by_itself(&self) -> bool {
+        self.link.process.is_multiple_of(4)
     }
 
     fn put_batch<'a>(
