@@ -15,17 +15,17 @@ const SWITCHES: [(&str, &str, &str, &str); 9] = [
     (
         "FailedWriteCounts",
         "change",
-        "change.in_doubt.writes.push((nonce, result))",
+        "self.operation.note_in_doubt(nonce, result)",
         "if matches!(next, Next::Retry) {
             return Ok(result);
         }
-        change.in_doubt.writes.push((nonce, result))",
+        self.operation.note_in_doubt(nonce, result)",
     ),
     (
         "ErrorIsContention",
         "acquire",
-        "contender.poll(None).await?",
-        "let Ok(outcome) = contender.poll(None).await else {
+        "self.poll(&contender, None).await?",
+        "let Ok(outcome) = self.poll(&contender, None).await else {
             return Ok(Outcome::Contended { retry_after: None });
         };
         outcome",

@@ -1,5 +1,6 @@
 //! Takes a lock, or waits for it.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, Budget, Grant, Outcome, next_pause, within};
@@ -7,14 +8,15 @@ use pilotman_core::clock::Sleep;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 
-use crate::change::{ChangeKind, Start};
+use crate::change::Start;
 use crate::contender::{Contender, PollOutcome, Role};
 use crate::lock::Lock;
 use crate::lock_record::Stamp;
+use crate::operation::ChangeKind;
 use crate::queue::GRACE_MS;
 use crate::requests::allow_another_timeout;
 use crate::retries::CONFLICT_TIMEOUTS;
-use crate::{Object, Store};
+use crate::{Object, Store, locked};
 
 /// The pauses of a waiter whose watch has ended without a change.
 const WATCH_RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
@@ -23,12 +25,12 @@ const WATCH_RETRY: (Duration, Duration) = (Duration::from_millis(20), Duration::
 const BACKLOG_TIME: Duration = Duration::from_millis(GRACE_MS / 2);
 
 impl<S: Store> Lock<S> {
-    pub(crate) async fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
+    pub(crate) async fn try_acquire(self: &Arc<Self>, attempt: &Attempt) -> Result<Outcome> {
         self.requests.store.check_exclusion()?;
         self.attempt_began.notify_waiters();
-        let mut contender = Contender::new(self, attempt, Role::single());
+        let contender = Arc::new(Mutex::new(Contender::new(self, attempt, Role::single())));
         loop {
-            match contender.poll(None).await? {
+            match self.poll(&contender, None).await? {
                 PollOutcome::Granted(grant) => return Ok(Outcome::Granted(grant)),
                 PollOutcome::Taken { until, .. } => {
                     // The record has changed since any write of the attempt, so none can still be applied.
@@ -36,40 +38,40 @@ impl<S: Store> Lock<S> {
                     return Ok(Outcome::Contended { retry_after: Some(until.since(self.requests.now())) });
                 }
                 PollOutcome::Deferred(until)
-                    if until.since(contender.began) > attempt.spec.operation_timeout() * CONFLICT_TIMEOUTS =>
+                    if until.since(locked(&contender).began) > attempt.spec.operation_timeout() * CONFLICT_TIMEOUTS =>
                 {
-                    return Err(Error::crowded().no_effect(contender.writes.is_empty()));
+                    return Err(Error::crowded().no_effect(locked(&contender).writes.is_empty()));
                 }
                 PollOutcome::Deferred(until) => {
                     Budget::current().allow_pause(until.since(self.requests.now()));
                     Sleep::until(self.requests.environment().clock.clone(), until).await;
                 }
-                PollOutcome::Rewritten(sent) => contender.compare_clocks(sent).await?,
+                PollOutcome::Rewritten(sent) => self.compare_clocks(&contender, sent).await?,
                 PollOutcome::Queued => unreachable!("only a waiter joins the queue"),
             }
         }
     }
 
-    pub(crate) async fn wait(&self, attempt: &Attempt) -> Result<Grant> {
+    pub(crate) async fn wait(self: &Arc<Self>, attempt: &Attempt) -> Result<Grant> {
         self.requests.store.check_exclusion()?;
         let environment = self.requests.environment();
         let (shortest, longest) = S::POLL.unwrap_or(WATCH_RETRY);
         let longest = attempt.spec.options.retry.unwrap_or(longest);
-        let mut contender = Contender::new(self, attempt, Role::waiter());
+        let contender = Arc::new(Mutex::new(Contender::new(self, attempt, Role::waiter())));
         let mut pushed = None;
         let mut pause = shortest;
         let mut watched_for = Duration::ZERO;
         loop {
             let may_be_behind = pushed.is_some() && watched_for < BACKLOG_TIME;
-            let (version, until, interval, spare_time) = match contender.poll(pushed.take()).await? {
+            let (version, until, interval, spare_time) = match self.poll(&contender, pushed.take()).await? {
                 PollOutcome::Granted(grant) => return Ok(grant),
                 PollOutcome::Taken { version, until, interval, spare_time } => (version, until, interval, spare_time),
                 PollOutcome::Queued => {
-                    contender.note_queued();
+                    locked(&contender).note_queued();
                     continue;
                 }
                 PollOutcome::Rewritten(sent) => {
-                    contender.compare_clocks(sent).await?;
+                    self.compare_clocks(&contender, sent).await?;
                     continue;
                 }
                 PollOutcome::Deferred(resumes) => {
@@ -79,7 +81,7 @@ impl<S: Store> Lock<S> {
                     continue;
                 }
             };
-            contender.writes.clear();
+            locked(&contender).writes.clear();
             if may_be_behind {
                 // A waiter that fell behind would miss its turn, so it reads. Until then it spares the store.
                 let resumes = self.requests.now().after(spare_time.min(BACKLOG_TIME));
@@ -107,41 +109,45 @@ impl<S: Store> Lock<S> {
             }
         }
     }
-}
 
-impl<S: Store> Contender<'_, S> {
     /// Makes one [change](crate::change) of the record. It starts from `pushed` if a watch has just delivered that.
-    async fn poll(&mut self, pushed: Option<Object<S::Version>>) -> Result<PollOutcome<S::Version>> {
-        let lock = self.lock;
-        let has_written = !self.writes.is_empty();
+    async fn poll(
+        &self,
+        contender: &Arc<Mutex<Contender<S>>>,
+        pushed: Option<Object<S::Version>>,
+    ) -> Result<PollOutcome<S::Version>> {
+        let id = locked(contender).attempt.id;
+        let waits = locked(contender).waits();
+        let has_written = !locked(contender).writes.is_empty();
+        let has_polled = std::mem::replace(&mut locked(contender).has_polled, true);
         // The poll may wait behind this process's other changes. That is no reason for the engine to probe.
-        if self.waits() {
-            lock.requests.environment().events.asking(self.attempt.id);
+        if waits {
+            self.requests.environment().events.asking(id);
         }
-        let kind = if self.waits() { ChangeKind::Wait } else { ChangeKind::Attempt };
+        let kind = if waits { ChangeKind::Wait } else { ChangeKind::Attempt };
         // A peek saves time only if the lock is free. Otherwise a get must follow.
-        let expects_free_lock = !self.has_polled && !lock.may_have_a_crowd();
-        self.has_polled = true;
+        let expects_free_lock = !has_polled && !self.may_have_a_crowd();
         let start = match pushed {
             Some(object) => Start::Pushed(object),
-            None if expects_free_lock && lock.requests.store.can_peek() => Start::Peek,
+            None if expects_free_lock && self.requests.store.can_peek() => Start::Peek,
             None => Start::LastSeen,
         };
-        let outcome = lock.apply(kind, start, |draft| self.decide(draft)).await;
+        let contender = contender.clone();
+        let outcome = self.apply(kind, start, move |draft| locked(&contender).decide(draft)).await;
         if let Ok(PollOutcome::Granted(_)) = outcome {
-            lock.own_attempts.note_grant(self.attempt.id);
+            self.own_attempts.note_grant(id);
         }
         outcome.map_err(|error| if has_written { error.may_have_taken_effect() } else { error })
     }
 
     /// Reads the record that the attempt has written after the store's time `sent`.
-    async fn compare_clocks(&mut self, sent: Stamp) -> Result<()> {
-        let Lock { requests, key, .. } = self.lock;
+    async fn compare_clocks(&self, contender: &Mutex<Contender<S>>, sent: Stamp) -> Result<()> {
+        let Self { requests, key, .. } = self;
         allow_another_timeout();
         let snapshot = requests.get(key).await;
-        let snapshot = snapshot.map_err(|error| error.no_effect(self.writes.is_empty()))?;
+        let snapshot = snapshot.map_err(|error| error.no_effect(locked(contender).writes.is_empty()))?;
         requests.store_clock.compare(sent, &snapshot, requests.now());
-        self.has_compared_clocks = true;
+        locked(contender).has_compared_clocks = true;
         allow_another_timeout();
         Ok(())
     }

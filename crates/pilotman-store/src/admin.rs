@@ -8,9 +8,9 @@ use pilotman_core::unstable::retry::repeat;
 use pilotman_core::unstable::{is_job_record_needed, logs};
 use pilotman_core::{Name, Result, Target};
 
-use crate::change::Decision;
 use crate::clock::{Comparison, stamp};
 use crate::lock_record::{Entry, MAY_BE_JOB, Stamp};
+use crate::operation::Decision;
 use crate::view::View;
 use crate::{Family, Store, StoreBackend, TextFilter};
 
@@ -105,15 +105,15 @@ impl<S: Store> StoreBackend<S> {
         // Only the holders of the first reading are ended, so a repeated write can't hit their successors.
         let View { record, store_time, .. } = lock.read().await?;
         let is_chosen = |hold: &&Entry| only.is_none_or(|only| hold.holder(store_time).is_among(only));
-        let chosen: Vec<_> = record.holds.iter().filter(is_chosen).collect();
+        let chosen: Vec<_> = record.holds.iter().filter(is_chosen).cloned().collect();
         if chosen.is_empty() {
             return Ok(Vec::new());
         }
         self.ready_to_write().await?;
-        let ended = lock.update(|draft| {
-            let is_ended = |hold: &Entry| {
-                chosen.iter().any(|one| one.id == hold.id && (only.is_none() || one.token == hold.token))
-            };
+        let ends_all = only.is_none();
+        let ended = lock.update(move |draft| {
+            let is_ended =
+                |hold: &Entry| chosen.iter().any(|one| one.id == hold.id && (ends_all || one.token == hold.token));
             let (ended, kept): (Vec<_>, _) = std::mem::take(&mut draft.record.holds).into_iter().partition(is_ended);
             draft.record.holds = kept;
             let holders = ended.iter().map(|hold| hold.holder(draft.store_time)).collect();

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman_core::backend::{
     Attempt, AttemptId, Backend, BoxFuture, Budget, Environment, Finding, Grant, Holder, Holding, Identity, Inspection,
-    Leftover, Outcome, Page, Prepared, RecordStore, Released, Renewal, Severity, SharedReads,
+    Leftover, Outcome, Page, Prepared, RecordStore, Released, Renewal, Severity, SharedReads, Spec,
 };
 use pilotman_core::{Capabilities, Fencing, LeaseBounds, LockOptions, Name, Primitive, Result, Target, Waiting};
 
@@ -67,6 +67,10 @@ impl<S: Store> StoreBackend<S> {
     }
 }
 
+fn prepared_lock<S: Store>(spec: &Spec) -> &Arc<Lock<S>> {
+    spec.prepared()
+}
+
 fn family(target: &Target) -> Family {
     match target.primitive {
         Primitive::Mutex => Family::Mutex,
@@ -78,15 +82,15 @@ fn family(target: &Target) -> Family {
 /// Runs `change` once for each lock, with the ids of its attempts. Returns one result for each attempt.
 fn for_each_lock<'a, S: Store, T: Send + 'a>(
     attempts: impl Iterator<Item = &'a Attempt>,
-    change: impl Fn(&'a Lock<S>, Vec<AttemptId>) -> BoxFuture<'a, Result<Vec<T>>>,
+    change: impl Fn(&'a Arc<Lock<S>>, Vec<AttemptId>) -> BoxFuture<'a, Result<Vec<T>>>,
 ) -> BoxFuture<'a, Vec<Result<T>>> {
     let mut groups: BTreeMap<&str, Vec<(usize, &Attempt)>> = BTreeMap::new();
     for (index, attempt) in attempts.enumerate() {
-        groups.entry(&attempt.spec.prepared::<Lock<S>>().key).or_default().push((index, attempt));
+        groups.entry(&prepared_lock::<S>(&attempt.spec).key).or_default().push((index, attempt));
     }
     let run = |group: Vec<(usize, &'a Attempt)>| {
         let spec = &group[0].1.spec;
-        let changed = change(spec.prepared(), group.iter().map(|(_, one)| one.id).collect());
+        let changed = change(prepared_lock(spec), group.iter().map(|(_, one)| one.id).collect());
         async move {
             // A change that is stuck behind a hung write must not cost the results of the other locks.
             let results: Vec<_> = match Budget::current().request(changed).await {
@@ -146,7 +150,8 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn prepare(&self, target: &Target, _: &LockOptions) -> Result<Prepared> {
-        Ok(self.lock_of(target)?)
+        // A decision may outlive a borrow, so the operations need the `Arc` itself.
+        Ok(Arc::new(self.lock_of(target)?))
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {
@@ -167,7 +172,7 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
-        Box::pin(attempt.spec.prepared::<Lock<S>>().try_acquire(attempt))
+        Box::pin(prepared_lock::<S>(&attempt.spec).try_acquire(attempt))
     }
 
     fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
@@ -175,7 +180,7 @@ impl<S: Store> Backend for StoreBackend<S> {
             if let Some(ready) = self.ready() {
                 ready.await?;
             }
-            attempt.spec.prepared::<Lock<S>>().wait(attempt).await
+            prepared_lock::<S>(&attempt.spec).wait(attempt).await
         })
     }
 
@@ -195,7 +200,7 @@ impl<S: Store> Backend for StoreBackend<S> {
 
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
         let Attempt { id, spec, .. } = &hold.attempt;
-        Box::pin(async { Ok(spec.prepared::<Lock<S>>().mint(*id, 1).await?[0]) })
+        Box::pin(async { Ok(prepared_lock::<S>(spec).mint(*id, 1).await?[0]) })
     }
 
     fn shared_reads(&self) -> Option<&dyn SharedReads> {
@@ -203,15 +208,15 @@ impl<S: Store> Backend for StoreBackend<S> {
     }
 
     fn detach<'a>(&'a self, hold: &'a Holding, id: AttemptId, duration: Duration) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(hold.attempt.spec.prepared::<Lock<S>>().detach(hold.attempt.id, id, duration))
+        Box::pin(prepared_lock::<S>(&hold.attempt.spec).detach(hold.attempt.id, id, duration))
     }
 
     fn renew_detached<'a>(&'a self, hold: &'a Holding, duration: Duration) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(hold.attempt.spec.prepared::<Lock<S>>().renew_detached(hold.attempt.id, duration))
+        Box::pin(prepared_lock::<S>(&hold.attempt.spec).renew_detached(hold.attempt.id, duration))
     }
 
     fn release_detached<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {
-        Box::pin(hold.attempt.spec.prepared::<Lock<S>>().release_detached(hold.attempt.id))
+        Box::pin(prepared_lock::<S>(&hold.attempt.spec).release_detached(hold.attempt.id))
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {
@@ -281,7 +286,7 @@ impl<S: Store> Backend for StoreBackend<S> {
 
 impl<S: Store> SharedReads for StoreBackend<S> {
     fn confirm<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
-        Box::pin(hold.attempt.spec.prepared::<Lock<S>>().confirm(hold.attempt.id))
+        Box::pin(prepared_lock::<S>(&hold.attempt.spec).confirm(hold.attempt.id))
     }
 
     fn can_mint_several(&self) -> bool {
@@ -289,6 +294,6 @@ impl<S: Store> SharedReads for StoreBackend<S> {
     }
 
     fn mint_several<'a>(&'a self, hold: &'a Holding, count: usize) -> BoxFuture<'a, Result<Vec<u64>>> {
-        Box::pin(hold.attempt.spec.prepared::<Lock<S>>().mint(hold.attempt.id, count))
+        Box::pin(prepared_lock::<S>(&hold.attempt.spec).mint(hold.attempt.id, count))
     }
 }

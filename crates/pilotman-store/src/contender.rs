@@ -1,14 +1,15 @@
 //! Decides what an attempt does at each poll of the record.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, Grant};
 use pilotman_core::clock::Time;
 
-use crate::change::{Decision, Draft};
 use crate::lock::Lock;
 use crate::lock_record::{Entry, LockRecord, Mode, Stamp, millis};
+use crate::operation::{Decision, Draft};
 use crate::queue::{Claim, GRACE_MS, LAST, MAX_WAITERS};
 use crate::{Store, locked};
 
@@ -16,9 +17,9 @@ use crate::{Store, locked};
 const SHORTEST_POLL: Duration = Duration::from_millis(5);
 
 /// One attempt, over all its polls of the record. While it exists, each read of its process reports its rivals.
-pub(crate) struct Contender<'a, S: Store> {
-    pub(crate) lock: &'a Lock<S>,
-    pub(crate) attempt: &'a Attempt,
+pub(crate) struct Contender<S: Store> {
+    lock: Arc<Lock<S>>,
+    pub(crate) attempt: Attempt,
     role: Role,
     claim: Claim,
     lease: Duration,
@@ -37,6 +38,8 @@ pub(crate) struct Contender<'a, S: Store> {
     /// The nonce and the time of each write that may have taken the lock. They identify the attempt's hold, even after
     /// others have replaced the record's nonce.
     pub(crate) writes: Vec<(String, Time)>,
+    /// The nonce of the version that the last of those was to replace.
+    replaced_nonce: Option<String>,
 }
 
 pub(crate) enum Role {
@@ -127,15 +130,15 @@ pub(crate) enum PollOutcome<V> {
     Rewritten(Stamp),
 }
 
-impl<'a, S: Store> Contender<'a, S> {
-    pub(crate) fn new(lock: &'a Lock<S>, attempt: &'a Attempt, role: Role) -> Self {
+impl<S: Store> Contender<S> {
+    pub(crate) fn new(lock: &Arc<Lock<S>>, attempt: &Attempt, role: Role) -> Self {
         let claim = Claim::new(attempt.id.to_string(), attempt.spec.target.primitive);
         lock.own_attempts.set_claim(attempt, &claim);
         let lease = attempt.spec.lease.unwrap_or(S::DEFAULT_LEASE);
         *locked(&lock.lease) = lease;
         Self {
-            lock,
-            attempt,
+            lock: lock.clone(),
+            attempt: attempt.clone(),
             role,
             claim,
             lease,
@@ -147,6 +150,7 @@ impl<'a, S: Store> Contender<'a, S> {
             yielding: None,
             has_compared_clocks: false,
             writes: Vec::new(),
+            replaced_nonce: None,
         }
     }
 
@@ -239,16 +243,20 @@ impl<'a, S: Store> Contender<'a, S> {
         let Role::Waiter(waiter) = &mut self.role else { return };
         if self.claim.ticket == LAST {
             self.claim.ticket = record.new_ticket(draft.store_time);
-            self.lock.own_attempts.set_claim(self.attempt, &self.claim);
+            self.lock.own_attempts.set_claim(&self.attempt, &self.claim);
         }
         waiter.observe_holds(&record.holds, is_deleted, draft.now);
     }
 
     /// A single attempt takes over from a dead holder only if the store has dated the hold. Kubernetes begins to do that
     /// at this process's first write, so the first refusal by an undated hold writes the record.
+    ///
+    /// A refusal also writes if the attempt's own write may still arrive, because nobody would release that hold. The same
+    /// version had room for it if it shared that write with a release.
     fn refuse(&self, draft: &Draft<'_, S::Version>) -> Decision<PollOutcome<S::Version>> {
         let has_undated_hold = draft.record.holds.iter().any(|hold| hold.renewed.is_none());
-        if has_undated_hold && !self.lock.has_asked_for_stamp.swap(true, Ordering::Relaxed) {
+        let may_be_granted_late = self.replaced_nonce.as_ref() == Some(&draft.record.nonce);
+        if may_be_granted_late || has_undated_hold && !self.lock.has_asked_for_stamp.swap(true, Ordering::Relaxed) {
             Decision::Write(self.taken(draft))
         } else {
             Decision::Keep(self.taken(draft))
@@ -285,7 +293,7 @@ impl<'a, S: Store> Contender<'a, S> {
 
     /// Returns for how long after `since` the attempt may let others go first. A timed wait must not fail for that.
     fn max_yield(&self, since: Time) -> Duration {
-        let Attempt { id, spec, .. } = self.attempt;
+        let Attempt { id, spec, .. } = &self.attempt;
         let time_left = self.lock.requests.environment().events.wait_ends(*id).since(since);
         // An attempt that writes during a pause makes all others begin that pause again, so it yields for as long as it
         // safely can. It may have to yield twice, to the queue and for a pause, so each gets a quarter of the limit.
@@ -294,18 +302,18 @@ impl<'a, S: Store> Contender<'a, S> {
     }
 
     fn take(&mut self, draft: &mut Draft<'_, S::Version>) -> Decision<PollOutcome<S::Version>> {
-        let requests = &self.lock.requests;
         let owner = self.lock.requests.environment().process();
-        if draft.record.is_full_for(&owner, requests.round_trip()) {
+        if draft.record.is_full_for(&owner, self.lock.requests.round_trip()) {
             return Decision::Keep(PollOutcome::Deferred(draft.now.after(draft.traffic.pause)));
         }
         if let Some(until) = self.yields_until(draft) {
             return Decision::Defer(PollOutcome::Deferred(until));
         }
         if self.waits() {
-            requests.environment().events.asking(self.attempt.id);
+            self.lock.requests.environment().events.asking(self.attempt.id);
         }
         self.writes.push((draft.nonce.to_owned(), draft.now));
+        self.replaced_nonce = Some(draft.record.nonce.clone());
         draft.record.remove(&self.claim.id);
         let token = draft.record.next_token(draft.store_time);
         let hold = Entry { token, owner, ..self.entry(draft) };
@@ -405,7 +413,7 @@ impl<'a, S: Store> Contender<'a, S> {
     }
 }
 
-impl<S: Store> Drop for Contender<'_, S> {
+impl<S: Store> Drop for Contender<S> {
     fn drop(&mut self) {
         self.lock.own_attempts.remove_claim(self.attempt.id);
     }

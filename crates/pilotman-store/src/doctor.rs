@@ -5,9 +5,9 @@ use pilotman_core::backend::{Finding, Severity};
 use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{Error, Name, Result};
 
-use crate::change::Decision;
 use crate::clock::Comparison;
 use crate::lock::Lock;
+use crate::operation::Decision;
 use crate::slot::Route;
 use crate::view::View;
 use crate::{BatchOutcome, Family, Put, PutOutcome, Store, StoreBackend};

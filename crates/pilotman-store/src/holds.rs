@@ -1,5 +1,6 @@
 //! Renews and ends holds. All holds that a batch has on one lock share a write.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::{AttemptId, Released, Renewal};
@@ -7,9 +8,10 @@ use pilotman_core::unstable::logs;
 use pilotman_core::{Error, LossReason, Result};
 
 use crate::Store;
-use crate::change::{ChangeKind, Decision, Start};
+use crate::change::Start;
 use crate::lock::Lock;
 use crate::lock_record::{Entry, Stamp, millis};
+use crate::operation::{ChangeKind, Decision};
 use crate::requests::allow_another_timeout;
 
 fn write_if<T>(has_changed: bool, result: T) -> Decision<T> {
@@ -22,13 +24,15 @@ fn released(was_held: bool) -> Released {
 }
 
 impl<S: Store> Lock<S> {
-    pub(crate) async fn renew(&self, ids: &[AttemptId]) -> Result<Vec<Renewal>> {
+    pub(crate) async fn renew(self: &Arc<Self>, ids: &[AttemptId]) -> Result<Vec<Renewal>> {
         self.own_attempts.settle(ids);
-        let renewed = self.apply(ChangeKind::Renewal, Start::LastSeen, |draft| {
+        let lock = self.clone();
+        let ids = ids.to_vec();
+        let renewed = self.apply(ChangeKind::Renewal, Start::LastSeen, move |draft| {
             let mut renew = |id: &AttemptId| {
                 // A release must not wait for the conflicts of a renewal that nobody needs any more.
-                let hold = draft.record.hold(&id.to_string()).filter(|_| !self.own_attempts.is_releasing(*id))?;
-                hold.write_ms = self.requests.write_ms();
+                let hold = draft.record.hold(&id.to_string()).filter(|_| !lock.own_attempts.is_releasing(*id))?;
+                hold.write_ms = lock.requests.write_ms();
                 hold.renew(draft.nonce);
                 Some(())
             };
@@ -45,7 +49,7 @@ impl<S: Store> Lock<S> {
 
     /// Issues `count` tokens in one write. The hold keeps the last, as it would after that many writes.
     pub(crate) async fn mint(&self, id: AttemptId, count: usize) -> Result<Vec<u64>> {
-        let tokens = self.update(|draft| {
+        let tokens = self.apply(ChangeKind::Tokens, Start::LastSeen, move |draft| {
             let tokens: Vec<_> = (0..count).map(|_| draft.record.next_token(draft.store_time)).collect();
             let last_token = draft.record.token;
             let minted = draft.record.hold(&id.to_string()).map(|hold| {
@@ -71,7 +75,7 @@ impl<S: Store> Lock<S> {
             allow_another_timeout();
         }
         let ids: Vec<_> = attempts.iter().map(AttemptId::to_string).collect();
-        let were_held = self.update(|draft| {
+        let were_held = self.apply(ChangeKind::Release, Start::LastSeen, move |draft| {
             // After a write with an unknown outcome, a missing hold is no sign of a loss.
             let were_held: Vec<_> =
                 ids.iter().map(|id| draft.record.hold(id).is_some() || draft.follows_failure).collect();
@@ -89,7 +93,7 @@ impl<S: Store> Lock<S> {
 
     pub(crate) async fn detach(&self, old: AttemptId, new: AttemptId, lease: Duration) -> Result<bool> {
         self.own_attempts.settle(&[old]);
-        let is_held = self.update(|draft| match draft.record.hold(&old.to_string()) {
+        let is_held = self.update(move |draft| match draft.record.hold(&old.to_string()) {
             Some(hold) => {
                 hold.id = new.to_string();
                 hold.lease_ms = millis(lease);
@@ -102,7 +106,7 @@ impl<S: Store> Lock<S> {
     }
 
     pub(crate) async fn renew_detached(&self, id: AttemptId, lease: Duration) -> Result<bool> {
-        let is_held = self.update(|draft| match draft.record.hold(&id.to_string()) {
+        let is_held = self.update(move |draft| match draft.record.hold(&id.to_string()) {
             // Only a read has the store's time. An estimate may be too early, and so revive the hold.
             Some(hold) if draft.is_current && Self::is_live(hold, draft.store_time) => {
                 hold.lease_ms = millis(lease);
@@ -131,7 +135,7 @@ impl<S: Store> Lock<S> {
     pub(crate) async fn release_detached(&self, id: AttemptId) -> Result<Released> {
         let id = id.to_string();
         let mut was_live = false;
-        let was_held = self.update(|draft| {
+        let was_held = self.apply(ChangeKind::Release, Start::LastSeen, move |draft| {
             was_live = match draft.record.hold(&id) {
                 Some(hold) => Self::is_live(hold, draft.store_time),
                 None => was_live && draft.follows_failure,
@@ -148,14 +152,16 @@ impl<S: Store> Lock<S> {
     pub(crate) async fn abandon(&self, ids: &[AttemptId]) -> Result<Vec<()>> {
         if self.own_attempts.has_written(ids) {
             let mut first_nonce = None;
-            let abandoned = self.update(|draft| {
+            let key = self.key.clone();
+            let entries: Vec<_> = ids.iter().map(AttemptId::to_string).collect();
+            let abandoned = self.update(move |draft| {
                 let mut removed = 0_usize;
-                for id in ids {
-                    if draft.record.remove(&id.to_string()) {
+                for id in &entries {
+                    if draft.record.remove(id) {
                         removed += 1;
                     }
                 }
-                logs::trace!(key = self.key, removed, "abandoning attempts");
+                logs::trace!(key, removed, "abandoning attempts");
                 // Only a read is sure to be as new as the version that the attempt expected.
                 let was_overwritten = draft.is_current
                     && draft.version.is_some()

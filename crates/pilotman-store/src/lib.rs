@@ -68,6 +68,7 @@
 // - `backend`: what the engine calls
 // - `acquire`, `contender`, `holds`, `records`, `admin`, `doctor`: the operations, each of which changes a lock's record
 // - `change`, `retries`: the loop that reads, decides and writes, and its rule for trying again
+// - `turns`, `operation`: which change of a lock goes next, and which others share its write
 // - `lock`, `view`, `own_attempts`: what this process knows about one lock
 // - `unexpired`, `lock_record`, `queue`, `traffic`: the stored format and its rules, without I/O
 // - `slot`, `requests`, `clock`: talk to the store, and follow its time
@@ -85,6 +86,7 @@ mod holds;
 mod line;
 mod lock;
 mod lock_record;
+mod operation;
 mod own_attempts;
 mod queue;
 mod records;
@@ -93,6 +95,7 @@ mod retries;
 mod slot;
 mod store;
 mod traffic;
+mod turns;
 mod unexpired;
 mod view;
 

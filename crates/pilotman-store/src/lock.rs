@@ -5,24 +5,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pilotman_core::backend::{Budget, within};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
-use tokio::sync::{MutexGuard, Notify};
+use tokio::sync::Notify;
 
 use crate::batch::Seat;
-use crate::change::ChangeKind;
 use crate::clock::{micros, stamp};
 use crate::lock_record::{LockRecord, MAX_BYTES, Mode};
+use crate::operation::ChangeKind;
 use crate::own_attempts::OwnAttempts;
 use crate::requests::Requests;
 use crate::retries::Retries;
 use crate::slot::{Route, Slot};
+use crate::turns::Turns;
 use crate::view::{SharedView, View};
 use crate::{BatchOutcome, Object, Put, PutOutcome, Snapshot, Store, locked};
-
-/// How much longer than two writes a renewal waits for another change of its process.
-const RENEWAL_PATIENCE: Duration = Duration::from_millis(50);
 
 pub(crate) struct Lock<S: Store> {
     pub(crate) requests: Arc<Requests<S>>,
@@ -30,7 +27,9 @@ pub(crate) struct Lock<S: Store> {
     pub(crate) name: Option<String>,
     /// The last state seen, and when.
     last_view: Mutex<Option<(SharedView<S>, Time)>>,
-    turn: tokio::sync::Mutex<()>,
+    /// Whether a write has found since then that the record has changed.
+    is_view_outdated: AtomicBool,
+    pub(crate) turns: Turns<S::Version>,
     /// When this process last sent a write.
     last_write: Mutex<Time>,
     pub(crate) own_attempts: OwnAttempts,
@@ -45,9 +44,6 @@ pub(crate) struct Lock<S: Store> {
     /// Whether the last write has found the row locked, or got no answer. The next one then doesn't wait for the row.
     may_be_locked: AtomicBool,
 }
-
-/// Keeps this process's changes of one lock from conflicting with each other. Exclusion doesn't depend on it.
-pub(crate) type Turn<'a> = MutexGuard<'a, ()>;
 
 /// A write whose text is final. If it is part of a batch, it has been handed in.
 pub(crate) struct SealedWrite<V> {
@@ -78,7 +74,8 @@ impl<S: Store> Lock<S> {
             key,
             name,
             last_view: Mutex::default(),
-            turn: tokio::sync::Mutex::default(),
+            is_view_outdated: AtomicBool::new(false),
+            turns: Turns::new(),
             last_write: Mutex::new(Time::ZERO),
             own_attempts: OwnAttempts::default(),
             lease: Mutex::new(S::DEFAULT_LEASE),
@@ -101,16 +98,9 @@ impl<S: Store> Lock<S> {
         View::new(&self.requests, &self.key, snapshot.object, store_time, earlier)
     }
 
-    /// Returns `None` if a renewal goes out of turn.
-    pub(crate) async fn take_turn(&self, kind: ChangeKind) -> Result<Option<Turn<'_>>> {
-        let requests = &self.requests;
-        let budget = Budget::current();
-        let turn = budget.wait_in_line(self.turn.lock());
-        if kind != ChangeKind::Renewal {
-            return turn.await.map(Some);
-        }
-        let overdue = locked(&self.last_write).after(requests.write_time() * 2).max(requests.now());
-        within(&requests.environment().clock, overdue.since(requests.now()) + RENEWAL_PATIENCE, turn).await.transpose()
+    /// Returns when the last write of this process may be lost, unless it has had its answer.
+    pub(crate) fn write_is_overdue_at(&self) -> Time {
+        locked(&self.last_write).after(self.requests.write_time() * 2)
     }
 
     /// Returns the last state seen, if a change should start from it. That needs a recent reading of the store's clock.
@@ -118,7 +108,8 @@ impl<S: Store> Lock<S> {
         let requests = &self.requests;
         let (view, seen) = locked(&self.last_view).clone()?;
         // A read costs less than a write that is bound to fail.
-        let is_stale = view.record.is_shared() && requests.now().since(seen) > requests.round_trip();
+        let is_stale = self.is_view_outdated.load(Ordering::Relaxed)
+            || view.record.is_shared() && requests.now().since(seen) > requests.round_trip();
         (!is_stale && requests.store_time().is_some()).then_some(view)
     }
 
@@ -166,6 +157,7 @@ impl<S: Store> Lock<S> {
     }
 
     fn remember(&self, view: View<S::Version>) -> SharedView<S> {
+        self.is_view_outdated.store(false, Ordering::Relaxed);
         locked(&self.last_view).insert((Arc::new(view), self.requests.now())).0.clone()
     }
 
@@ -202,7 +194,6 @@ impl<S: Store> Lock<S> {
         seat: Option<Seat<S::Version>>,
     ) -> Result<SealedWrite<S::Version>> {
         record.name = record.name.or_else(|| self.name.clone());
-        record.call_waiters(&view.record, nonce, self.requests.now());
         let body = record.seal(nonce)?;
         if body.len() > MAX_BYTES && record.holds.len() > view.record.holds.len() {
             let error =
@@ -232,7 +223,10 @@ impl<S: Store> Lock<S> {
             BatchOutcome::Unsent => return Ok(WriteOutcome::Unsent),
         };
         self.may_be_locked.store(false, Ordering::Relaxed);
-        let PutOutcome::Written { version, time } = outcome else { return Ok(WriteOutcome::Conflict) };
+        let PutOutcome::Written { version, time } = outcome else {
+            self.is_view_outdated.store(true, Ordering::Relaxed);
+            return Ok(WriteOutcome::Conflict);
+        };
         if let Some(round) = &mut record.round {
             round.observe(view.record.round, Duration::ZERO, self.requests.now());
         }

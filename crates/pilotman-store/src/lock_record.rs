@@ -307,6 +307,12 @@ impl LockRecord {
     }
 }
 
+/// Returns how many bytes a record or an entry takes in the text.
+pub(crate) fn encoded_len(value: &impl Serialize) -> usize {
+    // `seal` reports what can't be encoded.
+    serde_json::to_vec(value).map_or(0, |text| text.len())
+}
+
 /// Rounds up, because others must wait at least as long as the holder counts on.
 pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)

@@ -8,8 +8,8 @@ use pilotman_core::backend::{
 };
 use pilotman_core::{Error, Name, Result};
 
-use crate::change::Decision;
 use crate::lock_record::{Entry, LockRecord, Published, Stamp};
+use crate::operation::Decision;
 use crate::{Family, Store, StoreBackend};
 
 /// A store that allows more requests at once reads many records fast enough without a listing, which may be long.
@@ -61,18 +61,21 @@ impl<S: Store> RecordStore for StoreBackend<S> {
     fn write<'a>(&'a self, key: &'a RecordKey, new: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
             let RecordVersion { token, revision } = new.version;
+            let kind = key.kind;
+            let new = new.clone();
+            let requests = self.requests.clone();
             let lock = self.lock(&key.name, Family::Mutex)?;
-            let written = lock.update(|draft| match slot(&mut draft.record, key.kind) {
+            let written = lock.update(move |draft| match slot(&mut draft.record, kind) {
                 Err(error) => Decision::Keep(Err(error)),
                 Ok(Some(stored)) if stored.version() > new.version => Decision::Keep(Ok((false, None))),
                 Ok(slot) => {
                     let since = slot.take().filter(|stored| stored.token == token).and_then(|stored| stored.since);
                     *slot = Some(Published { token, revision, value: new.value.clone(), since });
                     // A slow write delays the leader's renewal, so it takes that along.
-                    let is_at_risk = |hold: &&mut Entry| hold.token == token && self.requests.is_slow_for(hold.lease());
+                    let is_at_risk = |hold: &&mut Entry| hold.token == token && requests.is_slow_for(hold.lease());
                     let is_ours = !draft.record.has_foreign_hold();
                     let leader = draft.record.holds.iter_mut().find(is_at_risk);
-                    let renewed = leader.filter(|_| key.kind == RecordKind::Election && is_ours).and_then(|hold| {
+                    let renewed = leader.filter(|_| kind == RecordKind::Election && is_ours).and_then(|hold| {
                         hold.renew(draft.nonce);
                         hold.attempt().zip(Some(draft.now))
                     });

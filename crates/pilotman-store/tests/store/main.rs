@@ -11,6 +11,7 @@ mod rounds;
 mod simulated;
 mod table;
 mod throughput;
+mod turns;
 mod waiters;
 
 use std::time::Duration;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pilotman_core::clock::{Clock, ManualClock, Sleep, Time};
 use pilotman_core::random::{Random, SeededRandom};
-use pilotman_core::{Locks, Name, Result};
+use pilotman_core::{Error, Locks, Name, Result};
 use pilotman_store::{Family, Put, PutOutcome, Snapshot, Store, StoreBackend};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
@@ -114,11 +114,15 @@ impl Store for Table {
     async fn put(&self, key: &str, put: Put<'_, u64>) -> Result<PutOutcome<u64>> {
         let outcome = self.request(ms(3), |server| {
             if server.objects.get(key).map(|object| &object.version) != put.expected {
-                return PutOutcome::Conflict;
+                return Ok(PutOutcome::Conflict);
             }
-            PutOutcome::Written { version: server.write(key, put.body, None), time: Some(server.now()) }
+            let version = server.write(key, put.body, None);
+            if std::mem::take(&mut server.loses_next_reply) {
+                return Err(Error::unavailable("the connection was reset"));
+            }
+            Ok(PutOutcome::Written { version, time: Some(server.now()) })
         });
-        Ok(outcome.await)
+        outcome.await
     }
 
     async fn list(&self) -> Result<Vec<(String, Snapshot<u64>)>> {

@@ -30,6 +30,9 @@ pub(crate) struct Faults {
     /// How many of the next batches of reads fail.
     pub(crate) failing_reads: usize,
     pub(crate) sends_commit_separately: bool,
+    /// Whether the next write stays in the network, until [`Table::deliver_late_write`].
+    pub(crate) delays_next_write: bool,
+    late_write: Option<(String, String, Option<u64>)>,
     /// Whether only reads share a statement, as on MySQL.
     pub(crate) writes_alone: bool,
     /// How long a read takes, beyond a millisecond.
@@ -79,6 +82,16 @@ impl Table {
         statements.into_iter().filter(|(is_write, _)| *is_write).map(|(_, keys)| keys.len()).collect()
     }
 
+    /// Lets the delayed write arrive, and returns its text.
+    pub(crate) fn deliver_late_write(&self) -> String {
+        let (key, body, expected) = self.faults().late_write.take().expect("a write was delayed");
+        let mut server = self.memory.server();
+        if server.objects.get(&key).map(|object| object.version) == expected {
+            server.write(&key, &body, None);
+        }
+        body
+    }
+
     async fn read(&self, keys: &[String]) -> Vec<Snapshot<u64>> {
         self.statements.lock().unwrap().push((false, keys.to_vec()));
         let delay = self.faults().read_delay;
@@ -93,6 +106,10 @@ impl Table {
             Budget::current().wait_for_pool(self.sleep(time).map(Ok)).await?;
         }
         self.statements.lock().unwrap().push((true, puts.iter().map(|put| put.key.clone()).collect()));
+        if std::mem::take(&mut self.faults().delays_next_write) {
+            self.faults().late_write = Some((puts[0].key.clone(), puts[0].body.clone(), puts[0].expected));
+            return pending().await;
+        }
         let is_locked = |put: &BatchPut<u64>| self.faults().locked.contains(&put.key);
         while waits && puts.iter().any(is_locked) {
             self.sleep(ms(10)).await;
