@@ -87,12 +87,12 @@ impl<S: Store> Lock<S> {
         });
         let were_held = were_held.await?;
         // Only now, so that a hold without a guard never counts as a rival.
-        self.own_attempts.end_release(attempts);
+        self.own_attempts.forget(attempts);
         Ok(were_held.into_iter().map(released).collect())
     }
 
     pub(crate) async fn detach(&self, old: AttemptId, new: AttemptId, lease: Duration) -> Result<bool> {
-        self.own_attempts.settle(&[old]);
+        self.own_attempts.forget(&[old]);
         let is_held = self.update(move |draft| match draft.record.hold(&old.to_string()) {
             Some(hold) => {
                 hold.id = new.to_string();
@@ -169,7 +169,7 @@ impl<S: Store> Lock<S> {
                 write_if(removed > 0 || !was_overwritten, ())
             });
             abandoned.await?;
-            self.own_attempts.settle(ids);
+            self.own_attempts.forget(ids);
         }
         Ok(vec![(); ids.len()])
     }

@@ -21,6 +21,9 @@ use crate::turns::Turns;
 use crate::view::{SharedView, View};
 use crate::{BatchOutcome, Object, Put, PutOutcome, Snapshot, Store, locked};
 
+/// A record with more holds could soon be too long for a batch.
+const MAX_HOLDS_IN_BATCH: usize = 16;
+
 pub(crate) struct Lock<S: Store> {
     pub(crate) requests: Arc<Requests<S>>,
     pub(crate) key: String,
@@ -134,7 +137,7 @@ impl<S: Store> Lock<S> {
 
     /// Returns whether a change may share its requests with those of other locks, as far as the last state seen shows.
     ///
-    /// If others use the lock, a write that waits in line after its read loses every race against them. And in a batch,
+    /// If other processes use the lock, a write that waits in line after its read loses every race against them. And in a batch,
     /// one replica would take all the jobs that are due at once.
     pub(crate) fn may_share_requests(&self, kind: ChangeKind) -> bool {
         let Some(store) = self.requests.store.batch_writes() else { return false };
@@ -144,11 +147,16 @@ impl<S: Store> Lock<S> {
         if kind == ChangeKind::Renewal && !store.commits_by_itself() {
             return false;
         }
-        let own_holds = if kind.is_attempt() { 0 } else { 1 };
-        locked(&self.last_view).as_ref().is_none_or(|(view, _)| {
-            let LockRecord { holds, queue, election, job, .. } = &view.record;
-            holds.len() <= own_holds && queue.is_empty() && election.is_none() && job.is_none()
-        })
+        let Some(view) = self.last_view() else { return true };
+        let LockRecord { holds, queue, election, job, .. } = &view.record;
+        let holds_of_change = if kind.is_attempt() { 0 } else { 1 };
+        // A batch that stalls before its commit would keep the process's other holds from being renewed.
+        let may_have_other_holds =
+            store.commits_by_itself() && holds.len() <= MAX_HOLDS_IN_BATCH && self.own_attempts.owns_all(holds);
+        (holds.len() <= holds_of_change || may_have_other_holds)
+            && queue.is_empty()
+            && election.is_none()
+            && job.is_none()
     }
 
     /// Makes the next change begin with a read.

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use pilotman_core::backend::{Attempt, AttemptId, Environment, Spec};
 use pilotman_core::clock::Time;
 
-use crate::lock_record::{LockRecord, Mode};
+use crate::lock_record::{Entry, LockRecord, Mode};
 use crate::locked;
 use crate::queue::Claim;
 
@@ -23,6 +23,8 @@ struct State {
     claims: BTreeMap<AttemptId, (Arc<Spec>, Claim)>,
     /// The attempts that have sent a write, and that the engine may still abandon.
     writers: BTreeMap<AttemptId, Writer>,
+    /// The attempts that were granted, until their holds are released, abandoned or detached.
+    holds: BTreeSet<AttemptId>,
     /// The holds whose release has no answer yet.
     releasing: BTreeSet<AttemptId>,
     /// The last token that a read has shown on a hold of those two sets, or that a failed write may have issued.
@@ -55,7 +57,17 @@ impl OwnAttempts {
     }
 
     pub(crate) fn note_grant(&self, id: AttemptId) {
-        locked(&self.0).writers.insert(id, Writer::Granted);
+        let mut state = locked(&self.0);
+        state.writers.insert(id, Writer::Granted);
+        state.holds.insert(id);
+    }
+
+    /// Returns whether this client has written all these holds. Their owners can't show that, because the clients of one
+    /// process have the same.
+    pub(crate) fn owns_all(&self, holds: &[Entry]) -> bool {
+        let state = locked(&self.0);
+        let is_own = |id| state.holds.contains(&id) || state.writers.contains_key(&id);
+        holds.iter().all(|hold| hold.attempt().is_some_and(is_own))
     }
 
     /// Notes a token that a failed write may have issued. If its hold is removed before a read shows it, the token must
@@ -90,11 +102,12 @@ impl OwnAttempts {
         locked(&self.0).releasing.contains(&id)
     }
 
-    /// Notes that the record no longer has these holds.
-    pub(crate) fn end_release(&self, ids: &[AttemptId]) {
+    /// Notes that this client is done with these attempts and their holds.
+    pub(crate) fn forget(&self, ids: &[AttemptId]) {
         let mut state = locked(&self.0);
         for id in ids {
             state.writers.remove(id);
+            state.holds.remove(id);
             state.releasing.remove(id);
         }
     }

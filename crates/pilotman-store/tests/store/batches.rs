@@ -387,3 +387,30 @@ fn plain_reads_survive_the_failure_of_their_batches() {
         assert_eq!(table.faults().failing_reads, 98);
     });
 }
+
+async fn read_many(locks: &Locks, count: usize) -> Vec<Guard> {
+    join_all((0..count).map(async |number| locks.rw_lock(format!("tenant{number}")).read().await.unwrap())).await
+}
+
+#[test]
+fn locks_whose_holders_are_all_of_this_process_share_their_statements() {
+    with_table(4, async |table, locks| {
+        let first = read_many(&locks, 50).await;
+        // A renewal must not make the process forget that these holds are its own.
+        table.sleep(LEASE / 2).await;
+        let second = read_many(&locks, 50).await;
+        release_all(first).await;
+        release_all(second).await;
+        assert_eq!(table.writes(), [50; 5]);
+    });
+}
+
+#[test]
+fn a_client_that_can_stall_before_its_commit_batches_no_row_with_another_hold() {
+    with_table(4, async |table, locks| {
+        table.faults().sends_commit_separately = true;
+        let _first = read_many(&locks, 6).await;
+        let _second = read_many(&locks, 6).await;
+        assert_eq!(table.writes(), [6, 1, 1, 1, 1, 1, 1]);
+    });
+}
