@@ -1,7 +1,7 @@
 //! What this process knows about one lock, and the requests that read and write its record. A
 //! [change](crate::change) puts those together.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -24,14 +24,20 @@ use crate::{BatchOutcome, Object, Put, PutOutcome, Snapshot, Store, locked};
 /// A record with more holds could soon be too long for a batch.
 const MAX_HOLDS_IN_BATCH: usize = 16;
 
+/// How many [gaps](Lock::leave_gap) a process leaves after another has written. That one can lose several races in a row,
+/// and leaves no trace meanwhile.
+const GAPS: u32 = 32;
+
 pub(crate) struct Lock<S: Store> {
     pub(crate) requests: Arc<Requests<S>>,
     pub(crate) key: String,
     pub(crate) name: Option<String>,
     /// The last state seen, and when.
     last_view: Mutex<Option<(SharedView<S>, Time)>>,
-    /// Whether a write has found since then that the record has changed.
-    is_view_outdated: AtomicBool,
+    /// Whether the next change begins with a read all the same.
+    must_read: AtomicBool,
+    /// How many more [gaps](Self::leave_gap) this process leaves.
+    gaps_left: AtomicU32,
     pub(crate) turns: Turns<S::Version>,
     /// When this process last sent a write.
     last_write: Mutex<Time>,
@@ -77,7 +83,8 @@ impl<S: Store> Lock<S> {
             key,
             name,
             last_view: Mutex::default(),
-            is_view_outdated: AtomicBool::new(false),
+            must_read: AtomicBool::new(false),
+            gaps_left: AtomicU32::new(0),
             turns: Turns::new(),
             last_write: Mutex::new(Time::ZERO),
             own_attempts: OwnAttempts::default(),
@@ -111,7 +118,7 @@ impl<S: Store> Lock<S> {
         let requests = &self.requests;
         let (view, seen) = locked(&self.last_view).clone()?;
         // A read costs less than a write that is bound to fail.
-        let is_stale = self.is_view_outdated.load(Ordering::Relaxed)
+        let is_stale = self.must_read.load(Ordering::Relaxed)
             || view.record.is_shared() && requests.now().since(seen) > requests.round_trip();
         (!is_stale && requests.store_time().is_some()).then_some(view)
     }
@@ -165,7 +172,7 @@ impl<S: Store> Lock<S> {
     }
 
     fn remember(&self, view: View<S::Version>) -> SharedView<S> {
-        self.is_view_outdated.store(false, Ordering::Relaxed);
+        self.must_read.store(false, Ordering::Relaxed);
         locked(&self.last_view).insert((Arc::new(view), self.requests.now())).0.clone()
     }
 
@@ -183,7 +190,11 @@ impl<S: Store> Lock<S> {
         earlier_token: Option<u64>,
     ) -> Result<SharedView<S>> {
         let snapshot = slot.get(&self.key, retries).await?;
-        let view = self.view_of(snapshot, self.last_view().as_deref())?;
+        let last_view = self.last_view();
+        let view = self.view_of(snapshot, last_view.as_deref())?;
+        if last_view.is_some_and(|last| last.record.nonce != view.record.nonce) {
+            self.gaps_left.store(GAPS, Ordering::Relaxed);
+        }
         self.own_attempts.report_rivals(&view.record, earlier_token, self.requests.environment());
         Ok(self.remember(view))
     }
@@ -232,7 +243,7 @@ impl<S: Store> Lock<S> {
         };
         self.may_be_locked.store(false, Ordering::Relaxed);
         let PutOutcome::Written { version, time } = outcome else {
-            self.is_view_outdated.store(true, Ordering::Relaxed);
+            self.must_read.store(true, Ordering::Relaxed);
             return Ok(WriteOutcome::Conflict);
         };
         if let Some(round) = &mut record.round {
@@ -244,6 +255,20 @@ impl<S: Store> Lock<S> {
         // The next write would store the time of a proxy, by which others could end a hold too early.
         record.stamp_entries(time.map(stamp).filter(|_| S::HAS_ONE_CLOCK));
         self.remember(View::watching(&self.requests, record, version, store_time));
+        self.leave_gap();
         Ok(WriteOutcome::Written)
+    }
+
+    /// Makes the next change begin with a read, if this process keeps a lock busy that others share with it.
+    ///
+    /// From the last state seen, it could write once in every round trip. Another process needs a round trip without
+    /// writes between its read and its own write, so it would lose every race until the [round](crate::traffic) ends.
+    fn leave_gap(&self) {
+        if !self.turns.has_line() || !self.may_have_a_crowd() {
+            return;
+        }
+        if self.gaps_left.try_update(Ordering::Relaxed, Ordering::Relaxed, |gaps| gaps.checked_sub(1)).is_ok() {
+            self.must_read.store(true, Ordering::Relaxed);
+        }
     }
 }

@@ -117,6 +117,11 @@ impl<V> Turns<V> {
         Guests(guests)
     }
 
+    /// Returns whether any change is waiting, for the turn or as a guest.
+    pub(crate) fn has_line(&self) -> bool {
+        !locked(&self.waiting).changes.is_empty()
+    }
+
     /// Reports that a read has found this nonce. The next write replaces it, so it must reach all waiting changes now.
     pub(crate) fn confirm(&self, nonce: &str) {
         for change in locked(&self.waiting).changes.values() {

@@ -6,6 +6,7 @@ mod holds;
 mod memory;
 mod outside_store;
 mod records;
+mod replicas;
 mod retries;
 mod rounds;
 mod simulated;
