@@ -14,7 +14,7 @@
 //! has the operation's effect, and each operation has to recognize that.
 //!
 //! While no other process uses the lock, the read and the write may each be part of a [batch](crate::batch). Once that has
-//! changed, or the change has had a conflict, it goes alone until its end.
+//! changed, or the change has lost a race, it goes alone until its end.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -201,11 +201,12 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
             self.slot.enter().await?;
         }
 
-        let gives_up = match kind {
-            ChangeKind::Wait => Time::NEVER,
-            _ => requests.now().after(requests.environment().operation_timeout() * CONFLICT_TIMEOUTS),
+        let gives_up = requests.now().after(requests.environment().operation_timeout() * CONFLICT_TIMEOUTS);
+        self.retries = match kind {
+            ChangeKind::Wait => Retries::for_attempt(Time::NEVER, may_share),
+            ChangeKind::Attempt => Retries::for_attempt(gives_up, may_share),
+            _ => Retries::new(gives_up, may_share),
         };
-        self.retries = Retries::new(gives_up, may_share);
         self.may_peek = matches!(start, Start::Peek);
         self.first_view = match start {
             Start::Pushed(object) => lock.pushed_view(object)?.map(|view| Seen { view, basis: Basis::Current }),
@@ -315,7 +316,7 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
         let Write { sealed, guests, decided, .. } = write;
         let nonce = sealed.record.nonce.clone();
         let new_token = Some(sealed.record.token).filter(|token| *token > seen.view.record.token);
-        let is_batched_attempt = sealed.is_in_batch() && self.kind.is_attempt();
+        let is_in_batch = sealed.is_in_batch();
         let outcome = self.lock.write(&mut self.slot, &seen.view, sealed).await;
         guests.report(&nonce, outcome.as_ref().map(|outcome| matches!(outcome, WriteOutcome::Written)));
         match outcome {
@@ -330,8 +331,8 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
             }
             Err(error) => {
                 self.note_failure(&error, &seen.view.record, new_token);
-                ControlFlow::Continue(if is_batched_attempt {
-                    self.retries.after_error_of_batched_attempt(error)
+                ControlFlow::Continue(if is_in_batch {
+                    self.retries.after_error_of_batch(error)
                 } else {
                     self.retries.after_error(error)
                 })

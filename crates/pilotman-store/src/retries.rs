@@ -54,6 +54,7 @@ pub(crate) struct Retries {
     /// Once this is false, the change goes alone until its end.
     may_share: bool,
     has_repeated_read: bool,
+    is_attempt: bool,
 }
 
 impl Retries {
@@ -67,7 +68,13 @@ impl Retries {
             gives_up,
             may_share,
             has_repeated_read: false,
+            is_attempt: false,
         }
+    }
+
+    /// The same for an attempt.
+    pub(crate) fn for_attempt(gives_up: Time, may_share: bool) -> Self {
+        Self { is_attempt: true, ..Self::new(gives_up, may_share) }
     }
 
     pub(crate) fn may_share(&self) -> bool {
@@ -102,8 +109,11 @@ impl Retries {
 
     /// For a write that was decided at the time `decided`, and whose condition has failed.
     pub(crate) fn after_conflict(&mut self, basis: Basis, decided: Time) -> Next {
-        // A write that waits in line after its read would lose every further race too.
-        self.go_alone();
+        // A write that waits in line after its read would lose every further race too. But an attempt's cached view is
+        // outdated whenever another replica has had the lock since, however long ago.
+        if !(self.is_attempt && basis == Basis::Cached) {
+            self.go_alone();
+        }
         if self.false_conflicts == MAX_FALSE_CONFLICTS {
             return Next::Fail(always_conflicts());
         }
@@ -155,11 +165,11 @@ impl Retries {
         Next::Retry
     }
 
-    /// For an attempt whose batch has failed. A brief fault must not fail all callers at once, so each gets a last try
+    /// For a write whose batch has failed. A brief fault must not fail all callers at once, so an attempt gets a last try
     /// of its own. The engine repeats the other changes by itself.
-    pub(crate) fn after_error_of_batched_attempt(&mut self, error: Error) -> Next {
+    pub(crate) fn after_error_of_batch(&mut self, error: Error) -> Next {
         match self.after_error(error) {
-            Next::Fail(error) if error.is_retryable() => {
+            Next::Fail(error) if self.is_attempt && error.is_retryable() => {
                 self.go_alone();
                 Next::Retry
             }
@@ -264,10 +274,10 @@ mod tests {
     fn a_failed_batch_is_shared_once_more_and_then_its_members_go_alone() {
         let reset = || Error::unavailable("reset");
         let mut read = Retries::new(at(12), true);
-        let mut attempt = Retries::new(at(12), true);
+        let mut attempt = Retries::for_attempt(at(12), true);
         for may_share in [true, false] {
             assert!(read.repeats_batched_read(&reset()));
-            assert!(matches!(attempt.after_error_of_batched_attempt(reset()), Next::Retry));
+            assert!(matches!(attempt.after_error_of_batch(reset()), Next::Retry));
             assert_eq!([read.may_share(), attempt.may_share()], [may_share; 2]);
         }
         assert!(fails_with(attempt.after_error(reset()), "reset"));

@@ -261,7 +261,7 @@ fn a_lock_with_another_holder_is_read_and_written_on_one_slot() {
 }
 
 #[test]
-fn a_change_goes_alone_after_a_conflict() {
+fn attempts_share_their_requests_although_another_replica_has_had_their_locks() {
     let simulation = Simulation::new(1);
     let ((_, rival), (table, locks)) = (Table::start(&simulation, 1), Table::start(&simulation, 1));
     simulation.run(async move {
@@ -270,6 +270,24 @@ fn a_change_goes_alone_after_a_conflict() {
         }
         table.writes();
         let _guards = take_many(&locks, "x", 3).await;
+        assert_eq!(table.writes(), [3, 3]);
+    });
+}
+
+#[test]
+fn a_change_goes_alone_after_it_has_lost_a_race() {
+    with_table(1, async |table, locks| {
+        let overtake = async || {
+            table.sleep(COMMIT / 2).await;
+            for key in ["x0", "x1", "x2"] {
+                let mut server = table.memory.server();
+                let body = server.objects.get(key).map_or(r#"{"pilotman":1}"#, |object| &object.body).to_owned();
+                server.write(key, &body, None);
+            }
+        };
+        let (guards, ()) = tokio::join!(take_many(&locks, "x", 3), overtake());
+        assert_eq!(table.writes(), [3, 1, 1, 1]);
+        tokio::join!(release_all(guards), overtake());
         assert_eq!(table.writes(), [3, 1, 1, 1]);
     });
 }
