@@ -13,8 +13,8 @@
 //! Others may have written after a write in doubt, and so replaced its nonce. Step 4 may then get a record that already
 //! has the operation's effect, and each operation has to recognize that.
 //!
-//! While no other process uses the lock, the read and the write may each be part of a [batch](crate::batch). Once that has
-//! changed, or the change has lost a race, it goes alone until its end.
+//! While no other process uses the lock, the read and the write may each be part of a [batch](crate::batch). Once that
+//! has changed, or the change has lost a race, it goes alone until its end.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -251,8 +251,8 @@ impl<S: Store> Contender<S> {
     /// A single attempt takes over from a dead holder only if the store has dated the hold. Kubernetes begins to do that
     /// at this process's first write, so the first refusal by an undated hold writes the record.
     ///
-    /// A refusal also writes if the attempt's own write may still arrive, because nobody would release that hold. The same
-    /// version had room for it if it shared that write with a release.
+    /// A refusal also writes if the attempt's own write may still arrive, because nobody would release that hold. The
+    /// same version had room for it if it shared that write with a release.
     fn refuse(&self, draft: &Draft<'_, S::Version>) -> Decision<PollOutcome<S::Version>> {
         let has_undated_hold = draft.record.holds.iter().any(|hold| hold.renewed.is_none());
         let may_be_granted_late = self.replaced_nonce.as_ref() == Some(&draft.record.nonce);

@@ -24,8 +24,8 @@ use crate::{BatchOutcome, Object, Put, PutOutcome, Snapshot, Store, locked};
 /// A record with more holds could soon be too long for a batch.
 const MAX_HOLDS_IN_BATCH: usize = 16;
 
-/// How many [gaps](Lock::leave_gap) a process leaves after another has written. That one can lose several races in a row,
-/// and leaves no trace meanwhile.
+/// How many [gaps](Lock::leave_gap) a process leaves after another has written. That one can lose several races in a
+/// row, and leaves no trace meanwhile.
 const GAPS: u32 = 32;
 
 pub(crate) struct Lock<S: Store> {
@@ -144,8 +144,8 @@ impl<S: Store> Lock<S> {
 
     /// Returns whether a change may share its requests with those of other locks, as far as the last state seen shows.
     ///
-    /// If other processes use the lock, a write that waits in line after its read loses every race against them. And in a batch,
-    /// one replica would take all the jobs that are due at once.
+    /// If other processes use the lock, a write that waits in line after its read loses every race against them. And
+    /// in a batch, one replica would take all the jobs that are due at once.
     pub(crate) fn may_share_requests(&self, kind: ChangeKind) -> bool {
         let Some(store) = self.requests.store.batch_writes() else { return false };
         if self.is_job_or_election.load(Ordering::Relaxed) {

@@ -165,8 +165,8 @@ impl Retries {
         Next::Retry
     }
 
-    /// For a write whose batch has failed. A brief fault must not fail all callers at once, so an attempt gets a last try
-    /// of its own. The engine repeats the other changes by itself.
+    /// For a write whose batch has failed. A brief fault must not fail all callers at once, so an attempt gets a last
+    /// try of its own. The engine repeats the other changes by itself.
     pub(crate) fn after_error_of_batch(&mut self, error: Error) -> Next {
         match self.after_error(error) {
             Next::Fail(error) if self.is_attempt && error.is_retryable() => {

@@ -1,6 +1,7 @@
 //! Reads and writes the rows of several locks in one statement. The store decides which locks.
 //!
-//! MySQL has only batches of reads: there, a write that waits for a row also blocks other rows, and the gaps between them.
+//! MySQL has only batches of reads: there, a write that waits for a row also blocks other rows, and the gaps between
+//! them.
 
 use std::collections::{HashMap, HashSet};
 
@@ -13,7 +14,7 @@ use super::key;
 use super::reply::Reply;
 use super::requests::RequestError::Refused;
 use super::requests::{Connections, Table};
-use super::statements::NewRow;
+use super::statements::{NewRow, digits};
 
 impl<C: Connections> BatchReads<u128> for Table<C> {
     fn get_batch<'a>(&'a self, ids: &'a [String]) -> BoxFuture<'a, Result<Vec<Result<Snapshot<u128>>>>> {
@@ -61,10 +62,19 @@ impl<C: Connections> Table<C> {
             rows.push(NewRow { id: key::check(key)?, expected: *expected, version: self.new_version()?, body });
         }
         let is_insert = rows.iter().all(|row| row.expected.is_none());
-        let sql = if is_insert { self.statements.insert_batch(&rows) } else { self.statements.update_batch(&rows) };
+        let lone_update = match &rows[..] {
+            [row] => row.expected.map(|expected| (row, expected)),
+            _ => None,
+        };
+        let sql = match lone_update {
+            Some((row, expected)) => self.statements.update_unless_locked(row, expected),
+            None if is_insert => self.statements.insert_batch(&rows),
+            None => self.statements.update_batch(&rows),
+        };
 
         let for_all = |outcome| vec![outcome; rows.len()];
         match self.run_write(sql, is_insert, row_wait).await {
+            Ok(reply) if lone_update.is_some() => Ok(vec![outcome_of_lone_update(&rows[0], &reply)]),
             Ok(reply) => outcomes(&rows, &reply),
             Err(Refused(Refusal::MissingTable, _)) if !is_insert => {
                 Ok(for_all(BatchOutcome::Answered(PutOutcome::Conflict)))
@@ -75,6 +85,19 @@ impl<C: Connections> Table<C> {
             }
             Err(error) => Err(error.into_error()),
         }
+    }
+}
+
+/// Finds the outcome in the version that the row has after the update.
+fn outcome_of_lone_update(row: &NewRow<'_>, reply: &Reply) -> BatchOutcome<u128> {
+    let has = |version| reply.rows.iter().any(|found| found.first() == Some(&digits(version)));
+    if has(row.version) {
+        let time = reply.status.as_ref().and_then(|status| status.now);
+        BatchOutcome::Answered(PutOutcome::Written { version: row.version, time })
+    } else if row.expected.is_some_and(has) {
+        BatchOutcome::Locked
+    } else {
+        BatchOutcome::Answered(PutOutcome::Conflict)
     }
 }
 

@@ -154,6 +154,20 @@ impl Statements {
         ))
     }
 
+    /// Updates one row on PostgreSQL, unless another session has locked it. Returns the time and the version that
+    /// the row has then. This costs the server much less than a batch with one row.
+    pub(super) fn update_unless_locked(&self, row: &NewRow<'_>, expected: u128) -> Request {
+        let NewRow { id, version, body, .. } = row;
+        let Self { dialect: Dialect { now, .. }, table } = self;
+        let body = self.bytes(body);
+        let update = format!(
+            "UPDATE {table} SET version='{version:032x}',written={now},body={body} WHERE id=\
+             (SELECT id FROM {table} WHERE id='{id}' AND version='{expected:032x}' FOR NO KEY UPDATE SKIP LOCKED)"
+        );
+        Request::query(format!("SELECT written::text,'off'::text,version::text FROM {table} WHERE id='{id}'"))
+            .after(&update)
+    }
+
     /// Updates several rows on PostgreSQL. Returns the status, the [positions] of the rows that were updated, and those
     /// of the rows that were left out because another session has locked them.
     pub(super) fn update_batch(&self, rows: &[NewRow<'_>]) -> Request {
@@ -262,10 +276,10 @@ fn new_columns(rows: &[NewRow<'_>]) -> String {
     format!("{ids},{versions},{bodies}")
 }
 
-/// Returns PostgreSQL's expression for the results of `query`, separated by spaces. They are positions in a batch, from 1.
+/// Returns PostgreSQL's expression for the positions in a batch that `query` selects, separated by spaces.
 ///
-/// The reply to a write has nothing longer. The server sends it before the commit once it exceeds 8 kB, and blocks if the
-/// client's machine is cut off. All rows of the batch would then stay locked until TCP gives up.
+/// The reply to a write has nothing longer. The server sends it before the commit once it exceeds 8 kB, and blocks if
+/// the client's machine is cut off. All rows of the batch would then stay locked until TCP gives up.
 fn positions(query: &str) -> String {
     format!("pg_catalog.array_to_string(ARRAY({query}),' ')")
 }

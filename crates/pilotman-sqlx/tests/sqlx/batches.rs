@@ -131,6 +131,26 @@ async fn locked_row_fails_only_its_own_release_and_is_no_loss() {
     wait::until_async("the release is repeated", async || !is_contended(&process.locks, "held:2").await).await;
 }
 
+/// Of two connections, only one may wait for a row. The updates on the other one use a statement that can't.
+#[tokio::test(flavor = "multi_thread")]
+async fn update_that_must_not_wait_for_its_row_keeps_its_condition() {
+    let server = Postgres::start(&[]).unwrap();
+    let pool = PgPoolOptions::new().max_connections(4).connect_lazy(&server.url()).unwrap();
+    let (locks, rival) = (with_backend(postgres::table_backend(pool)), Process::start(&server));
+    finish_all(take_many(&locks, "used", 2, LONG_LEASE).await).await;
+    let blocked = take_many(&locks, "blocked", 1, LONG_LEASE).await.remove(0);
+    let _taken = take(&rival.locks, "used:0").await;
+
+    let admin = connect(&server).await;
+    admin.batch_execute("BEGIN;SELECT FROM pilotman_lock WHERE id='mutex:blocked:0' FOR UPDATE").await.unwrap();
+    drop(blocked);
+    let is_waiting = || server.sql("SELECT count(*) FROM pg_locks WHERE NOT granted").unwrap().trim() == "1";
+    wait::until("the release waits for its row", is_waiting).await;
+    assert!(is_contended(&locks, "used:0").await, "two holders");
+    let _granted = take(&locks, "used:1").await;
+    assert!(is_contended(&rival.locks, "used:1").await, "two holders");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn releases_in_a_dropped_table_are_losses() {
     let server = Postgres::start(&[]).unwrap();

@@ -1,5 +1,5 @@
-//! The simulated store's requests for several keys. As on PostgreSQL, a batch of updates leaves out the rows that another
-//! process is writing.
+//! The simulated store's requests for several keys. As on PostgreSQL, a batch of updates leaves out the rows that
+//! another process is writing.
 
 use std::time::Duration;
 
