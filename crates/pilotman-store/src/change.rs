@@ -2,7 +2,8 @@
 //!
 //! A change repeats these steps until it has a result:
 //!
-//! 1. **Wait for the lock's [turn](crate::turns).** The change may be done before that, as the guest of another.
+//! 1. **Wait for the lock's [turn](crate::turns).** The change may be done before that, as the guest of another. Or
+//!    another's read may have refused it meanwhile.
 //! 2. **Get a view** of the record. The first one may be cached, because the write's condition fails if it is outdated.
 //! 3. **Settle the writes in doubt.** After an error or a conflict, a write may still have been applied. Each write has
 //!    a random *nonce*. If the record has the nonce of such a write, the change ends with that write's result.
@@ -107,6 +108,8 @@ struct Change<'a, S: Store, T> {
     kind: ChangeKind,
     operation: Arc<Operation<S::Version, T>>,
     standing: Standing<'a>,
+    /// How many reads of the lock had begun before the change.
+    earlier_reads: u64,
     slot: Slot<'a, S>,
     /// A view that needs no request, until the first try takes it.
     first_view: Option<Seen<S>>,
@@ -127,6 +130,7 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
             kind: operation.kind,
             operation: Arc::new(operation),
             standing: Standing::Waiting,
+            earlier_reads: lock.count_reads(),
             slot,
             first_view: None,
             may_peek: false,
@@ -144,6 +148,9 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
                 return Ok(result);
             }
             if let Some(start) = start.take() {
+                if let Some(result) = self.refusal_by_shared_read() {
+                    return Ok(result);
+                }
                 self.begin(start).await?;
             }
 
@@ -189,6 +196,20 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
         };
         self.standing = turn.map_or(Standing::OutOfTurn, Standing::InTurn);
         Ok(())
+    }
+
+    /// Ends a single attempt without a request, if a read that began during its wait for the turn leaves it nothing to
+    /// write. That read could have been its own. One by one, a line of refusals would move once in each round trip.
+    fn refusal_by_shared_read(&self) -> Option<T> {
+        if self.kind != ChangeKind::Attempt || self.operation.follows_failure() {
+            return None;
+        }
+        let seen = Seen { view: self.lock.view_after(self.earlier_reads)?, basis: Basis::Current };
+        match self.operation.decide(&mut self.draft(&seen, &self.lock.requests.nonce())) {
+            Decision::Keep(result) | Decision::Defer(result) => Some(result),
+            // A lease counts from the decision, so the attempt decides again once it has a slot.
+            Decision::Write(_) => None,
+        }
     }
 
     /// Prepares the first try. The time for conflicts counts from here, and not from the wait for the turn.

@@ -1,7 +1,7 @@
 //! What this process knows about one lock, and the requests that read and write its record. A
 //! [change](crate::change) puts those together.
 
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -34,7 +34,11 @@ pub(crate) struct Lock<S: Store> {
     pub(crate) name: Option<String>,
     /// The last state seen, and when.
     last_view: Mutex<Option<(SharedView<S>, Time)>>,
-    /// Whether the next change begins with a read all the same.
+    /// How many reads the changes have begun.
+    reads: AtomicU64,
+    /// The number of the last read, from 1, and its view. Only changes that were waiting at its end can use it.
+    last_read: Mutex<Option<(u64, SharedView<S>)>>,
+    /// Whether the next change begins with a read, instead of the last state seen.
     must_read: AtomicBool,
     /// How many more [gaps](Self::leave_gap) this process leaves.
     gaps_left: AtomicU32,
@@ -83,6 +87,8 @@ impl<S: Store> Lock<S> {
             key,
             name,
             last_view: Mutex::default(),
+            reads: AtomicU64::new(0),
+            last_read: Mutex::default(),
             must_read: AtomicBool::new(false),
             gaps_left: AtomicU32::new(0),
             turns: Turns::new(),
@@ -121,6 +127,16 @@ impl<S: Store> Lock<S> {
         let is_stale = self.must_read.load(Ordering::Relaxed)
             || view.record.is_shared() && requests.now().since(seen) > requests.round_trip();
         (!is_stale && requests.store_time().is_some()).then_some(view)
+    }
+
+    pub(crate) fn count_reads(&self) -> u64 {
+        self.reads.load(Ordering::SeqCst)
+    }
+
+    /// Returns the view of a read that has begun after the first `earlier_reads`. Writes may have followed it.
+    pub(crate) fn view_after(&self, earlier_reads: u64) -> Option<SharedView<S>> {
+        let (number, view) = locked(&self.last_read).clone()?;
+        (number > earlier_reads).then_some(view)
     }
 
     /// Returns the view of what a watch has delivered. That too needs a recent reading of the store's clock.
@@ -189,6 +205,7 @@ impl<S: Store> Lock<S> {
         retries: &mut Retries,
         earlier_token: Option<u64>,
     ) -> Result<SharedView<S>> {
+        let number = self.reads.fetch_add(1, Ordering::SeqCst) + 1;
         let snapshot = slot.get(&self.key, retries).await?;
         let last_view = self.last_view();
         let view = self.view_of(snapshot, last_view.as_deref())?;
@@ -196,7 +213,9 @@ impl<S: Store> Lock<S> {
             self.gaps_left.store(GAPS, Ordering::Relaxed);
         }
         self.own_attempts.report_rivals(&view.record, earlier_token, self.requests.environment());
-        Ok(self.remember(view))
+        let view = self.remember(view);
+        *locked(&self.last_read) = self.turns.has_line().then(|| (number, view.clone()));
+        Ok(view)
     }
 
     /// Notes that the store has throttled a write over `record`. Returns whether it is the first over that version.
@@ -244,6 +263,8 @@ impl<S: Store> Lock<S> {
         self.may_be_locked.store(false, Ordering::Relaxed);
         let PutOutcome::Written { version, time } = outcome else {
             self.must_read.store(true, Ordering::Relaxed);
+            // A proxy may have sent the write twice, so only a later read can refuse its guests.
+            *locked(&self.last_read) = None;
             return Ok(WriteOutcome::Conflict);
         };
         if let Some(round) = &mut record.round {

@@ -7,8 +7,8 @@
 //!    began.
 //! 2. Each guest decides on the record as the changes before it have left it. So the write has the same effect as theirs
 //!    would have had one by one.
-//! 3. A change that has nothing to write is no guest, because only a read of its own can prove that. No later attempt
-//!    passes it. Otherwise a stream of readers would keep a writer from ever getting its turn.
+//! 3. A change that has nothing to write is no guest, because only a read can prove that. No later attempt passes
+//!    it. Otherwise a stream of readers would keep a writer from ever getting its turn.
 //! 4. A release joins no host whose caller may leave, such as an attempt. The write's outcome would then be unknown, and
 //!    the release could no longer report a loss.
 //! 5. Guests keep their places until their write is confirmed. If it fails, they decide anew for the next one.

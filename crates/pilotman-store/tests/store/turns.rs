@@ -59,7 +59,7 @@ fn many_tasks_get_many_permits_for_each_round_trip() {
     assert!(holds >= 50 * 4, "{holds} permits in 50 round trips");
 }
 
-/// Each of these attempts needs a read of its own, because each has other options, and none is granted.
+/// Each of these waits needs a read of its own, because each has other options, and none is granted.
 #[test]
 fn a_release_goes_before_the_attempts_that_wait_for_its_lock() {
     with_rival(async |table, locks, rival| {
@@ -75,6 +75,55 @@ fn a_release_goes_before_the_attempts_that_wait_for_its_lock() {
         reader.finish().await.unwrap();
         let took = table.clock.now().since(start);
         assert!(took < COMMIT * 5, "{took:?}");
+    });
+}
+
+#[test]
+fn one_read_refuses_all_attempts_that_were_waiting_for_it() {
+    with_rival(async |table, locks, rival| {
+        let _held = rival.mutex("x").acquire().await.unwrap();
+        table.faults().read_delay = COMMIT;
+        let start = table.clock.now();
+        let attempt = async |number| locks.mutex("x").lease(LEASE + ms(number)).try_acquire().await.unwrap();
+        assert!(join_all((0..30).map(attempt)).await.iter().all(Option::is_none));
+        let took = table.clock.now().since(start);
+        assert!(took < COMMIT * 3, "{took:?}");
+    });
+}
+
+/// Each release takes the next attempt along, and its write comes between the read and the other attempts' turns.
+#[test]
+fn short_holds_do_not_keep_a_line_of_attempts_waiting() {
+    with_table(4, async |table, locks| {
+        table.faults().read_delay = COMMIT;
+        let start = table.clock.now();
+        let attempt = async |number| {
+            let guard = locks.mutex("x").lease(LEASE + ms(number)).try_acquire().await.unwrap();
+            table.sleep(ms(5)).await;
+            drop(guard);
+        };
+        join_all((0..30).map(attempt)).await;
+        let took = table.clock.now().since(start);
+        assert!(took < COMMIT * 8, "{took:?}");
+    });
+}
+
+#[test]
+fn no_read_refuses_an_attempt_that_began_after_it() {
+    let simulation = Simulation::new(1);
+    let (locks, rival) = (simulation.process(ms(200)), simulation.process(ms(1)));
+    let clock = simulation.clock.clone();
+    simulation.run(async move {
+        let held = rival.mutex("x").acquire().await.unwrap();
+        // The release comes while the answer to the first attempt's read is on its way.
+        let late = async {
+            Sleep::new(clock, ms(120)).await;
+            held.finish().await.unwrap();
+            locks.mutex("x").lease(LEASE).try_acquire().await.unwrap()
+        };
+        let mutex = locks.mutex("x");
+        let (_, late) = tokio::join!(mutex.try_acquire(), late);
+        assert!(late.is_some(), "the lock was free when the attempt began");
     });
 }
 
