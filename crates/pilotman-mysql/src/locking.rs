@@ -12,11 +12,13 @@ use std::future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mysql_async::Row;
 use mysql_async::prelude::Queryable;
 use pilotman_core::backend::{BoxFuture, within};
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
-use pilotman_session::{Attempted, Driver, Granted, HoldLimit, Minted, Session, Stop};
+use pilotman_session::{Attempted, Driver, Granted, HoldLimit, Round, RoundResults, Session, Stop, UnlockReply};
 
+use self::batch::Extras;
 use crate::connect::{Connector, IDLE_TIMEOUT_SECONDS};
 use crate::control;
 use crate::failure::{self, catch_panic};
@@ -63,6 +65,13 @@ impl Driver for MySqlDriver {
     fn close_other_connections(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.0.control.close())
     }
+}
+
+/// Reads the answer to [`statements::release`]: for each of `count` locks, whether the session had it.
+fn read_releases(rows: &[Row], count: usize) -> Result<Vec<bool>> {
+    let row =
+        rows.first().ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned no result for a release"))?;
+    Ok((0..count).map(|index| text(row, index).as_deref() == Some("1")).collect())
 }
 
 impl MySqlSession {
@@ -194,7 +203,7 @@ impl Session for MySqlSession {
 
     async fn try_lock_each(&mut self, requests: &[(MySqlRequest, Vec<()>)]) -> Vec<Result<Attempted<()>>> {
         // Boxing keeps the future of the session's task small.
-        Box::pin(self.try_batch(requests)).await
+        Box::pin(self.try_batch(requests, &mut Extras::default())).await
     }
 
     fn attempts_at_once(&self) -> usize {
@@ -234,11 +243,8 @@ impl Session for MySqlSession {
         for part in holds.chunks(MAX_RELEASES) {
             let sql = statements::release(part.iter().map(|(request, ())| self.physical_name(request)));
             let rows = self.rows(&sql).await.map_err(failure::statement_error)?;
-            let row = rows
-                .first()
-                .ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned no result for a release"))?;
+            released.extend(read_releases(&rows, part.len())?);
             self.holds.note_releases(part.len());
-            released.extend((0..part.len()).map(|index| text(row, index).as_deref() == Some("1")));
         }
         Ok(released)
     }
@@ -251,17 +257,13 @@ impl Session for MySqlSession {
         }
     }
 
-    async fn mint_each(&mut self, requests: &[MySqlRequest], _: usize) -> Result<Minted> {
-        if !self.is_usable() {
-            return Err(Error::lost(LossReason::SessionEnded));
-        }
-        let for_holds = Box::pin(self.mint_batch(requests)).await?;
-        Ok(Minted { for_holds, for_sharers: Vec::new() })
+    fn runs_rounds(&self) -> bool {
+        // Behind a proxy, grants and checks need their own test of the session.
+        !self.mysql().trusts_proxy
     }
 
-    fn tokens_at_once(&self) -> usize {
-        // The batch's write relies on the session's locks and variables, which a proxy may not keep together.
-        self.attempts_at_once()
+    async fn run_round(&mut self, round: &Round<MySqlRequest, ()>, unlocked: UnlockReply) -> RoundResults<()> {
+        self.send_round(round, unlocked).await
     }
 
     async fn ping(&mut self) -> Result<()> {

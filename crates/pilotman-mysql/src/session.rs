@@ -51,11 +51,22 @@ pub(crate) enum LockStatement {
 /// Runs statements in one round trip, and returns the rows of each. The server stops at the first error, which is then
 /// the last result.
 pub(crate) async fn rows_of_each(conn: &mut Conn, statements: &[String]) -> Vec<mysql_async::Result<Vec<Row>>> {
+    watch_rows_of_each(conn, statements, |_| ()).await
+}
+
+/// Like [`rows_of_each`], but also shows the rows of each statement to `watch` as soon as they have arrived.
+async fn watch_rows_of_each(
+    conn: &mut Conn,
+    statements: &[String],
+    mut watch: impl FnMut(&[Row]) + Send,
+) -> Vec<mysql_async::Result<Vec<Row>>> {
     let mut results = Vec::with_capacity(statements.len());
     let work = async {
         let mut answer = conn.query_iter(statements.join(";")).await?;
         for _ in statements {
-            results.push(Ok(answer.collect::<Row>().await?));
+            let rows = answer.collect::<Row>().await?;
+            watch(&rows);
+            results.push(Ok(rows));
         }
         Ok(())
     };
@@ -128,7 +139,16 @@ impl MySqlSession {
 
     /// Calls [`rows_of_each`] on this session.
     pub(crate) async fn rows_of_each(&mut self, statements: &[String]) -> Vec<mysql_async::Result<Vec<Row>>> {
-        let mut results = rows_of_each(&mut self.conn, statements).await;
+        self.watch_rows_of_each(statements, |_| ()).await
+    }
+
+    /// Calls [`watch_rows_of_each`] on this session.
+    pub(crate) async fn watch_rows_of_each(
+        &mut self,
+        statements: &[String],
+        watch: impl FnMut(&[Row]) + Send,
+    ) -> Vec<mysql_async::Result<Vec<Row>>> {
+        let mut results = watch_rows_of_each(&mut self.conn, statements, watch).await;
         let last = results.pop().map(|last| self.mark_lost_if_fatal(last));
         results.extend(last);
         results

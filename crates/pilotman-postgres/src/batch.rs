@@ -1,13 +1,13 @@
 //! Makes several attempts on one session: in one statement if they suit the fast path, and otherwise in a pipeline with
-//! one statement for each lock. Also draws the tokens of several holds in one statement.
+//! one statement for each lock.
 //!
 //! All statements of a batch share one [limit for their waits](crate::lock_timeout), counted from the batch's start.
 
-use futures_util::future::{OptionFuture, join, join_all};
+use futures_util::future::{OptionFuture, join_all};
 use pilotman_core::Result;
 use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
-use pilotman_session::{Attempted, Granted, Minted, Session};
+use pilotman_session::{Attempted, Granted, Session};
 
 use crate::exclusive::{Answer, Draws};
 use crate::request::PostgresRequest;
@@ -19,7 +19,7 @@ type Attempt = (PostgresRequest, Vec<Cookie>);
 
 impl PostgresSession {
     /// Returns the result of each attempt.
-    pub(crate) async fn try_batch(&mut self, batch: &[Attempt]) -> Vec<Result<Attempted<Cookie>>> {
+    pub(crate) async fn try_batch(&self, batch: &[Attempt]) -> Vec<Result<Attempted<Cookie>>> {
         let began = self.connector.environment.now();
         if batch.iter().all(|(request, _)| self.can_try_fast(request)) {
             match self.try_in_one_statement(batch, began).await {
@@ -35,7 +35,7 @@ impl PostgresSession {
     }
 
     /// Fails if the statement fails. None of the locks is held then.
-    async fn try_in_one_statement(&mut self, batch: &[Attempt], began: Time) -> Result<Vec<Result<Attempted<Cookie>>>> {
+    async fn try_in_one_statement(&self, batch: &[Attempt], began: Time) -> Result<Vec<Result<Attempted<Cookie>>>> {
         let keys: Vec<_> = batch.iter().map(|(request, _)| request.key).collect();
         if batch.iter().all(|(request, _)| !request.wants_token) {
             let answers = self.try_lock_fast(&keys, None).await?;
@@ -52,19 +52,17 @@ impl PostgresSession {
             (answer.is_true && *is_wanted).then(|| self.check_number(answer.drawn.as_deref(), floor))
         };
         let numbers: Vec<_> = answers.iter().zip(&draws.is_wanted).map(check).collect();
-        self.shares_lock_timeout = numbers.iter().flatten().flatten().any(Drawn::needs_raise);
-        let session = &*self;
+        let may_wait = numbers.iter().flatten().flatten().any(Drawn::needs_raise);
         let results =
             batch.iter().zip(&answers).zip(numbers).map(async |(((request, _), answer), drawn)| match drawn {
-                Some(drawn) => session.grant_with_token(request, drawn).await,
+                Some(drawn) => self.grant_with_token(request, drawn).await,
                 None => Ok(without_token(answer)),
             });
-        let results = session.pipeline(results, began).await;
-        self.shares_lock_timeout = false;
-        Ok(results)
+        // The driver pipelines the statements of futures that run at once.
+        Ok(self.with_shared_lock_timeout(may_wait, began, join_all(results)).await)
     }
 
-    async fn try_lock_by_lock(&mut self, batch: &[Attempt], began: Time) -> Vec<Result<Attempted<Cookie>>> {
+    async fn try_lock_by_lock(&self, batch: &[Attempt], began: Time) -> Vec<Result<Attempted<Cookie>>> {
         // The positions of each lock's attempts.
         let mut locks: Vec<Vec<usize>> = Vec::new();
         for (position, (request, _)) in batch.iter().enumerate() {
@@ -74,14 +72,12 @@ impl PostgresSession {
             }
         }
 
-        self.shares_lock_timeout = batch.iter().any(|(request, _)| request.wants_token);
-        let session = &*self;
+        let may_wait = batch.iter().any(|(request, _)| request.wants_token);
         let try_lock = async |positions: &Vec<usize>| {
             let requests: Vec<_> = positions.iter().map(|position| batch[*position].0).collect();
-            session.try_one_lock(&requests, &batch[positions[0]].1).await
+            self.try_one_lock(&requests, &batch[positions[0]].1).await
         };
-        let results = session.pipeline(locks.iter().map(try_lock), began).await;
-        self.shares_lock_timeout = false;
+        let results = self.with_shared_lock_timeout(may_wait, began, join_all(locks.iter().map(try_lock))).await;
 
         let mut results: Vec<_> = locks.into_iter().flatten().zip(results.into_iter().flatten()).collect();
         results.sort_by_key(|(position, _)| *position);
@@ -116,29 +112,6 @@ impl PostgresSession {
             }
         });
         join_all(results.collect::<Vec<_>>()).await
-    }
-
-    /// Returns a new token for each of `holds` holds with session scope, and up to `sharers` more.
-    pub(crate) async fn mint_batch(&mut self, holds: usize, sharers: usize) -> Result<Minted> {
-        let began = self.connector.environment.now();
-        let floor = self.token_floor();
-        let mut drawn = self.draw_numbers(holds + sharers).await?.into_iter();
-        let numbers: Vec<_> = (0..holds).map(|_| self.check_number(drawn.next().as_deref(), floor)).collect();
-        let for_sharers = self.sharer_tokens(drawn, floor);
-
-        self.shares_lock_timeout = numbers.iter().flatten().any(Drawn::needs_raise);
-        let session = &*self;
-        let tokens = numbers.into_iter().map(async |drawn| session.token_from(drawn?).await);
-        let for_holds = session.pipeline(tokens, began).await;
-        self.shares_lock_timeout = false;
-        Ok(Minted { for_holds, for_sharers })
-    }
-
-    /// Runs the steps of a batch at once, so that the driver pipelines their statements.
-    async fn pipeline<F: Future>(&self, steps: impl Iterator<Item = F>, began: Time) -> Vec<F::Output> {
-        let elapsed = self.connector.environment.now().since(began);
-        let ((), results) = join(self.set_batch_start(elapsed), join_all(steps)).await;
-        results
     }
 }
 

@@ -1,6 +1,8 @@
 //! The fast path for exclusive locks: one statement for a single lock or for a batch, which can also draw the numbers
 //! for their fencing tokens. Frequent statements are prepared.
 
+use std::sync::{Mutex, PoisonError};
+
 use pilotman_session::CachedStatement;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, Error, Row, SimpleQueryRow, Statement};
@@ -14,10 +16,10 @@ pub(crate) const MAX_CALLS: usize = 1000;
 /// A SQL function that takes a key and returns a boolean.
 pub(crate) struct KeyFunction {
     name: &'static str,
-    for_big_key: CachedStatement<Statement>,
-    for_key_pair: CachedStatement<Statement>,
-    for_batch: CachedStatement<Statement>,
-    for_batch_with_draws: CachedStatement<Statement>,
+    for_big_key: Mutex<CachedStatement<Statement>>,
+    for_key_pair: Mutex<CachedStatement<Statement>>,
+    for_batch: Mutex<CachedStatement<Statement>>,
+    for_batch_with_draws: Mutex<CachedStatement<Statement>>,
 }
 
 /// Asks for a number after each successful call whose key wants one.
@@ -55,26 +57,29 @@ impl KeyFunction {
 
     /// Calls the function for each key. Returns `None` unless the server answers with a boolean for each.
     pub(crate) async fn call(
-        &mut self,
+        &self,
         client: &Client,
         keys: &[PostgresKey],
         draws: Option<&Draws>,
     ) -> Result<Option<Vec<Answer>>, Error> {
         let cached = match (keys, draws) {
-            ([PostgresKey::Big(_)], None) => &mut self.for_big_key,
-            ([PostgresKey::Pair(..)], None) => &mut self.for_key_pair,
-            (_, None) => &mut self.for_batch,
-            (_, Some(_)) => &mut self.for_batch_with_draws,
+            ([PostgresKey::Big(_)], None) => &self.for_big_key,
+            ([PostgresKey::Pair(..)], None) => &self.for_key_pair,
+            (_, None) => &self.for_batch,
+            (_, Some(_)) => &self.for_batch_with_draws,
         };
-        if cached.is_due() {
+        let cached = || cached.lock().unwrap_or_else(PoisonError::into_inner);
+        if cached().is_due() {
             let sql = match (keys, draws) {
                 ([PostgresKey::Big(_)], None) => format!("select {}($1::int8)", self.name),
                 ([PostgresKey::Pair(..)], None) => format!("select {}($1::int4,$2::int4)", self.name),
                 _ => batch_sql(self.name, draws, ["$1", "$2", "$3"]),
             };
-            cached.set(Box::pin(client.prepare(&statements::on_primary(&sql))).await);
+            let prepared = Box::pin(client.prepare(&statements::on_primary(&sql))).await;
+            cached().set(prepared);
         }
-        let answers: Option<Vec<_>> = if let Some(statement) = cached.get() {
+        let prepared = cached().get().cloned();
+        let answers: Option<Vec<_>> = if let Some(statement) = &prepared {
             let (firsts, seconds);
             let parameters: &[&(dyn ToSql + Sync)] = match (keys, draws) {
                 ([PostgresKey::Big(key)], None) => &[key],

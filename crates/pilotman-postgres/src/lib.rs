@@ -62,6 +62,7 @@
 // - `database`, `schemas`: refuses a database or a name that differs between clients
 // - `session`: the state of one session, and its calls to the server
 // - `locking`: the acquire, wait and release operations that the session pool calls
+// - `round`, `batch`: pipelines all that waits for a session, and groups its attempts
 // - `exclusive`: prepared and batched statements for exclusive locks
 // - `pooler`: detects sessions that a pooler shares
 // - `waiting`: waits on the server
@@ -94,6 +95,7 @@ mod pooler;
 mod reads;
 mod records;
 mod request;
+mod round;
 mod schemas;
 mod session;
 mod statements;

@@ -4,7 +4,10 @@
 //! holds. The server's `lock_timeout` applies to each wait separately. So it is set before each wait, to what is left of
 //! the limit.
 
-use std::time::Duration;
+use std::sync::atomic::Ordering;
+
+use futures_util::future::join;
+use pilotman_core::clock::Time;
 
 use crate::session::PostgresSession;
 use crate::tokens::NOW_MICROS;
@@ -21,7 +24,7 @@ impl PostgresSession {
 
     /// Returns an expression that sets `lock_timeout` for a request's first wait, until the transaction ends.
     pub(crate) fn lock_timeout_sql(&self) -> String {
-        if self.shares_lock_timeout {
+        if self.shares_lock_timeout() {
             return self.remaining_lock_timeout_sql();
         }
         // A literal costs the server less, and most requests wait at most once.
@@ -31,7 +34,7 @@ impl PostgresSession {
     /// Returns such an expression for a later wait.
     pub(crate) fn remaining_lock_timeout_sql(&self) -> String {
         let limit = self.lock_timeout_millis();
-        let start = if self.shares_lock_timeout {
+        let start = if self.shares_lock_timeout() {
             &format!("nullif(pg_catalog.current_setting('{BATCH_START_SETTING}',true),'')::int8")
         } else {
             REQUEST_START_MICROS
@@ -39,14 +42,25 @@ impl PostgresSession {
         set_lock_timeout(&format!("greatest(1,{limit}-greatest(0,{NOW_MICROS}-{start})/1000)::text"))
     }
 
-    /// For [`Self::shares_lock_timeout`], tells the server that a batch began `elapsed` ago.
-    pub(crate) async fn set_batch_start(&self, elapsed: Duration) {
-        if self.shares_lock_timeout {
-            let start = format!("({NOW_MICROS}-'{}'::int8)::text", elapsed.as_micros());
-            let sql = format!("select pg_catalog.set_config('{BATCH_START_SETTING}',{start},false)");
-            // If the session has failed, the batch's own statements report that.
-            let _ = self.query(&sql).await;
+    pub(crate) fn shares_lock_timeout(&self) -> bool {
+        self.shares_lock_timeout.load(Ordering::Relaxed)
+    }
+
+    /// Runs a batch that `began` earlier. If it `may_wait`, all its statements get one limit, unless it is a part of a
+    /// batch that has one.
+    pub(crate) async fn with_shared_lock_timeout<F: Future>(&self, may_wait: bool, began: Time, batch: F) -> F::Output {
+        if !may_wait || self.shares_lock_timeout() {
+            return batch.await;
         }
+        let elapsed = self.connector.environment.now().since(began);
+        let start = format!("({NOW_MICROS}-'{}'::int8)::text", elapsed.as_micros());
+        let sql = format!("select pg_catalog.set_config('{BATCH_START_SETTING}',{start},false)");
+
+        self.shares_lock_timeout.store(true, Ordering::Relaxed);
+        // If the session has failed, the batch's own statements report that.
+        let (_, results) = join(self.query(&sql), batch).await;
+        self.shares_lock_timeout.store(false, Ordering::Relaxed);
+        results
     }
 }
 

@@ -11,7 +11,7 @@ use pilotman_core::clock::Sleep;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
 use pilotman_session::sql::server_state::CHECK_INTERVAL;
-use pilotman_session::{Attempted, Driver, Granted, Minted, QueueTimer, Session, Stop};
+use pilotman_session::{Attempted, Driver, Granted, QueueTimer, Round, RoundResults, Session, Stop, UnlockReply};
 
 use crate::connect::{Connector, Identity, Purpose};
 use crate::exclusive::MAX_CALLS;
@@ -82,7 +82,7 @@ impl PostgresSession {
     }
 
     /// Like [`Self::attempt`], on the fast path if that suits.
-    async fn try_one(&mut self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
+    async fn try_one(&self, request: &PostgresRequest, held: &[Cookie]) -> Result<Attempted<Cookie>> {
         // Boxing the other paths keeps this future small for a lock without a token.
         if !self.can_try_fast(request) {
             Box::pin(self.attempt(request, held)).await
@@ -95,7 +95,10 @@ impl PostgresSession {
 
     /// Makes attempts, and checks the server in the same round trip. A read-only server sends them all elsewhere, where
     /// a new session reaches the new primary, or reports why it can't. This session keeps its holds.
-    async fn try_checked(&mut self, requests: &[(PostgresRequest, Vec<Cookie>)]) -> Vec<Result<Attempted<Cookie>>> {
+    pub(crate) async fn try_checked(
+        &self,
+        requests: &[(PostgresRequest, Vec<Cookie>)],
+    ) -> Vec<Result<Attempted<Cookie>>> {
         self.recheck_fault().await;
         let mut results = Vec::new();
         if !self.server.is_read_only() {
@@ -271,6 +274,49 @@ impl PostgresSession {
         error
     }
 
+    /// Fails if a hold can't get another token.
+    pub(crate) async fn prepare_mint(&self) -> Result<()> {
+        if !self.is_usable() {
+            return Err(Error::lost(LossReason::SessionEnded));
+        }
+        self.recheck_fault().await;
+        self.ensure_writable()
+    }
+
+    /// Fails unless the session still has its holds.
+    pub(crate) async fn check_session(&self) -> Result<()> {
+        // The check of the server serves as the ping. If it fails, a plain one shows whether the session is at fault.
+        if Box::pin(self.check_server(CHECK_INTERVAL, &self.process_check())).await {
+            return Ok(());
+        }
+        if self.transaction_hold().is_some() && !self.is_usable() {
+            return Err(Error::unavailable("the transaction of a hold has failed"));
+        }
+        self.check_holds().await
+    }
+
+    /// Like [`Self::check_session`], without the check of the server.
+    pub(crate) async fn check_holds(&self) -> Result<()> {
+        self.query(&format!("{}select 1", self.process_check())).await.map(drop).map_err(failure::connection_error)
+    }
+
+    /// Returns a statement that fails if a proxy has moved the connection to a new server process, which lacks the locks.
+    fn process_check(&self) -> String {
+        match self.scope() {
+            Scope::Session => pooler::check_process(self.identity.process, ""),
+            _ => String::new(),
+        }
+    }
+
+    /// Like [`Self::release`], on the fast path if that suits.
+    pub(crate) async fn release_any(&self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
+        if !holds.iter().all(|(request, _)| self.can_use_fast_path(request)) {
+            return self.release(holds).await;
+        }
+        let keys: Vec<_> = holds.iter().map(|(request, _)| request.key).collect();
+        self.unlock_fast(&keys).await
+    }
+
     async fn release(&self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
         if self.scope() == Scope::Transaction {
             self.set_transaction_hold(None);
@@ -357,11 +403,7 @@ impl Session for PostgresSession {
     }
 
     async fn unlock(&mut self, holds: &[(PostgresRequest, Cookie)]) -> Result<Vec<bool>> {
-        if !holds.iter().all(|(request, _)| self.can_use_fast_path(request)) {
-            return self.release(holds).await;
-        }
-        let keys: Vec<_> = holds.iter().map(|(request, _)| request.key).collect();
-        self.unlock_fast(&keys).await
+        self.release_any(holds).await
     }
 
     fn releases_at_once(&self) -> usize {
@@ -369,11 +411,7 @@ impl Session for PostgresSession {
     }
 
     async fn mint(&mut self, _: &PostgresRequest) -> Result<u64> {
-        if !self.is_usable() {
-            return Err(Error::lost(LossReason::SessionEnded));
-        }
-        self.recheck_fault().await;
-        self.ensure_writable()?;
+        self.prepare_mint().await?;
         let token = self.token().await;
         if token.is_err() && self.scope() == Scope::Transaction {
             // The failed transaction has released the lock.
@@ -382,33 +420,20 @@ impl Session for PostgresSession {
         token
     }
 
-    async fn mint_each(&mut self, requests: &[PostgresRequest], sharers: usize) -> Result<Minted> {
-        if !self.is_usable() {
-            return Err(Error::lost(LossReason::SessionEnded));
-        }
-        self.recheck_fault().await;
-        self.ensure_writable()?;
-        Box::pin(self.mint_batch(requests.len(), sharers)).await
+    fn runs_rounds(&self) -> bool {
+        self.scope() == Scope::Session
     }
 
-    fn tokens_at_once(&self) -> usize {
-        self.attempts_at_once()
+    async fn run_round(
+        &mut self,
+        round: &Round<PostgresRequest, Cookie>,
+        unlocked: UnlockReply,
+    ) -> RoundResults<Cookie> {
+        self.pipeline_round(round, unlocked).await
     }
 
     async fn ping(&mut self) -> Result<()> {
-        // A proxy can move the connection to a new server process, which lacks the locks.
-        let check = match self.scope() {
-            Scope::Session => pooler::check_process(self.identity.process, ""),
-            _ => String::new(),
-        };
-        // The check of the server serves as the ping. If it fails, a plain one shows whether the session is at fault.
-        if Box::pin(self.check_server(CHECK_INTERVAL, &check)).await {
-            return Ok(());
-        }
-        if self.transaction_hold().is_some() && !self.is_usable() {
-            return Err(Error::unavailable("the transaction of a hold has failed"));
-        }
-        self.query(&format!("{check}select 1")).await.map(drop).map_err(failure::connection_error)
+        self.check_session().await
     }
 
     async fn check_idle(&mut self) -> Result<()> {

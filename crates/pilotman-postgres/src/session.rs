@@ -48,7 +48,7 @@ pub(crate) struct PostgresSession {
     pub(crate) stored_wait: Option<(PostgresKey, Mode)>,
     /// Whether the running requests are a batch with one common [limit for their waits](crate::lock_timeout). The
     /// server runs them one by one, so separate limits could add up to more than a heartbeat.
-    pub(crate) shares_lock_timeout: bool,
+    pub(crate) shares_lock_timeout: AtomicBool,
     /// With [`Scope::Transaction`], the session's only hold.
     transaction_hold: Mutex<Option<TransactionHold>>,
     try_lock: KeyFunction,
@@ -86,7 +86,7 @@ impl PostgresSession {
             refusal,
             is_lost: AtomicBool::new(false),
             stored_wait: None,
-            shares_lock_timeout: false,
+            shares_lock_timeout: AtomicBool::new(false),
             transaction_hold: Mutex::default(),
             try_lock: KeyFunction::new("pg_catalog.pg_try_advisory_lock"),
             unlock: KeyFunction::new("pg_catalog.pg_advisory_unlock"),
@@ -339,14 +339,15 @@ impl PostgresSession {
     }
 
     /// Returns whether an attempt can take the fast path. Only the slow path creates the sequence, or refuses a
-    /// token.
+    /// token. And only its statements can join a limit for their waits that is already running.
     pub(crate) fn can_try_fast(&self, request: &PostgresRequest) -> bool {
-        self.can_use_fast_path(request)
-            && (!request.wants_token || self.has_validated_sequence() && !self.server.has_stuck_commit())
+        let can_draw =
+            || self.has_validated_sequence() && !self.server.has_stuck_commit() && !self.shares_lock_timeout();
+        self.can_use_fast_path(request) && (!request.wants_token || can_draw())
     }
 
     /// Tries to acquire exclusive locks that this session doesn't hold, in one statement.
-    pub(crate) async fn try_lock_fast(&mut self, keys: &[PostgresKey], draws: Option<&Draws>) -> Result<Vec<Answer>> {
+    pub(crate) async fn try_lock_fast(&self, keys: &[PostgresKey], draws: Option<&Draws>) -> Result<Vec<Answer>> {
         match self.try_lock.call(&self.connection.client, keys, draws).await {
             Ok(answers) => answers.ok_or_else(|| self.unexpected_reply()),
             Err(error) => Err(self.undo_after_error(error, &self.unlock.sql(keys, None)).await),
@@ -354,7 +355,7 @@ impl PostgresSession {
     }
 
     /// Releases exclusive locks in one statement.
-    pub(crate) async fn unlock_fast(&mut self, keys: &[PostgresKey]) -> Result<Vec<bool>> {
+    pub(crate) async fn unlock_fast(&self, keys: &[PostgresKey]) -> Result<Vec<bool>> {
         let answers = self.unlock.call(&self.connection.client, keys, None).await.map_err(failure::statement_error)?;
         let answers = answers.ok_or_else(|| self.unexpected_reply())?;
         Ok(answers.iter().map(|answer| answer.is_true).collect())

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, LossReason, Result};
+use tokio::sync::oneshot;
 
 use crate::stop::Stop;
 
@@ -51,7 +52,7 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
         true
     }
 
-    /// Returns whether [`Session::mint_each`] creates tokens for sharers.
+    /// Returns whether the sessions [run rounds](Session::runs_rounds) that create tokens for sharers.
     #[doc(hidden)]
     fn can_mint_several(&self) -> bool {
         false
@@ -130,11 +131,43 @@ pub enum Attempted<C> {
     Elsewhere,
 }
 
-/// The result of [`Session::mint_each`].
+/// What waits for a session, for [`Session::run_round`]. Any part may be empty.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Round<R, C> {
+    /// The argument of [`Session::unlock`].
+    pub releases: Vec<(R, C)>,
+    /// Whether to show that the session still has its holds.
+    pub needs_check: bool,
+    /// The holds that need a new token.
+    pub mints: Vec<R>,
+    /// How many tokens the sharers of read holds need. It is zero unless the driver [can](Driver::can_mint_several)
+    /// create those.
+    pub sharers: usize,
+    /// The argument of [`Session::try_lock_each`].
+    pub attempts: Vec<(R, Vec<C>)>,
+}
+
+impl<R, C> Round<R, C> {
+    /// Returns whether any hold needs a token.
+    pub fn has_mints(&self) -> bool {
+        !self.mints.is_empty() || self.sharers > 0
+    }
+}
+
+/// Takes the result of a round's releases and check.
+#[doc(hidden)]
+pub type UnlockReply = oneshot::Sender<Result<Vec<bool>>>;
+
+/// The other results of a round. An error of the tokens concerns all of them.
+#[doc(hidden)]
+pub type RoundResults<C> = (Result<Minted>, Vec<Result<Attempted<C>>>);
+
+/// The tokens of a [`Round`].
 #[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct Minted {
-    /// One result for each request.
+    /// One result for each hold.
     pub for_holds: Vec<Result<u64>>,
     /// Tokens that are greater than those of all the session's holds. There may be fewer than were requested.
     pub for_sharers: Vec<u64>,
@@ -308,24 +341,27 @@ pub trait Session: Send + 'static {
     /// One round trip.
     fn mint(&mut self, request: &Self::Request) -> impl Future<Output = Result<u64>> + Send;
 
-    /// Calls [`Self::mint`] for several holds of this session. Also creates up to `sharers` tokens for
-    /// `SharedReads::mint_several`, if the driver [can](Driver::can_mint_several). An error concerns all of them.
+    /// Returns whether the session has [`Self::run_round`]. If not, each kind of request takes its own round trip, and so
+    /// does each token.
     #[doc(hidden)]
-    fn mint_each(&mut self, requests: &[Self::Request], sharers: usize) -> impl Future<Output = Result<Minted>> + Send {
-        let _ = sharers;
-        async move {
-            let mut minted = Minted::default();
-            for request in requests {
-                minted.for_holds.push(self.mint(request).await);
-            }
-            Ok(minted)
-        }
+    fn runs_rounds(&self) -> bool {
+        false
     }
 
-    /// Returns for how many holds [`Self::mint_each`] creates tokens. The whole batch shares one statement timeout.
+    /// Runs all parts of a round in about one round trip, and within one statement timeout.
+    ///
+    /// The releases must run first. Their result goes to `unlocked` as soon as it is known, because tokens may wait for
+    /// a commit. If the releases or the check fail, the session is closed.
     #[doc(hidden)]
-    fn tokens_at_once(&self) -> usize {
-        1
+    fn run_round(
+        &mut self,
+        round: &Round<Self::Request, Self::Cookie>,
+        unlocked: UnlockReply,
+    ) -> impl Future<Output = RoundResults<Self::Cookie>> + Send {
+        let _ = round;
+        let error = Error::unsupported("this driver runs its statements one by one");
+        let _ = unlocked.send(Err(error.clone()));
+        std::future::ready((Err(error), Vec::new()))
     }
 
     /// Checks that the server answers.

@@ -24,9 +24,9 @@
 //!   only on a session without holds, so a release never queues behind a wait.
 //! - **Few connections.** Other queries, such as records and listings, queue for two sessions without holds.
 //!   Inspections and questions for the leader may use four.
-//! - **One task for each session.** The task runs all waiting requests of one kind as a batch, and the kinds take
-//!   turns. If a caller drops its future, a running statement still completes, and the engine then releases any lock
-//!   that the statement acquired.
+//! - **One task for each session.** If the driver can, the task sends all waiting requests in one round trip.
+//!   Otherwise releases, tokens and attempts take turns. If a caller drops its future, a running statement still
+//!   completes, and the engine then releases any lock that the statement acquired.
 //! - **Loss detection.** The driver watches the socket if it can. A heartbeat detects servers that stop answering. When
 //!   a session ends, all its holds are lost at once.
 //! - **No unknown states.** If a statement isn't answered in time or can't be stopped, the session is closed, and the
@@ -118,7 +118,7 @@ mod url;
 pub use connection_limit::ConnectionLimit;
 pub use driver::{Attempted, Driver, Granted, QueueTimer, Request, Session};
 #[doc(hidden)]
-pub use driver::{HoldLimit, Minted};
+pub use driver::{HoldLimit, Minted, Round, RoundResults, UnlockReply};
 pub use environment::EnvironmentCell;
 pub use object_name::ObjectNames;
 pub use options::SessionOptions;

@@ -1,18 +1,21 @@
-//! Tests the statements that serve the tokens of several holds, or several lookups.
+//! Tests the requests that share a round trip: releases, tokens, attempts and lookups.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, Outcome, Spec};
-use pilotman_core::{ErrorKind, LockOptions, Locks, Name, Primitive, Target};
+use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, Outcome, Released, Spec};
+use pilotman_core::{ErrorKind, LockOptions, Locks, Name, NameRule, Primitive, Target};
 use pilotman_mysql::{MySql, MySqlBackend, SessionOptions};
 use pilotman_testkit::proxy::{Proxy, RoundTrips};
 use pilotman_testkit::servers::mysql::{ADMIN, ADMIN_PASSWORD};
 use tokio::runtime::Handle;
 
-use crate::common::{SqlSession, TIMEOUT, locks, mariadb, options, server_ports, unique, until};
+use crate::common::{SqlSession, TIMEOUT, locks, locks_with, mysql, options, server_ports, unique, until};
+use crate::proxy::start_rewriting_proxy;
 
-const ROUND_TRIP: std::time::Duration = std::time::Duration::from_millis(20);
+const ROUND_TRIP: Duration = Duration::from_millis(20);
 
 /// Returns a client with only one session. It runs on the test's only thread, so concurrent requests reach the session
 /// together.
@@ -25,20 +28,72 @@ async fn connect(mysql: MySql, mut sessions: SessionOptions) -> (Locks, Arc<MySq
     (locks, backend)
 }
 
-/// Takes fenced mutexes from the backend itself, so that a test can ask for their tokens at once.
-async fn hold_each(backend: &MySqlBackend, names: &[String]) -> Vec<Holding> {
+/// Returns an attempt on a fenced mutex for the backend itself, so that a test decides what reaches the session at once.
+fn attempt(backend: &MySqlBackend, id: u128, name: &str) -> Attempt {
+    let target = Target { name: Name::new(name).unwrap(), primitive: Primitive::Mutex };
+    let mut options = LockOptions::default();
+    options.token = true;
+    let prepared = backend.prepare(&target, &options).unwrap();
+    Attempt { id: AttemptId(id), spec: Arc::new(Spec { target, options, lease: None, prepared }), waits: false }
+}
+
+async fn hold_each(backend: &MySqlBackend, names: &[String]) -> Vec<Arc<Holding>> {
     let mut holds = Vec::new();
     for (id, name) in (0..).zip(names) {
-        let target = Target { name: Name::new(name.as_str()).unwrap(), primitive: Primitive::Mutex };
-        let mut options = LockOptions::default();
-        options.token = true;
-        let prepared = backend.prepare(&target, &options).unwrap();
-        let spec = Arc::new(Spec { target, options, lease: None, prepared });
-        let attempt = Attempt { id: AttemptId(id), spec, waits: false };
+        let attempt = attempt(backend, id, name);
         let Outcome::Granted(grant) = backend.try_acquire(&attempt).await.unwrap() else { panic!("{name} is free") };
-        holds.push(Holding { attempt, state: grant.state });
+        holds.push(Arc::new(Holding { attempt, state: grant.state }));
     }
     holds
+}
+
+#[tokio::test]
+async fn one_request_carries_releases_a_check_tokens_and_attempts() {
+    for port in server_ports() {
+        let names = [(); 5].map(|()| unique("round"));
+        let requests = Arc::new(AtomicUsize::new(0));
+        let counter = requests.clone();
+        let count = move |sql: String| {
+            counter.fetch_add(usize::from(sql.contains("_LOCK(")), Ordering::SeqCst);
+            std::future::ready(sql)
+        };
+        let (_locks, backend) = connect(start_rewriting_proxy(port, count).await, SessionOptions::default()).await;
+        let holds = hold_each(&backend, &names[..4]).await;
+        let attempt = attempt(&backend, 10, &names[4]);
+
+        requests.store(0, Ordering::SeqCst);
+        let (outcome, tokens, check, releases) = tokio::join!(
+            backend.try_acquire(&attempt),
+            join_all(holds[2..].iter().map(|hold| backend.mint(hold))),
+            backend.shared_reads().unwrap().confirm(&holds[2]),
+            backend.release(&holds[..2]),
+        );
+        assert_eq!(requests.load(Ordering::SeqCst), 1);
+        assert!(matches!(outcome, Ok(Outcome::Granted(grant)) if grant.token.is_some()));
+        assert!(tokens.iter().all(Result::is_ok) && check.is_ok());
+        assert!(releases.iter().all(|release| matches!(release, Ok(Released::Free { .. }))));
+        let mut admin = SqlSession::admin(port).await;
+        for (nth, name) in names.iter().enumerate() {
+            assert_eq!(admin.holder(name).await.is_some(), nth >= 2, "{nth}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn name_that_the_server_rejects_fails_no_token_or_release_of_its_round() {
+    let Some(port) = mysql() else { return };
+    let names = [(); 3].map(|()| unique("beside"));
+    let (_locks, backend) = connect(options(port).names(NameRule::Exact), SessionOptions::default()).await;
+    let holds = hold_each(&backend, &names).await;
+    let attempt = attempt(&backend, 10, "🚂");
+    let (outcome, tokens, releases) = tokio::join!(
+        backend.try_acquire(&attempt),
+        join_all(holds[1..].iter().map(|hold| backend.mint(hold))),
+        backend.release(&holds[..1]),
+    );
+    assert_eq!(outcome.map(drop).unwrap_err().kind(), ErrorKind::InvalidName);
+    assert!(tokens.iter().all(Result::is_ok), "{tokens:?}");
+    assert!(matches!(releases[..], [Ok(Released::Free { .. })]));
 }
 
 #[tokio::test]
@@ -75,20 +130,28 @@ async fn tokens_of_several_holds_share_a_round_trip_and_rise_after_the_table_is_
 }
 
 #[tokio::test]
-async fn locked_token_table_fails_the_tokens_of_several_holds_and_loses_none() {
-    let (port, table, names) = (mariadb(), unique("locked"), [(); 8].map(|()| unique("locked")));
-    let mut sessions = SessionOptions::default();
-    // A statement waits 1 s for the table, so separate waits for all tokens would outlast the heartbeat.
-    sessions.heartbeat = std::time::Duration::from_millis(3900);
-    let (_locks, backend) = connect(options(port).token_table(&table).unwrap(), sessions).await;
-    let holds = hold_each(&backend, &names).await;
-    let mut admin = SqlSession::admin(port).await;
-    admin.value(&format!("LOCK TABLES `{table}` WRITE")).await;
-    for (name, token) in names.iter().zip(join_all(holds.iter().map(|hold| backend.mint(hold))).await) {
-        assert_eq!(token.unwrap_err().kind(), ErrorKind::Unavailable);
-        assert!(admin.holder(name).await.is_some());
+async fn locked_token_table_fails_only_the_tokens_of_a_round_in_real_time() {
+    for port in server_ports() {
+        let (table, names) = (unique("locked"), [(); 8].map(|()| unique("locked")));
+        let mut sessions = SessionOptions::default();
+        // A statement waits 1 s for the table, so separate waits for all tokens would outlast the heartbeat.
+        sessions.heartbeat = Duration::from_millis(3900);
+        let (_locks, backend) = connect(options(port).token_table(&table).unwrap(), sessions).await;
+        let holds = hold_each(&backend, &names).await;
+        let mut admin = SqlSession::admin(port).await;
+        admin.value(&format!("LOCK TABLES `{table}` WRITE")).await;
+
+        let start = Instant::now();
+        let release = async { (backend.release(&holds[..1]).await.remove(0), start.elapsed()) };
+        let (tokens, (release, time)) =
+            tokio::join!(join_all(holds[1..].iter().map(|hold| backend.mint(hold))), release);
+        assert!(matches!(release, Ok(Released::Free { .. })) && time < Duration::from_millis(900), "{time:?}");
+        for (name, token) in names[1..].iter().zip(tokens) {
+            assert_eq!(token.unwrap_err().kind(), ErrorKind::Unavailable);
+            assert!(admin.holder(name).await.is_some());
+        }
+        admin.value(&format!("DROP TABLE `{table}`")).await;
     }
-    admin.value(&format!("DROP TABLE `{table}`")).await;
 }
 
 #[tokio::test]
@@ -123,15 +186,18 @@ async fn leaders_of_several_elections_share_their_round_trips() {
 async fn inspections_that_share_a_query_each_get_their_own_lock() {
     for port in server_ports() {
         let names = ["free", "fenced", "released", "awaited"].map(unique);
-        let fenced = locks(port).mutex(&names[1]).fenced().unwrap().acquire().await.unwrap();
-        let released = locks(port).mutex(&names[2]).fenced().unwrap().acquire().await.unwrap();
+        // Other tests prune the default table.
+        let table = unique("inspected");
+        let mysql = options(port).token_table(&table).unwrap();
+        let fenced = locks_with(mysql.clone()).mutex(&names[1]).fenced().unwrap().acquire().await.unwrap();
+        let released = locks_with(mysql.clone()).mutex(&names[2]).fenced().unwrap().acquire().await.unwrap();
         let last_token = released.token();
         released.finish().await.unwrap();
         let _awaited = locks(port).mutex(&names[3]).acquire().await.unwrap();
         let mutex = locks(port).mutex(&names[3]);
         let waiter = tokio::spawn(async move { mutex.acquire().await });
 
-        let (admin, _) = connect(options(port).user(ADMIN).password(ADMIN_PASSWORD), SessionOptions::default()).await;
+        let (admin, _) = connect(mysql.user(ADMIN).password(ADMIN_PASSWORD), SessionOptions::default()).await;
         let inspect = async |name: &String| admin.inspect(name, Primitive::Mutex).await.unwrap();
         until("it waits", async || inspect(&names[3]).await.waiters == Some(1)).await;
         let found = join_all(names.iter().map(inspect)).await;
@@ -145,5 +211,6 @@ async fn inspections_that_share_a_query_each_get_their_own_lock() {
         assert_eq!(summary, expected);
         assert_ne!(found[1].holders, found[3].holders);
         waiter.abort();
+        SqlSession::admin(port).await.value(&format!("DROP TABLE `{table}`")).await;
     }
 }

@@ -1,10 +1,10 @@
-//! Tests the statements that serve several attempts on one lock, the tokens of several holds, or several lookups.
+//! Tests the requests that share a round trip: attempts on one lock, tokens, releases and lookups.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, Outcome, Spec};
+use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, Outcome, Released, Spec};
 use pilotman_core::{ErrorKind, Guard, Lock, LockOptions, Locks, Name, Primitive, Result, Target};
 use pilotman_postgres::{Postgres, PostgresBackend};
 use pilotman_testkit::proxy::{Proxy, RoundTrips};
@@ -119,7 +119,7 @@ async fn batch_releases_the_permits_that_exceed_its_limit() {
 #[tokio::test]
 async fn reads_of_one_batch_each_hold_the_lock_and_overtake_no_writer() {
     let (server, name) = (Server::get(), unique("reads"));
-    let client = Direct::connect(server.options(&name).token_sequence(&name.replace('-', "_")).unwrap(), TIMEOUT).await;
+    let client = Direct::connect(server.options(&name).token_sequence(name.replace('-', "_")).unwrap(), TIMEOUT).await;
     let read = async |id: u128| client.try_acquire(id, &name, Primitive::Read, id % 2 == 1).await.unwrap();
     let mut reads: Vec<_> = join_all((0..4).map(read)).await.into_iter().map(Option::unwrap).collect();
     reads.extend(join_all((4..8).map(read)).await.into_iter().map(Option::unwrap));
@@ -178,17 +178,64 @@ async fn tokens_of_several_holds_rise_after_the_sequence_is_rewound_or_dropped()
     }
 }
 
+/// With a limit for each, the waits of the tokens and the attempts would outlast the heartbeat.
 #[tokio::test]
-async fn locked_sequence_fails_the_tokens_of_several_holds_and_loses_none_in_real_time() {
+async fn locked_sequence_fails_only_the_parts_of_a_round_that_need_it_in_real_time() {
+    const HEARTBEAT: Duration = Duration::from_secs(6);
     let (server, name) = (Server::get(), unique("blocked").replace('-', "_"));
-    let client = Direct::connect(server.options(&name).token_sequence(&name).unwrap(), ms(4000)).await;
-    let holds = client.fenced_mutexes(&name).await;
+    let client = Direct::connect(server.options(&name).token_sequence(&name).unwrap(), HEARTBEAT).await;
+    // After these batches, the session has prepared its statement for fenced attempts.
+    for _ in 0..4 {
+        let holds: Vec<_> = client.fenced_mutexes(&name).await.into_iter().map(|held| held.hold).collect();
+        assert!(client.backend.release(&holds).await.iter().all(Result::is_ok));
+    }
+    let mut holds = client.fenced_mutexes(&name).await;
+    let released = [holds.remove(0).hold];
     let blocker = server.admin().await;
     blocker.batch_execute(&format!("begin;alter sequence {name} cache 1")).await.unwrap();
-    for token in client.mint_each(&holds).await {
-        assert_error(&token.unwrap_err(), ErrorKind::Unavailable, &["lock timeout"]);
+
+    let start = Instant::now();
+    let attempt = async |id, token| client.try_acquire(id, &format!("{name}:{id}"), Primitive::Mutex, token).await;
+    let release = async { (client.backend.release(&released).await.remove(0), start.elapsed()) };
+    let (tokens, fenced, plain, (release, release_time)) =
+        tokio::join!(client.mint_each(&holds), attempt(10, true), attempt(11, false), release);
+    assert!(start.elapsed() < HEARTBEAT * 5 / 6, "{:?}", start.elapsed());
+    assert!(matches!(release, Ok(Released::Free { .. })) && release_time < HEARTBEAT / 3, "{release_time:?}");
+    for error in tokens.into_iter().map(Result::unwrap_err).chain([fenced.map(drop).unwrap_err()]) {
+        assert_error(&error, ErrorKind::Unavailable, &["lock timeout"]);
     }
+    assert!(plain.unwrap().is_some());
     assert_eq!(count_locks(&blocker, &name).await, 8);
+}
+
+#[tokio::test]
+async fn one_round_trip_carries_releases_a_check_tokens_and_attempts() {
+    let (server, name) = (Server::get(), unique("round").replace('-', "_"));
+    let proxy = Proxy::in_front_of(server.port()).unwrap();
+    let options = options_for_port(proxy.port()).application_name(&name).token_sequence(&name).unwrap();
+    let client = Direct::connect(options, TIMEOUT).await;
+    let mut holds = client.fenced_mutexes(&name).await;
+    let permit = Primitive::Permit(1.try_into().unwrap());
+    let old_permit = client.try_acquire(10, &name, permit, false).await.unwrap().unwrap();
+    let released = [holds.remove(0).hold, old_permit.hold];
+    // Far ahead of the clock, the sequence needs no raise.
+    let admin = server.admin().await;
+    value(&admin, &format!("select setval('{name}',last_value+3600000000) from {name}")).await;
+
+    let round_trips = RoundTrips::new(ms(20));
+    proxy.count_round_trips(&round_trips);
+    let (new_permit, mutex, tokens, check, releases) = tokio::join!(
+        client.try_acquire(11, &name, permit, false),
+        client.try_acquire(12, &name, Primitive::Mutex, true),
+        client.mint_each(&holds),
+        client.backend.shared_reads().unwrap().confirm(&holds[0].hold),
+        client.backend.release(&released),
+    );
+    assert_eq!(round_trips.count(), 1);
+    assert!(new_permit.unwrap().is_some(), "the attempt has overtaken the release");
+    assert!(mutex.unwrap().unwrap().token.is_some() && tokens.iter().all(Result::is_ok) && check.is_ok());
+    assert!(releases.iter().all(|release| matches!(release, Ok(Released::Free { .. }))));
+    assert_eq!(count_locks(&admin, &name).await, 9);
 }
 
 #[tokio::test]

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 /// A session that has spent this long on one batch may be hung, so attempts use it only as a last resort.
 pub(crate) const HANG_THRESHOLD: Duration = Duration::from_millis(500);
+/// The most releases that share a round trip with other requests. More go ahead in batches with their own time limits.
+pub(crate) const MAX_RELEASES_IN_ROUND: usize = 200;
 /// How many silent sessions an attempt replaces if its caller waits. The engine would end the wait at the first error,
 /// unless it has seen a rival.
 pub(crate) const MAX_SILENT_SESSIONS: u32 = 2;

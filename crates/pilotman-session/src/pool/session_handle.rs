@@ -39,7 +39,7 @@ struct Pending<S: Session> {
 
 /// What becomes of an attempt if a session has more than [`SHORT_LINE`] attempts on its lock.
 ///
-/// A session needs a round trip for each of those. In the engine's lock queue, readers share a grant instead, and
+/// Most drivers need a round trip for each of those. In the engine's lock queue, readers share a grant instead, and
 /// permits are handed off.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InCrowd {

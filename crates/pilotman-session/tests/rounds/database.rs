@@ -10,7 +10,8 @@ use pilotman_core::clock::{Clock, ManualClock, Sleep, Time};
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Locks, Primitive, Result, Target, Waiting};
 use pilotman_session::record_table::{OldRecord, RecordTable, Row, Selection, Upserted};
 use pilotman_session::{
-    Attempted, Driver, Granted, Lookups, Minted, Request, Session, SessionOptions, Sessions, Stop, VisitKind,
+    Attempted, Driver, Granted, Lookups, Minted, Request, Round, RoundResults, Session, SessionOptions, Sessions, Stop,
+    UnlockReply, VisitKind,
 };
 
 pub(crate) const ROUND_TRIP: Duration = Duration::from_millis(20);
@@ -63,6 +64,15 @@ impl State {
         self.last_token
     }
 
+    fn attempt_each(&mut self, requests: &[(LockRequest, Vec<()>)]) -> Vec<Result<Attempted<()>>> {
+        for (request, _) in requests {
+            let fits =
+                |(other, _): &(LockRequest, _)| other.name != request.name || other.primitive == request.primitive;
+            assert!(requests.iter().all(fits), "a batch has attempts that the driver can't make together");
+        }
+        requests.iter().map(|(request, _)| self.attempt(request)).collect()
+    }
+
     fn attempt(&mut self, request: &LockRequest) -> Result<Attempted<()>> {
         self.attempts.push(request.name.clone());
         let holds = self.holds.entry(request.name.clone()).or_default();
@@ -105,12 +115,6 @@ impl Request for LockRequest {
 #[derive(Debug, Clone)]
 struct Client(Arc<Database>);
 
-impl Client {
-    fn batch_size(&self) -> usize {
-        if self.0.is_plain { 1 } else { BATCH_SIZE }
-    }
-}
-
 impl Driver for Client {
     type Session = Self;
 
@@ -135,16 +139,11 @@ impl Session for Client {
     }
 
     async fn try_lock_each(&mut self, requests: &[(LockRequest, Vec<()>)]) -> Vec<Result<Attempted<()>>> {
-        for (request, _) in requests {
-            let fits =
-                |(other, _): &(LockRequest, _)| other.name != request.name || other.primitive == request.primitive;
-            assert!(requests.iter().all(fits), "a batch has attempts that the driver can't make together");
-        }
-        self.0.run(|state| requests.iter().map(|(request, _)| state.attempt(request)).collect()).await
+        self.0.run(|state| state.attempt_each(requests)).await
     }
 
     fn attempts_at_once(&self) -> usize {
-        self.batch_size()
+        if self.0.is_plain { 1 } else { BATCH_SIZE }
     }
 
     /// Polls, because these tests have no other process whose order could matter.
@@ -157,11 +156,17 @@ impl Session for Client {
         Ok(None)
     }
 
+    /// Fails on the name `stuck`.
     async fn unlock(&mut self, holds: &[(LockRequest, ())]) -> Result<Vec<bool>> {
         let unlock = |state: &mut State| {
-            holds.iter().for_each(|(request, ())| *state.holds.get_mut(&request.name).unwrap() -= 1);
+            for (request, ()) in holds {
+                *state.holds.get_mut(&request.name).unwrap() -= 1;
+            }
         };
         self.0.run(unlock).await;
+        if holds.iter().any(|(request, ())| request.name == "stuck") {
+            return Err(Error::unavailable("the release has failed"));
+        }
         Ok(vec![true; holds.len()])
     }
 
@@ -169,16 +174,19 @@ impl Session for Client {
         Ok(self.0.run(State::next_token).await)
     }
 
-    async fn mint_each(&mut self, requests: &[LockRequest], sharers: usize) -> Result<Minted> {
-        let mint = |state: &mut State| Minted {
-            for_holds: requests.iter().map(|_| Ok(state.next_token())).collect(),
-            for_sharers: (0..sharers).map(|_| state.next_token()).collect(),
-        };
-        Ok(self.0.run(mint).await)
+    fn runs_rounds(&self) -> bool {
+        !self.0.is_plain
     }
 
-    fn tokens_at_once(&self) -> usize {
-        self.batch_size()
+    async fn run_round(&mut self, round: &Round<LockRequest, ()>, unlocked: UnlockReply) -> RoundResults<()> {
+        let mut releaser = self.clone();
+        let release = async { _ = unlocked.send(releaser.unlock(&round.releases).await) };
+        let mint_and_try = |state: &mut State| {
+            let for_holds = round.mints.iter().map(|_| Ok(state.next_token())).collect();
+            let for_sharers = (0..round.sharers).map(|_| state.next_token()).collect();
+            (Ok(Minted { for_holds, for_sharers }), state.attempt_each(&round.attempts))
+        };
+        tokio::join!(biased; release, self.0.run(mint_and_try)).1
     }
 
     async fn ping(&mut self) -> Result<()> {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, Outcome, RecordKey, RecordKind, Spec};
+use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, Outcome, RecordKey, RecordKind, Released, Spec};
 use pilotman_core::clock::Clock;
 use pilotman_core::{ErrorKind, Lock, LockOptions, Locks, Name, Primitive, Target};
 use pilotman_session::record_id;
@@ -153,7 +153,52 @@ async fn fenced_mutexes_recover_from_a_stall() {
         let guard = locks.mutex(format!("order-{}", random % 1000)).fenced().unwrap().acquire().await.unwrap();
         guard.finish().await.unwrap();
     };
-    Simulation::start().await.assert_recovers(300, 20, call).await;
+    Simulation::start().await.assert_recovers(300, 10, call).await;
+}
+
+/// Each hand-off needs a token, so a name can't serve more than one caller in a round.
+#[tokio::test]
+async fn fenced_mutexes_on_few_names_recover_from_a_stall() {
+    let call = async |locks: Locks, random| {
+        let guard = locks.mutex(format!("order-{}", random % 20)).fenced().unwrap().acquire().await.unwrap();
+        guard.finish().await.unwrap();
+    };
+    Simulation::start().await.assert_recovers(300, 25, call).await;
+}
+
+#[tokio::test]
+async fn one_round_trip_carries_a_release_a_check_a_token_and_an_attempt() {
+    let simulation = Simulation::start().await;
+    let released = [simulation.hold(1, "released", Primitive::Mutex).await];
+    let kept = simulation.hold(2, "kept", Primitive::Mutex).await;
+    let attempt = simulation.attempt(3, "new", Primitive::Mutex);
+    let backend = &simulation.backend;
+    let shared_reads = backend.shared_reads().unwrap();
+    let calls = async {
+        tokio::join!(
+            backend.try_acquire(&attempt),
+            backend.mint(&kept),
+            shared_reads.confirm(&kept),
+            backend.release(&released),
+        )
+    };
+    let began = simulation.database.clock.now();
+    let (outcome, token, check, releases) = simulation.drive(calls).await;
+    assert!(simulation.database.clock.now().since(began) < 2 * ROUND_TRIP);
+    assert!(matches!((outcome, token, check), (Ok(Outcome::Granted(_)), Ok(1), Ok(()))));
+    assert!(matches!(releases[..], [Ok(Released::Free { .. })]));
+}
+
+#[tokio::test]
+async fn failed_release_ends_the_session_and_confirms_nothing_else_of_its_round() {
+    let simulation = Simulation::start().await;
+    let stuck = [simulation.hold(1, "stuck", Primitive::Mutex).await];
+    let kept = simulation.hold(2, "kept", Primitive::Mutex).await;
+    let backend = &simulation.backend;
+    let shared_reads = backend.shared_reads().unwrap();
+    let calls = async { tokio::join!(backend.mint(&kept), shared_reads.confirm(&kept), backend.release(&stuck)) };
+    let (token, check, _) = simulation.drive(calls).await;
+    assert_eq!([token.unwrap_err().kind(), check.unwrap_err().kind()], [ErrorKind::Lost; 2]);
 }
 
 #[tokio::test]
@@ -271,23 +316,50 @@ async fn tokens_of_all_holds_share_a_statement_and_differ() {
 
 #[tokio::test]
 async fn release_waits_for_only_one_slow_commit() {
+    for is_plain in [false, true] {
+        let simulation = Simulation::new(is_plain).connect().await;
+        let handed_off = simulation.hold(1, "handed-off", Primitive::Mutex).await;
+        let guard = simulation.finish(simulation.try_acquire(&simulation.locks.mutex("held"))).await.0.unwrap();
+        simulation.database.state().commit_time = SECOND;
+
+        // The next round has a token and a fenced attempt.
+        let _running = simulation.try_acquire(&simulation.locks.mutex("running"));
+        settle().await;
+        let backend = simulation.backend.clone();
+        let _token = simulation.spawn(async move { backend.mint(&handed_off).await });
+        let fenced = simulation.locks.mutex("fenced").fenced().unwrap();
+        let attempt = simulation.spawn(async move { fenced.try_acquire().await.unwrap() });
+        simulation.advance(2 * ROUND_TRIP).await;
+
+        let (released, time) = simulation.finish(simulation.spawn(guard.finish())).await;
+        assert!(released.is_ok() && time <= SECOND + 2 * ROUND_TRIP, "{time:?}");
+        assert!(simulation.finish(attempt).await.0.is_some());
+    }
+}
+
+#[tokio::test]
+async fn release_does_not_wait_for_the_commit_of_its_own_round() {
     let simulation = Simulation::start().await;
-    let handed_off = simulation.hold(1, "handed-off", Primitive::Mutex).await;
     let guard = simulation.finish(simulation.try_acquire(&simulation.locks.mutex("held"))).await.0.unwrap();
     simulation.database.state().commit_time = SECOND;
 
-    // The next round has a token and a fenced attempt.
     let _running = simulation.try_acquire(&simulation.locks.mutex("running"));
     settle().await;
-    let backend = simulation.backend.clone();
-    let _token = simulation.spawn(async move { backend.mint(&handed_off).await });
     let fenced = simulation.locks.mutex("fenced").fenced().unwrap();
-    let attempt = simulation.spawn(async move { fenced.try_acquire().await.unwrap() });
-    simulation.advance(2 * ROUND_TRIP).await;
-
+    let _attempt = simulation.spawn(async move { fenced.try_acquire().await.unwrap() });
     let (released, time) = simulation.finish(simulation.spawn(guard.finish())).await;
-    assert!(released.is_ok() && time <= SECOND + 2 * ROUND_TRIP, "{time:?}");
-    assert!(simulation.finish(attempt).await.0.is_some());
+    assert!(released.is_ok() && time <= 2 * ROUND_TRIP, "{time:?}");
+}
+
+#[tokio::test]
+async fn crowd_at_a_large_semaphore_gets_its_permits_together() {
+    let simulation = Simulation::start().await;
+    let acquire = |_| {
+        let semaphore = simulation.locks.semaphore("uploads", 100);
+        simulation.spawn(async move { semaphore.acquire().await.unwrap() })
+    };
+    let (_permits, longest) = simulation.finish_all((0..40).map(acquire).collect()).await;
+    assert!(longest <= 2 * ROUND_TRIP, "{longest:?}");
 }
 
 #[tokio::test]

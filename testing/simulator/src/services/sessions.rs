@@ -13,8 +13,8 @@ use pilotman_core::backend::{
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Name, Primitive, Result, Target, Waiting};
 use pilotman_session::{
-    Attempted, ConnectionLimit, Driver, Granted, Lookups, Minted, Request, Session, SessionOptions, Sessions, Stop,
-    VisitKind,
+    Attempted, ConnectionLimit, Driver, Granted, Lookups, Minted, Request, Round, RoundResults, Session,
+    SessionOptions, Sessions, Stop, UnlockReply, VisitKind,
 };
 
 use super::Service;
@@ -44,6 +44,12 @@ struct Settings {
     ends_remotely: bool,
     /// The most attempts, tokens or reads in one statement.
     batch_size: usize,
+}
+
+impl Settings {
+    fn runs_rounds(&self) -> bool {
+        self.shares_sessions && self.batch_size > 1
+    }
 }
 
 pub(super) struct SessionService {
@@ -115,7 +121,7 @@ impl Service for SessionService {
             // A statement may take a heartbeat, and a tenth more.
             repair: OPERATION_LIMIT.max(options.heartbeat) * 9 / 8,
             overtaking: self.overtaking,
-            // Tokens and checks take their turns between the attempts and the releases.
+            // A call may also need a token or a check, which count against the same batches.
             requests_at_once: self.settings.batch_size.div_ceil(2) as u32,
             is_overloaded: false,
         }
@@ -248,7 +254,7 @@ impl Driver for SimulatedDriver {
     }
 
     fn can_mint_several(&self) -> bool {
-        self.settings.shares_sessions
+        self.settings.runs_rounds()
     }
 }
 
@@ -295,6 +301,39 @@ impl SimulatedSession {
         let id = u128::from(self.connection.id) << 64 | u128::from(link.world.new_id());
         Claim { id, process: link.process, target: request.target.clone(), expires: Duration::MAX, on_grant: None }
     }
+
+    /// Returns the statement that makes these attempts.
+    fn attempts(
+        &self,
+        requests: &[(LockRequest, Vec<u128>)],
+    ) -> impl FnOnce(&mut Table) -> Vec<Attempted<u128>> + use<> {
+        let claims: Vec<_> =
+            requests.iter().map(|(request, _)| (self.new_claim(request), request.needs_token)).collect();
+        move |table| {
+            let try_one = |(claim, needs_token): (Claim, bool)| {
+                let cookie = claim.id;
+                if !table.acquire(claim, Duration::MAX) {
+                    return Attempted::Contended;
+                }
+                Attempted::Granted(Granted { cookie, token: needs_token.then(|| table.next_token()) })
+            };
+            claims.into_iter().map(try_one).collect()
+        }
+    }
+}
+
+/// Returns the statement that releases these holds.
+fn releases(holds: &[(LockRequest, u128)]) -> impl FnOnce(&mut Table) -> Vec<bool> + use<> {
+    let ids: Vec<_> = holds.iter().map(|(_, id)| *id).collect();
+    move |table| ids.iter().map(|id| !table.remove(|claim| claim.id == *id, Duration::MAX).is_empty()).collect()
+}
+
+/// Returns one result for each of `count` requests of a statement.
+fn for_each<T>(count: usize, answers: Result<Vec<T>>) -> Vec<Result<T>> {
+    match answers {
+        Ok(answers) => answers.into_iter().map(Ok).collect(),
+        Err(error) => (0..count).map(|_| Err(error.clone())).collect(),
+    }
 }
 
 impl Session for SimulatedSession {
@@ -313,23 +352,9 @@ impl Session for SimulatedSession {
     }
 
     async fn try_lock_each(&mut self, requests: &[(LockRequest, Vec<u128>)]) -> Vec<Result<Attempted<u128>>> {
-        let claims: Vec<_> =
-            requests.iter().map(|(request, _)| (self.new_claim(request), request.needs_token)).collect();
-        let try_each = move |table: &mut Table| {
-            let try_one = |(claim, needs_token): (Claim, bool)| {
-                let cookie = claim.id;
-                let is_granted = table.acquire(claim, Duration::MAX);
-                is_granted.then(|| Granted { cookie, token: needs_token.then(|| table.next_token()) })
-            };
-            claims.into_iter().map(try_one).collect::<Vec<_>>()
-        };
+        let try_each = self.attempts(requests);
         let targets: Vec<_> = requests.iter().map(|(request, _)| &request.target).collect();
-        match self.connection.query(("try", targets), try_each).await {
-            Ok(grants) => {
-                grants.into_iter().map(|grant| Ok(grant.map_or(Attempted::Contended, Attempted::Granted))).collect()
-            }
-            Err(error) => requests.iter().map(|_| Err(error.clone())).collect(),
-        }
+        for_each(requests.len(), self.connection.query(("try", targets), try_each).await)
     }
 
     fn attempts_at_once(&self) -> usize {
@@ -380,12 +405,8 @@ impl Session for SimulatedSession {
     }
 
     async fn unlock(&mut self, holds: &[(LockRequest, u128)]) -> Result<Vec<bool>> {
-        let ids: Vec<_> = holds.iter().map(|(_, id)| *id).collect();
         let names: Vec<_> = holds.iter().map(|(request, _)| request.key()).collect();
-        let unlock = move |table: &mut Table| {
-            ids.iter().map(|id| !table.remove(|claim| claim.id == *id, Duration::MAX).is_empty()).collect::<Vec<_>>()
-        };
-        self.connection.query(("unlock", names), unlock).await
+        self.connection.query(("unlock", names), releases(holds)).await
     }
 
     async fn upgrade(&mut self, request: &LockRequest, cookie: &u128, stop: Option<Stop>) -> Result<bool> {
@@ -412,15 +433,30 @@ impl Session for SimulatedSession {
         self.connection.query("mint", Table::next_token).await
     }
 
-    async fn mint_each(&mut self, requests: &[LockRequest], sharers: usize) -> Result<Minted> {
-        let holds = requests.len();
-        let mut tokens = self.connection.query("mint", move |table| table.next_tokens(holds + sharers)).await?;
-        let for_sharers = tokens.split_off(holds);
-        Ok(Minted { for_holds: tokens.into_iter().map(Ok).collect(), for_sharers })
+    fn runs_rounds(&self) -> bool {
+        self.settings.runs_rounds()
     }
 
-    fn tokens_at_once(&self) -> usize {
-        self.settings.batch_size
+    /// Pipelines two statements, so that a connection can break between their answers.
+    async fn run_round(&mut self, round: &Round<LockRequest, u128>, unlocked: UnlockReply) -> RoundResults<u128> {
+        let names: Vec<_> = round.releases.iter().map(|(request, _)| request.key()).collect();
+        let release =
+            async { _ = unlocked.send(self.connection.query(("unlock", names), releases(&round.releases)).await) };
+
+        let (holds, sharers, try_each) = (round.mints.len(), round.sharers, self.attempts(&round.attempts));
+        let mint_and_try =
+            move |table: &mut Table| (table.next_tokens(holds), table.next_tokens(sharers), try_each(table));
+        let targets: Vec<_> = round.attempts.iter().map(|(request, _)| &request.target).collect();
+        let others = self.connection.query(("mint and try", targets), mint_and_try);
+
+        let ((), answer) = tokio::join!(biased; release, others);
+        match answer {
+            Ok((for_holds, for_sharers, answers)) => {
+                let minted = Minted { for_holds: for_holds.into_iter().map(Ok).collect(), for_sharers };
+                (Ok(minted), answers.into_iter().map(Ok).collect())
+            }
+            Err(error) => (Err(error.clone()), for_each(round.attempts.len(), Err(error))),
+        }
     }
 
     async fn ping(&mut self) -> Result<()> {

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use pilotman_core::backend::{Attempt, BoxFuture, DirectBackend, Holding, Outcome, Released};
-use pilotman_core::{Error, Result};
+use pilotman_core::{Error, Primitive, Result};
 
 use super::{Sessions, is_session_failure};
-use crate::driver::{Attempted, Driver};
+use crate::driver::{Attempted, Driver, Request};
 use crate::pool::session_handle::InCrowd;
 use crate::pool::state::RequestOf;
 
@@ -32,9 +32,15 @@ impl<D: Driver> DirectBackend for Sessions<D> {
     }
 
     fn begin_wait<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Option<Outcome>>> {
-        // The engine makes only one attempt at a time on an exclusive lock.
-        let is_exclusive = attempt.spec.target.primitive.limit() == Some(1);
-        Box::pin(self.try_directly(attempt, if is_exclusive { InCrowd::Stays } else { InCrowd::JoinsLockQueue }))
+        let request: &RequestOf<D> = attempt.spec.prepared();
+        let in_crowd = match attempt.spec.target.primitive {
+            // The engine makes only one attempt at a time on an exclusive lock.
+            primitive if primitive.limit() == Some(1) => InCrowd::Stays,
+            // The lock queue would ask for the permits one by one.
+            Primitive::Permit(_) if request.can_try_with(request) => InCrowd::Stays,
+            _ => InCrowd::JoinsLockQueue,
+        };
+        Box::pin(self.try_directly(attempt, in_crowd))
     }
 
     fn release<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {

@@ -1,8 +1,9 @@
 //! The commands that a session has yet to run, and their order.
 //!
-//! The task works in *rounds*. A round serves the commands that were waiting when it began, with one batch for each
-//! kind: releases, checks, tokens, visits and attempts, in that order. So a longer backlog makes the batches larger
-//! instead of the round longer, and no kind can starve another.
+//! The task works in *rounds*. A round serves the commands that were waiting when it began: releases, checks, tokens,
+//! visits and attempts, in that order. If the driver can, they form one batch, which takes one round trip. Otherwise
+//! each kind has a batch of its own. Either way, a longer backlog makes the batches larger instead of the round longer,
+//! and no kind can starve another.
 //!
 //! Changing the order of the commands is safe, because of these rules:
 //!
@@ -22,11 +23,21 @@ use pilotman_core::backend::{AttemptId, Released};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::driver::{Attempted, Request, Session};
+use crate::pool::limits::MAX_RELEASES_IN_ROUND;
 use crate::pool::session_handle::{Command, SessionHandle, Visit, Waited};
 
 pub(super) enum QueuedRelease {
     Release { ids: Vec<AttemptId>, reply: oneshot::Sender<Vec<Result<Released>>> },
     Abandon { id: AttemptId, reply: oneshot::Sender<()> },
+}
+
+impl QueuedRelease {
+    pub(super) fn ids(&self) -> &[AttemptId] {
+        match self {
+            Self::Release { ids, .. } => ids,
+            Self::Abandon { id, .. } => std::slice::from_ref(id),
+        }
+    }
 }
 
 /// A request for tokens for the hold `id`.
@@ -49,31 +60,41 @@ pub(super) enum Barrier<S: Session> {
     End { reply: oneshot::Sender<()> },
 }
 
-/// Commands that run together.
+/// Commands that share a round trip.
+pub(super) struct Requests<S: Session> {
+    pub(super) releases: Vec<QueuedRelease>,
+    pub(super) checks: Vec<oneshot::Sender<Result<()>>>,
+    pub(super) mints: Vec<QueuedMint>,
+    pub(super) attempts: Vec<QueuedAttempt<S>>,
+}
+
+impl<S: Session> Requests<S> {
+    fn count(&self) -> usize {
+        self.releases.len() + self.checks.len() + self.mints.len() + self.attempts.len()
+    }
+}
+
+/// What the task runs in one step.
 pub(super) enum Batch<S: Session> {
-    Releases(Vec<QueuedRelease>),
-    Checks(Vec<oneshot::Sender<Result<()>>>),
-    Mints(Vec<QueuedMint>),
+    Requests(Requests<S>),
     Visit(Visit<S>),
-    Attempts(Vec<QueuedAttempt<S>>),
     Barrier(Barrier<S>),
 }
 
 impl<S: Session> Batch<S> {
     pub(super) fn command_count(&self) -> usize {
-        match self {
-            Self::Releases(releases) => releases.len(),
-            Self::Checks(checks) => checks.len(),
-            Self::Mints(mints) => mints.len(),
-            Self::Attempts(attempts) => attempts.len(),
-            Self::Visit(_) | Self::Barrier(_) => 1,
-        }
+        if let Self::Requests(requests) = self { requests.count() } else { 1 }
+    }
+
+    /// Returns whether the batch has tokens or a query, which can wait for a commit or a locked table.
+    pub(super) fn may_wait_on_server(&self) -> bool {
+        if let Self::Requests(requests) = self { !requests.mints.is_empty() } else { true }
     }
 }
 
 /// The turns that are left in the current round.
 #[derive(Default)]
-struct Round {
+struct Turns {
     may_mint: bool,
     visits: usize,
     may_try: bool,
@@ -81,7 +102,7 @@ struct Round {
 
 pub(super) struct Backlog<S: Session> {
     handle: Arc<SessionHandle<S>>,
-    round: Round,
+    turns: Turns,
     releases: Vec<QueuedRelease>,
     checks: Vec<oneshot::Sender<Result<()>>>,
     mints: VecDeque<QueuedMint>,
@@ -95,7 +116,7 @@ impl<S: Session> Backlog<S> {
     pub(super) fn new(handle: Arc<SessionHandle<S>>) -> Self {
         Self {
             handle,
-            round: Round::default(),
+            turns: Turns::default(),
             releases: Vec::new(),
             checks: Vec::new(),
             mints: VecDeque::new(),
@@ -161,29 +182,48 @@ impl<S: Session> Backlog<S> {
     }
 
     pub(super) fn begin_round(&mut self) {
-        self.round = Round { may_mint: true, visits: self.visits.len(), may_try: !self.attempts.is_empty() };
+        self.turns =
+            Turns { may_mint: !self.mints.is_empty(), visits: self.visits.len(), may_try: !self.attempts.is_empty() };
+    }
+
+    /// Returns whether the round has further batches that can be slow.
+    pub(super) fn has_turns_left(&self) -> bool {
+        self.turns.visits > 0 || self.turns.may_try
     }
 
     /// Returns the next batch, or `None` if the round is over.
     pub(super) fn next_batch(&mut self, session: &S) -> Option<Batch<S>> {
-        if !self.releases.is_empty() {
-            return Some(Batch::Releases(take(&mut self.releases)));
+        let requests = self.take_requests(session);
+        if requests.count() > 0 {
+            return Some(Batch::Requests(requests));
         }
-        if !self.checks.is_empty() {
-            return Some(Batch::Checks(take(&mut self.checks)));
-        }
-        if take(&mut self.round.may_mint) && !self.mints.is_empty() {
-            let count = self.mints.len().min(session.tokens_at_once().max(1));
-            return Some(Batch::Mints(self.mints.drain(..count).collect()));
-        }
-        if self.round.visits > 0 {
-            self.round.visits -= 1;
+        if self.turns.visits > 0 {
+            self.turns.visits -= 1;
             return self.visits.pop_front().map(Batch::Visit);
         }
-        if take(&mut self.round.may_try) && !self.attempts.is_empty() {
-            return Some(Batch::Attempts(self.take_attempts(session.attempts_at_once().max(1))));
-        }
         if self.has_batches() { None } else { self.barriers.pop_front().map(Batch::Barrier) }
+    }
+
+    /// Takes the first kind of request whose turn it is, and the later kinds too if they can share its round trip.
+    fn take_requests(&mut self, session: &S) -> Requests<S> {
+        let release_count: usize = self.releases.iter().map(|release| release.ids().len()).sum();
+        let can_share = session.runs_rounds() && release_count <= MAX_RELEASES_IN_ROUND;
+        let has_room = |requests: &Requests<S>| can_share || requests.count() == 0;
+        let limit = session.attempts_at_once().max(1);
+
+        let releases = take(&mut self.releases);
+        let mut requests = Requests { releases, checks: Vec::new(), mints: Vec::new(), attempts: Vec::new() };
+        if has_room(&requests) {
+            requests.checks = take(&mut self.checks);
+        }
+        if has_room(&requests) && take(&mut self.turns.may_mint) {
+            let count = if session.runs_rounds() { limit } else { 1 };
+            requests.mints.extend(self.mints.drain(..count.min(self.mints.len())));
+        }
+        if has_room(&requests) && self.turns.visits == 0 && take(&mut self.turns.may_try) {
+            requests.attempts = self.take_attempts(limit);
+        }
+        requests
     }
 
     /// Takes one attempt of each lock in turn, until the batch is full. So a crowd at one lock delays no other lock.

@@ -1,8 +1,8 @@
 //! The task that runs the statements of a session, one [batch](backlog) at a time.
 
 mod backlog;
-mod batches;
 mod refusal;
+mod requests;
 mod stall;
 mod waiting;
 mod watchdog;
@@ -68,9 +68,10 @@ impl<S: Session> Task<S> {
         let Some(batch) = self.backlog.next_batch(&self.session) else { return self.begin_round().await };
 
         self.handle.state().start_batch(batch.command_count(), self.watchdog.clock().now());
-        let can_be_slow = matches!(batch, Batch::Mints(_) | Batch::Visit(_));
+        let may_wait = batch.may_wait_on_server();
         let performed = self.perform(batch).await.and_then(|()| self.ensure_usable());
-        let was_slow = can_be_slow && self.handle.state().may_be_hung(self.watchdog.clock().now());
+        let was_slow =
+            may_wait && self.backlog.has_turns_left() && self.handle.state().may_be_hung(self.watchdog.clock().now());
         if performed.is_err() {
             self.handle.state().close();
         }
@@ -159,11 +160,8 @@ impl<S: Session> Task<S> {
 
     async fn perform(&mut self, batch: Batch<S>) -> SessionResult {
         match batch {
-            Batch::Releases(releases) => self.release_each(releases).await,
-            Batch::Checks(replies) => self.confirm_each(replies).await,
-            Batch::Mints(mints) => self.mint_each(mints).await,
+            Batch::Requests(requests) => self.serve(requests).await,
             Batch::Visit(visit) => self.visit(visit).await,
-            Batch::Attempts(attempts) => self.try_each(attempts).await,
             Batch::Barrier(Barrier::Wait { id, request, reply }) => {
                 self.wait(id, request, reply).await?;
                 self.handle.state().unreserve();
