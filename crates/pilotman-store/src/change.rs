@@ -314,7 +314,6 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
         mut draft: Draft<'_, S::Version>,
         seat: Option<Seat<S::Version>>,
     ) -> Result<Write<S::Version>> {
-        draft.record.call_waiters(&seen.view.record, draft.nonce, draft.now);
         // Guests stay well below the limit, so that they never make their host's write fail.
         let max_bytes = if seat.is_some() { MAX_BODY } else { MAX_BYTES } * 3 / 4;
         let guests = match self.standing {

@@ -96,7 +96,13 @@ impl<V, T> Operation<V, T> {
         let mut state = locked(&self.state);
         draft.follows_failure = state.unknown_outcomes > 0;
         draft.is_renewal = self.kind == ChangeKind::Renewal;
-        (state.decide)(draft)
+        let before = draft.record.progress();
+        let decision = (state.decide)(draft);
+        // This can't wait for the end of the write. The next guest would take the waiters for dead, and pass them.
+        if matches!(decision, Decision::Write(_)) {
+            draft.record.call_waiters(before, draft.nonce, draft.now);
+        }
+        decision
     }
 
     pub(crate) fn follows_failure(&self) -> bool {
@@ -164,7 +170,6 @@ impl<V, T: Send> Guest<V> for Operation<V, T> {
         // The earlier edits may never be stored. So only a decision to write counts, which the condition checks.
         let mut own = Draft { record: draft.record.clone(), is_current: false, ..*draft };
         let Decision::Write(result) = self.decide(&mut own) else { return false };
-        own.record.call_waiters(&draft.record, draft.nonce, draft.now);
         draft.record = own.record;
         draft.is_renewal &= own.is_renewal;
         self.note_in_doubt(draft.nonce.to_owned(), result);

@@ -78,11 +78,16 @@ impl LockRecord {
         self.queue.retain(|waiter| now < waiter.expires || !(is_called || waiter.renews_its_place()));
     }
 
-    /// Calls the queue or ends the call, in the write that replaces `before`.
-    pub(crate) fn call_waiters(&mut self, before: &Self, nonce: &str, now: Time) {
+    /// Returns a value that differs after each grant and each release.
+    pub(crate) fn progress(&self) -> (u64, usize) {
+        (self.token, self.holds.len())
+    }
+
+    /// Calls the queue or ends the call, after an edit of a record whose [progress](Self::progress) was `before`.
+    pub(crate) fn call_waiters(&mut self, before: (u64, usize), nonce: &str, now: Time) {
         self.queue.retain(|waiter| now < waiter.expires || !waiter.renews_its_place());
         let is_called = self.has_room_for_waiter(0);
-        let has_moved = (self.token, self.holds.len()) != (before.token, before.holds.len());
+        let has_moved = self.progress() != before;
         for index in 0..self.queue.len() {
             let has_more_time = is_called && has_moved && !self.has_room_for_waiter(index);
             let waiter = &mut self.queue[index];

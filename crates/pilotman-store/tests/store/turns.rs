@@ -216,7 +216,9 @@ fn a_release_reports_its_loss_although_an_attempt_beside_it_is_cancelled() {
         let guard = take_permits(&locks, 1).await.remove(0);
         table.memory.server().write("x", r#"{"pilotman":1,"nonce":"forced"}"#, None);
         // The attempt has the turn, and waits for the only connection while the release arrives.
-        let (unrelated, semaphore) = (locks.election("unrelated"), locks.semaphore("x", PERMITS));
+        let unrelated = locks.election("unrelated");
+        // With the holder's options, the release would be a hand-off.
+        let semaphore = locks.semaphore("x", PERMITS).lease(LEASE * 2);
         table.faults().read_delay = COMMIT;
         let attempt = async {
             table.sleep(ms(10)).await;
@@ -292,25 +294,28 @@ fn an_attempt_that_follows_a_release_in_one_write_passes_no_waiter() {
 }
 
 #[test]
-fn a_writer_gets_its_turn_among_the_readers_of_its_own_process() {
-    let simulation = Simulation::new(1);
-    let lock = simulation.process(ROUND_TRIP).rw_lock("x");
-    let clock = simulation.clock.clone();
-    for number in 0..8 {
-        let (lock, clock) = (lock.clone(), clock.clone());
-        simulation.runtime.spawn(async move {
-            loop {
-                let guard = lock.read().await.unwrap();
-                Sleep::new(clock.clone(), ms(7) * number).await;
-                guard.finish().await.unwrap();
-            }
-        });
-    }
-    simulation.run(async move {
-        for _ in 0..5 {
-            Sleep::new(clock.clone(), ROUND_TRIP * 10).await;
-            lock.write_timeout(ROUND_TRIP * 20).await.unwrap().finish().await.unwrap();
-        }
+fn no_reader_joins_a_write_ahead_of_a_writer_that_waits_for_its_turn() {
+    with_table(1, async |table, locks| {
+        let lock = locks.rw_lock("x");
+        let leaving = lock.read().await.unwrap();
+        let _staying = lock.read().await.unwrap();
+        // The release has the turn, and waits for the only connection while the others arrive.
+        table.faults().read_delay = COMMIT;
+        let unrelated = locks.election("unrelated");
+        let release = async {
+            table.sleep(ms(10)).await;
+            leaving.finish().await.unwrap();
+        };
+        let writer = async {
+            table.sleep(ms(20)).await;
+            assert!(lock.try_write_for(COMMIT * 20).await.unwrap().is_none());
+        };
+        let reader = async {
+            table.sleep(ms(30)).await;
+            lock.try_read().await.unwrap()
+        };
+        let (_, (), (), reader) = tokio::join!(unrelated.leader(), release, writer, reader);
+        assert!(reader.is_none(), "the reader has passed the writer");
     });
 }
 
