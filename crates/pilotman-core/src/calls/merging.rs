@@ -127,16 +127,16 @@ mod tests {
     use super::*;
     use crate::clock::ManualClock;
 
-    fn busy() -> (Arc<Merger<(), u8>>, Vec<Role<(), u8>>) {
-        let merger = Arc::<Merger<(), u8>>::default();
+    fn occupy(merger: &Arc<Merger<(), u8>>) -> Vec<Role<(), u8>> {
         let alone: Vec<_> = (0..MAX_REQUESTS).map(|_| merger.enter((), 0)).collect();
         assert!(alone.iter().all(|role| matches!(role, Role::Alone(_))));
-        (merger, alone)
+        alone
     }
 
     #[test]
     fn call_that_arrives_after_the_gathering_joins_the_next_party() {
-        let (merger, mut alone) = busy();
+        let merger = Arc::default();
+        let mut alone = occupy(&merger);
         let Role::Host(host) = merger.enter((), 1) else { panic!("the first of a party is its host") };
         assert!(matches!(merger.enter((), 2), Role::Guest));
         alone.pop();
@@ -151,7 +151,8 @@ mod tests {
 
     #[test]
     fn dropped_host_leaves_no_party_behind() {
-        let (merger, _alone) = busy();
+        let merger = Arc::default();
+        let _alone = occupy(&merger);
         drop(merger.enter((), 1));
         assert!(matches!(merger.enter((), 2), Role::Host(_)));
     }
