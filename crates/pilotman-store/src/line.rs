@@ -5,8 +5,8 @@
 //!
 //! 1. Whoever gets a slot invites those in line who need the same [`Step`], if both sides may share a request. So a
 //!    batch has only those who were waiting anyway, and nobody waits for company.
-//! 2. Nobody is invited while each could have a free slot at once. A batch's statement costs the server many times as
-//!    much as a plain one, and several connections work in parallel.
+//! 2. While writes are quick, nobody is invited if each could have a free slot at once. A batch's statement costs the
+//!    server many times as much as a plain one. Slow commits cost far more, and separate ones wait for each other.
 //! 3. A write that waits for another session's row never occupies the last of several slots. Otherwise a few locked rows
 //!    would stop all renewals. An insert can't avoid such a wait, so it needs a [`RowWait`] before its slot. An update
 //!    without one leaves a locked row out.
@@ -31,6 +31,8 @@ const MAX_BATCH: usize = 256;
 /// How often a caller lets other tasks run before it takes a slot. After a single yield, two requests in five still went
 /// alone under load. More than two gain nothing.
 const YIELDS: usize = 2;
+/// Beside a write that takes this long, the extra work for a batch's statement no longer matters.
+const SLOW_WRITE: Duration = Duration::from_millis(5);
 
 /// What a request does. A batch has only one step, so that no renewal waits for a row because of an insert.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -162,8 +164,14 @@ impl<Seat: Clone + Send> Line<Seat> {
     }
 
     /// Lets those who wait for `step` share a slot. If there are any, `open_batch` turns the slot into a seat.
-    pub(crate) fn invite(&self, step: Step, permit: Permit, open_batch: impl FnOnce(Permit) -> Seat) -> Place<Seat> {
-        if self.has_slots_for_company(step) {
+    pub(crate) fn invite(
+        &self,
+        step: Step,
+        permit: Permit,
+        write_time: Duration,
+        open_batch: impl FnOnce(Permit) -> Seat,
+    ) -> Place<Seat> {
+        if write_time < SLOW_WRITE && self.has_slots_for_company(step) {
             return Place::Own(permit);
         }
         let guests = locked(&self.company).take(step);
@@ -258,7 +266,7 @@ mod tests {
     fn a_lone_caller_keeps_its_slot() {
         let line = TestLine::new(1);
         let permit = slot(&mut arrive(&line, Step::Update, true));
-        assert!(matches!(line.invite(Step::Update, permit, |_| "batch"), Place::Own(_)));
+        assert!(matches!(line.invite(Step::Update, permit, Duration::ZERO, |_| "batch"), Place::Own(_)));
     }
 
     #[test]
@@ -268,7 +276,7 @@ mod tests {
         let needs = [(Step::Read, true), (Step::Update, false), (Step::Update, true), (Step::Insert, true)];
         let mut waiters = needs.map(|(step, may_share)| waiting(&line, step, may_share));
         let mut batch = None;
-        line.invite(Step::Update, permit, |permit| {
+        line.invite(Step::Update, permit, Duration::ZERO, |permit| {
             batch = Some(permit);
             "batch"
         });
@@ -281,7 +289,7 @@ mod tests {
         let line = TestLine::new(1);
         let permit = slot(&mut arrive(&line, Step::Read, true));
         drop(waiting(&line, Step::Read, true));
-        assert!(matches!(line.invite(Step::Read, permit, |_| "batch"), Place::Own(_)));
+        assert!(matches!(line.invite(Step::Read, permit, Duration::ZERO, |_| "batch"), Place::Own(_)));
     }
 
     #[test]
@@ -291,7 +299,7 @@ mod tests {
         let mut latest = line.join(Step::Update, false, at(2));
         let mut guests: Vec<_> = (2..MAX_BATCH).map(|_| line.join(Step::Update, false, at(1))).collect();
         guests.push(line.join(Step::Update, true, at(3)));
-        line.invite(Step::Update, permit, |_| "batch");
+        line.invite(Step::Update, permit, Duration::ZERO, |_| "batch");
         assert!(guests.iter_mut().all(|guest| guest.invitation.try_recv().is_ok()));
         assert!(latest.invitation.try_recv().is_err());
     }

@@ -86,7 +86,8 @@ impl<'a, S: Store> Slot<'a, S> {
         };
         let place = match place {
             Place::Own(permit) if need.may_share => {
-                requests.line.invite(need.step, permit, |permit| Invitation::open(requests.clone(), permit))
+                let open_batch = |permit| Invitation::open(requests.clone(), permit);
+                requests.line.invite(need.step, permit, requests.write_time(), open_batch)
             }
             place => place,
         };

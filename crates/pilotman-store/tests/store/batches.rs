@@ -55,8 +55,18 @@ fn acquires_renewals_and_releases_each_share_one_commit() {
 }
 
 #[test]
-fn requests_go_alone_while_each_has_a_free_connection() {
+fn slow_writes_share_a_commit_although_each_has_a_free_connection() {
     with_table(4, async |table, locks| {
+        release_all(take_many(&locks, "first", 1).await).await;
+        release_all(take_many(&locks, "x", 4).await).await;
+        assert_eq!(table.writes(), [1, 1, 4, 4]);
+    });
+}
+
+#[test]
+fn quick_writes_go_alone_while_each_has_a_free_connection() {
+    with_table(4, async |table, locks| {
+        table.faults().commits_quickly = true;
         for (prefix, count, writes) in [("few", 4, vec![1; 8]), ("more", 5, vec![5, 5])] {
             release_all(take_many(&locks, prefix, count).await).await;
             assert_eq!(table.writes(), writes);

@@ -30,6 +30,8 @@ pub(crate) struct Faults {
     /// How many of the next batches of reads fail.
     pub(crate) failing_reads: usize,
     pub(crate) sends_commit_separately: bool,
+    /// Whether a write takes a millisecond instead of [`COMMIT`].
+    pub(crate) commits_quickly: bool,
     /// Whether the next write stays in the network, until [`Table::deliver_late_write`].
     pub(crate) delays_next_write: bool,
     late_write: Option<(String, String, Option<u64>)>,
@@ -114,7 +116,8 @@ impl Table {
         while waits && puts.iter().any(is_locked) {
             self.sleep(ms(10)).await;
         }
-        self.sleep(if puts.iter().all(is_locked) { ms(1) } else { COMMIT }).await;
+        let is_quick = puts.iter().all(is_locked) || self.faults().commits_quickly;
+        self.sleep(if is_quick { ms(1) } else { COMMIT }).await;
         if self.faults().failing_writes > 0 {
             self.faults().failing_writes -= 1;
             return Err(Error::unavailable("the connection was reset"));
