@@ -6,7 +6,7 @@
 //! timeout.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Wake, Waker};
 use std::time::Duration;
 
@@ -40,6 +40,8 @@ pub(crate) struct Admission {
     last_stall: Latest,
     /// The longest that a request has waited in vain since the last reply, in nanoseconds. It guards no other data.
     silence: AtomicU64,
+    /// How many callers in line have a timeout. It guards no other data.
+    timed_callers: AtomicUsize,
     /// Keeps the callers in line from setting an alarm each.
     is_alarm_set: AtomicBool,
     /// The fork generation, which differs in a forked child.
@@ -55,6 +57,15 @@ pub(crate) struct AttemptSlot {
     /// In milliseconds, which keeps acquire futures small.
     timeout: u32,
     pub(crate) reply: Reply,
+}
+
+/// Counts a caller that stands in line with a timeout.
+pub(crate) struct TimedCaller<'a>(&'a Admission);
+
+impl Drop for TimedCaller<'_> {
+    fn drop(&mut self) {
+        self.0.timed_callers.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 /// What has become of the reply to a slot's request.
@@ -111,6 +122,7 @@ impl Admission {
                 has_passed_over: AtomicBool::new(false),
                 last_stall: Latest::default(),
                 silence: AtomicU64::new(0),
+                timed_callers: AtomicUsize::new(0),
                 is_alarm_set: AtomicBool::new(false),
                 generation: crate::fork::generation(),
             })
@@ -130,6 +142,17 @@ impl Admission {
             silence: Duration::from_nanos(self.silence.load(Ordering::Relaxed)),
             brief_timeouts: self.brief_timeouts,
         }
+    }
+
+    pub(crate) fn count_timed_caller(&self) -> TimedCaller<'_> {
+        self.timed_callers.fetch_add(1, Ordering::Relaxed);
+        TimedCaller(self)
+    }
+
+    /// Returns whether most of the line has a timeout. The caller that asks is counted, but has left the line.
+    fn is_line_mostly_timed(&self) -> bool {
+        let others = self.timed_callers.load(Ordering::Relaxed).saturating_sub(1);
+        others * 2 > self.line().length
     }
 
     /// Reads each flag first, because a write on each answer would make the processors fight over it.
@@ -231,13 +254,14 @@ impl AttemptSlot {
         self.admitted.since(silent_since) > timeout / 2 && !is_explained
     }
 
-    /// Returns whether others are in line, and the answer would probably come after the end of a wait of `limit`. Under
-    /// a lasting overload, the first in line is always about to time out. If such callers were served, every answer would
-    /// come too late.
+    /// Returns whether the answer would probably come after the end of a wait of `limit`, and others need the slot.
+    ///
+    /// Under a lasting overload, the first in line is always about to time out. If such callers were served, every answer
+    /// would come too late. But the forecast can be wrong, so a caller doesn't yield to a line that can wait.
     pub(crate) fn is_better_spent_on_others(&self, limit: Duration) -> bool {
         // Answers vary, so allow for half as much again as the last one.
         let answered = self.admitted.after(self.admission.slots.answer_time() * 3 / 2);
-        answered > self.since.after(limit) && self.has_line_behind()
+        answered > self.since.after(limit) && self.has_line_behind() && self.admission.is_line_mostly_timed()
     }
 
     /// Returns whether a wait of `limit` has so little time left that its request isn't worth sending.

@@ -102,7 +102,7 @@ impl Backend for Distant {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.0.inner.capabilities();
         capabilities.bounds_attempts = true;
-        capabilities.queues_single_attempts = self.0.service_time.is_some();
+        capabilities.queues_single_attempts = self.0.service_time > Some(Duration::ZERO);
         capabilities
     }
 

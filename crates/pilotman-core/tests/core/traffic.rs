@@ -165,6 +165,19 @@ async fn questions_about_one_name_share_requests_and_get_current_answers() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn questions_wait_for_no_party_if_the_server_answers_them_side_by_side() {
+    let (locks, _) = open(Server { service_time: Some(Duration::ZERO), ..Server::default() });
+    let start = Instant::now();
+    let mut inspections = JoinSet::new();
+    for _ in 0..20 {
+        let locks = locks.clone();
+        inspections.spawn(async move { locks.inspect("x", Primitive::Mutex).await.unwrap() });
+    }
+    inspections.join_all().await;
+    assert_eq!(start.elapsed(), ROUND_TRIP);
+}
+
 fn start_waits(lock: &Lock, count: usize, limit: Duration) -> JoinSet<Result<Guard>> {
     let mut waits = JoinSet::new();
     for _ in 0..count {
@@ -240,6 +253,28 @@ async fn overloaded_server_serves_calls_with_a_timeout_at_nearly_the_full_rate()
     let own_name: fn(&Locks, u32) -> Lock = |locks, number| Lock::clone(&locks.mutex(number.to_string()));
     let with_timeout = served(session(), 150, SECOND, own_name).await;
     assert_no_turns_are_wasted(with_timeout, served(session(), 150, Duration::MAX, own_name).await);
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_with_a_timeout_keep_their_place_among_the_workers_of_a_batch_job() {
+    let (locks, _) = open(session());
+    let mut workers = JoinSet::new();
+    for worker in 0..80 {
+        let mutex = locks.mutex(format!("batch:{worker}"));
+        workers.spawn(async move {
+            loop {
+                drop(mutex.acquire().await.unwrap());
+                sleep(HOLD_TIME).await;
+            }
+        });
+    }
+    let requests = arrive(5, |number| {
+        let mutex = locks.mutex(format!("request:{number}"));
+        async move { mutex.acquire_timeout(SECOND * 2).await.map(drop) }
+    });
+    for (result, ..) in requests.await {
+        result.unwrap();
+    }
 }
 
 #[tokio::test(start_paused = true)]

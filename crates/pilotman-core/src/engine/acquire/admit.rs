@@ -83,6 +83,7 @@ impl<'a> LockAdmission<'a> {
 
         let mut deadline = CallDeadline::new(since, wait, is_brief, self.timeout, extension);
         let mut place = admission.slots.place(false, since, engine.clock.now());
+        let _timed = wait.limit().map(|_| admission.count_timed_caller());
         let mut is_passed_over = false;
         let (slot, is_used_up) = loop {
             let wakes_at = deadline.begin_sleep(self.snapshot(admission, is_brief));
