@@ -10,6 +10,8 @@ use crate::figure::Figure;
 use crate::loads::{self, Load};
 use crate::network::FAR;
 use crate::replicas::{self, Leader};
+use crate::traffic::Backend;
+use crate::traffic::rows::{capacity, recovery};
 use crate::workload::Workload::{Contention, Pair, Tasks};
 use crate::{
     Options, Result, burst, counts, distance, jobs, new_names, postgres_loads, refill, scale, service, sharing, turns,
@@ -77,8 +79,17 @@ const ROWS: &[Row] = &[
     row("readers-redis", REDIS, |o| Box::pin(sharing::readers_on_redis(o))),
     row("readers-postgres", POSTGRES, |o| Box::pin(sharing::readers_on_postgres(o))),
     row("readers-table", POSTGRES, |o| Box::pin(sharing::readers_on_table(o))),
-    row("permits-redis", REDIS, |o| Box::pin(sharing::permits_on_redis(o))),
-    row("permits-postgres", POSTGRES, |o| Box::pin(sharing::permits_on_postgres(o))),
+    row("capacity-redis", REDIS, |_| Box::pin(capacity(Backend::Redis))),
+    row("capacity-postgres-sessions", POSTGRES, |_| Box::pin(capacity(Backend::Postgres))),
+    row("capacity-postgres-table", POSTGRES, |_| Box::pin(capacity(Backend::PostgresTable))),
+    row("capacity-mariadb-sessions", MARIADB, |_| Box::pin(capacity(Backend::MariaDb))),
+    row("capacity-mariadb-table", MARIADB, |_| Box::pin(capacity(Backend::MariaDbTable))),
+    row("capacity-etcd", ETCD, |_| Box::pin(capacity(Backend::Etcd))),
+    row("recovery-redis", REDIS, |o| Box::pin(recovery(o, Backend::Redis))),
+    row("recovery-postgres-sessions", POSTGRES, |o| Box::pin(recovery(o, Backend::Postgres))),
+    row("recovery-postgres-table", POSTGRES, |o| Box::pin(recovery(o, Backend::PostgresTable))),
+    row("recovery-mariadb-sessions", MARIADB, |o| Box::pin(recovery(o, Backend::MariaDb))),
+    row("recovery-mariadb-table", MARIADB, |o| Box::pin(recovery(o, Backend::MariaDbTable))),
     row("load-taken-redis-near", REDIS, |o| Box::pin(loads::compare(o, Load::Taken, 1, None))),
     row("load-taken-redis-far", REDIS, |o| Box::pin(loads::compare(o, Load::Taken, 1, Some(FAR)))),
     row("load-taken-quorum-near", REDIS, |o| Box::pin(loads::compare(o, Load::Taken, 3, None))),

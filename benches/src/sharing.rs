@@ -1,4 +1,4 @@
-//! Many tasks of one process take the same read lock, or permits of the same semaphore, from a distant server.
+//! Many tasks of one process take the same read lock from a distant server, before and after another client writes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -23,8 +23,6 @@ const ROUND_TRIP: Duration = Duration::from_millis(20);
 const TASKS: usize = 64;
 const HOLD_TIME: Duration = Duration::from_millis(5);
 const WRITE_TIME: Duration = Duration::from_millis(100);
-/// More than there are tasks, so that no task waits for a holder.
-const PERMITS: u32 = 100;
 const POOL_SIZE: u32 = 16;
 /// Lets the tasks fall out of the step in which they have started.
 const SETTLING_TIME: Duration = Duration::from_millis(300);
@@ -127,18 +125,6 @@ async fn compare_readers(url: &str) -> Result<Comparison> {
     Ok(comparison)
 }
 
-async fn permits(options: Options, url: &str) -> Result<Vec<Figure>> {
-    let semaphore = Lock::clone(&Locks::connect(url).await?.semaphore("api", PERMITS));
-    let mut comparison = Comparison::new(&[UNDISTURBED], ROUNDS, COUNTING_TIME);
-    comparison.add(PILOTMAN, async move |time| {
-        let crowd = Crowd::start(&semaphore);
-        let rate = crowd.holds_per_round_trip(time).await;
-        crowd.stop().await?;
-        Ok(vec![rate])
-    });
-    comparison.run(options).await
-}
-
 async fn route(port: u16) -> Result<u16> {
     Network::new(&network::start_thread()?, Some(ROUND_TRIP)).await?.route(port)
 }
@@ -163,14 +149,4 @@ pub(crate) async fn readers_on_table(options: Options) -> Result<Vec<Figure>> {
     let server = Postgres::start(&DEFAULTS)?;
     let url = postgres::url_at(&server, route(server.port()).await?);
     compare_readers(&format!("{url}?scope=lease")).await?.run(options).await
-}
-
-pub(crate) async fn permits_on_redis(options: Options) -> Result<Vec<Figure>> {
-    let nodes = redis::start(1)?;
-    permits(options, &redis::url_at(&[route(nodes[0].port()).await?])).await
-}
-
-pub(crate) async fn permits_on_postgres(options: Options) -> Result<Vec<Figure>> {
-    let server = Postgres::start(&DEFAULTS)?;
-    permits(options, &postgres::url_at(&server, route(server.port()).await?)).await
 }

@@ -4,6 +4,7 @@
 
 mod call;
 mod case;
+pub(crate) mod rows;
 mod server;
 mod stream;
 

@@ -158,6 +158,13 @@ impl Case {
     }
 }
 
+impl Outcome {
+    /// Returns the median time of a call after the stall, as a multiple of that before it.
+    pub(super) fn slowdown(&self) -> Option<f64> {
+        Some(self.calls.median_time(&AFTER)? / self.calls.median_time(&BEFORE)?)
+    }
+}
+
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { rate, calls, unrelated } = self;

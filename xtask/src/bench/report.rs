@@ -77,25 +77,34 @@ fn user_line(budget: &Budget, figure: &Figure) -> [String; 5] {
     [label(budget), ours, bare, other, ratio.unwrap_or_default()]
 }
 
-/// Puts the figures of one label into one line. Returns `None` unless all labels have the same columns.
+/// Puts the figures of one label into one line. Returns `None` unless each figure names its column.
 fn grid(figures: &[(&Budget, &Figure)]) -> Option<String> {
-    let (mut header, mut body) = (None, String::new());
-    for group in figures.chunk_by(|a, b| a.0.label == b.0.label) {
-        let columns: Vec<_> = group.iter().map(|(budget, _)| budget.column.as_deref()).collect::<Option<_>>()?;
-        if *header.get_or_insert(columns.clone()) != columns {
-            return None;
+    let mut header = Vec::new();
+    for (budget, _) in figures {
+        let column = budget.column.as_deref()?;
+        if !header.contains(&column) {
+            header.push(column);
         }
-        body += &format!("| {} |", group[0].0.label);
-        for (budget, figure) in group {
-            let ratio = rival(budget, figure).map(|side| match figure.ratio(side) {
-                Some((ratio, _)) => format!(" ({ratio:.2}×)"),
-                None => format!(" ({NOISY})"),
-            });
-            body += &format!(" {}{} |", values(figure)[0], ratio.unwrap_or_default());
-        }
-        body.push('\n');
     }
-    header.map(|header| format!("|  | {} |\n|{}\n{body}", header.join(" | "), "---|".repeat(header.len() + 1)))
+    let mut text = format!("|  | {} |\n|{}\n", header.join(" | "), "---|".repeat(header.len() + 1));
+    for line in figures.chunk_by(|a, b| a.0.label == b.0.label) {
+        text += &format!("| {} |", line[0].0.label);
+        for &column in &header {
+            let cell = line.iter().find(|(budget, _)| budget.column.as_deref() == Some(column));
+            text += &format!(" {} |", cell.map(|(budget, figure)| grid_cell(budget, figure)).unwrap_or_default());
+        }
+        text.push('\n');
+    }
+    Some(text)
+}
+
+fn grid_cell(budget: &Budget, figure: &Figure) -> String {
+    let [ours, ..] = values(figure);
+    match rival(budget, figure).map(|side| figure.ratio(side)) {
+        Some(Some((ratio, _))) => format!("{ours} ({ratio:.2}×)"),
+        Some(None) => format!("{ours} ({NOISY})"),
+        None => ours,
+    }
 }
 
 fn goal_tables(budgets: &Budgets, figures: &Figures, shows_values: fn(&Budget) -> bool) -> String {
@@ -174,6 +183,17 @@ mod tests {
         let goals = "| file: a |  |  | 1.50 ± 0.06 | ≤1× bare, **missed** |\n\
                      | file: b | 1.8 µs | 1.2 µs | 1.8 µs | ≤2 µs |\n";
         assert!(block("goals").ends_with(goals), "{}", block("goals"));
+    }
+
+    #[test]
+    fn a_line_leaves_the_columns_empty_that_it_lacks() {
+        let text = "pair = [
+            { label = 'both', column = 'a', figure = 'pair-file time', ceiling = 3 },
+            { label = 'both', column = 'b', figure = 'pair-file time', ceiling = 3 },
+            { label = 'one', column = 'b', figure = 'pair-file time', ceiling = 3 },
+        ]";
+        let block = block("pair", &Budgets::parse(text).unwrap(), &figures(pair(1.5))).unwrap();
+        assert_eq!(block, "|  | a | b |\n|---|---|---|\n| both | 1.8 µs | 1.8 µs |\n| one |  | 1.8 µs |\n");
     }
 
     #[test]
