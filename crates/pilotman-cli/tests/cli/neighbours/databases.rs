@@ -43,7 +43,7 @@ fn plain_calls_and_clients_of_the_same_records_are_not_refused() {
     let (staging, production, name) = staging_and_production();
     let _holder = hold(&staging, &format!("run {name}"));
     expect(&production, &format!("run -n {name} -- true"), HELD, &[]);
-    expect(&production, &format!("run -w 300ms {name} -- true"), HELD, &[]);
+    expect(&production, &format!("run -w 3s {name} -- true"), HELD, &[]);
     expect(&production, "doctor", 0, &[]);
 
     let (server, database) = staging.rsplit_once('/').unwrap();
