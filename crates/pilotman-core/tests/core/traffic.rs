@@ -255,8 +255,8 @@ async fn overloaded_server_serves_calls_with_a_timeout_at_nearly_the_full_rate()
     assert_no_turns_are_wasted(with_timeout, served(session(), 150, Duration::MAX, own_name).await);
 }
 
-#[tokio::test(start_paused = true)]
-async fn calls_with_a_timeout_keep_their_place_among_the_workers_of_a_batch_job() {
+/// Returns how long each of these calls waits beside 80 workers that have no timeout.
+async fn waits_beside_batch_job(limit: Duration) -> Result<Vec<Duration>> {
     let (locks, _) = open(session());
     let mut workers = JoinSet::new();
     for worker in 0..80 {
@@ -270,11 +270,16 @@ async fn calls_with_a_timeout_keep_their_place_among_the_workers_of_a_batch_job(
     }
     let requests = arrive(5, |number| {
         let mutex = locks.mutex(format!("request:{number}"));
-        async move { mutex.acquire_timeout(SECOND * 2).await.map(drop) }
+        async move { mutex.acquire_timeout(limit).await.map(drop) }
     });
-    for (result, ..) in requests.await {
-        result.unwrap();
-    }
+    requests.await.into_iter().map(|(result, began, ended)| result.map(|()| ended - began)).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_with_a_timeout_keep_their_place_among_the_workers_of_a_batch_job() {
+    let unlimited = waits_beside_batch_job(Duration::MAX).await.unwrap();
+    let longest = *unlimited.iter().max().unwrap();
+    assert_eq!(waits_beside_batch_job(longest + ROUND_TRIP).await.unwrap(), unlimited);
 }
 
 #[tokio::test(start_paused = true)]
