@@ -13,21 +13,22 @@ type Choice = (&'static str, &'static str, &'static str);
 const HEADLINES: &[Choice] = &[
     ("contention-redis longest-wait", "rslock", "Longest wait for a busy Redis lock, divided by the average wait"),
     ("service-postgres-far rate", "sqlx", "Requests of a web service, PostgreSQL 0.5 ms away"),
+    ("service-redis-far rate", "rslock", "Requests of a web service, Redis 0.5 ms away"),
+    ("pair-redis time", "rslock", "Time to lock and unlock, Redis on the same machine"),
+    ("table-one-task-on-postgres rate", "bare", "Locks taken by one task on the table, against a hand-written lease"),
+];
+
+const ONLY_IN_CHART: &[Choice] = &[
     (
         "table-tasks-far-postgres rate",
         "bare",
         "Locks taken by 32 tasks on the lock table, against a hand-written lease, 1 ms away",
     ),
-    ("service-redis-far rate", "rslock", "Requests of a web service, Redis 0.5 ms away"),
     ("service-redis-near rate", "rslock", "Requests of a web service, Redis on the same machine"),
     ("load-shared-redis-far rate", "rslock", "Calls of two clients that share 300 names, Redis 0.5 ms away"),
     ("dropped-redis-far time", "rslock", "Time to lock and drop the guard, Redis 0.5 ms away"),
     ("far-redis time", "rslock", "Time to lock and unlock, Redis 0.5 ms away"),
-    ("pair-redis time", "rslock", "Time to lock and unlock, Redis on the same machine"),
     ("command time", "flock", "Time to run an empty command under a file lock"),
-];
-
-const ONLY_IN_CHART: &[Choice] = &[
     ("tasks-postgres rate", "sqlx", "Locks taken by 16 tasks on PostgreSQL"),
     ("tasks-redis-tokens rate", "rslock", "Locks taken by 64 tasks on Redis"),
     ("burst-redis-warm memory", "rslock", "Memory for a burst of 50 000 Redis locks"),
