@@ -5,6 +5,7 @@ pub(crate) mod clippy;
 mod code_blocks;
 mod dependencies;
 mod forbidden;
+mod hidden;
 mod length;
 mod links;
 mod logs;
@@ -86,6 +87,7 @@ fn run_repository_lints() -> Result<Vec<Finding>> {
 
     let mut findings = Vec::new();
     findings.extend(sources.iter().flat_map(forbidden::check));
+    findings.extend(sources.iter().flat_map(hidden::check));
     findings.extend(sources.iter().flat_map(logs::check));
     findings.extend(backends::check(&metadata.packages)?);
     findings.extend(dependencies::check_directions(&metadata.packages));

@@ -15,12 +15,11 @@ use azure_core::error::ErrorKind as SdkKind;
 use azure_core::time::OffsetDateTime;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 use crate::failure;
-use crate::sync::lock;
 
 /// How long before its expiry a token is refreshed.
 const REFRESH_BEFORE: Duration = Duration::from_secs(5 * 60);

@@ -23,9 +23,9 @@ use azure_storage_blob::models::{
     BlobContainerClientListBlobsOptions, BlobItem, HttpRange, ListBlobsResponse,
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
-use pilotman_core::backend::{BoxFuture, Environment, Finding, Page};
+use pilotman_core::backend::{BackendError, BoxFuture, Effect, Environment, Finding, Page, Purpose};
 use pilotman_core::{Error, Name, Result};
-use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot};
+use pilotman_store::{Family, KeyPage, Object, Put, PutOutcome, Settings, Snapshot, TextFilter};
 
 use crate::answer::{Answer, reclassify_proxy_error, require_download, require_service_reply, require_upload};
 use crate::inspect::LIST_TIMEOUT;
@@ -134,17 +134,31 @@ fn is_conflict(error: &SdkError) -> bool {
     failure::is_changed(error) || failure::has_code(error, &["BlobAlreadyExists", "BlobNotFound"])
 }
 
+impl EtagStore {
+    /// A reader needs an Entra ID token, but no container.
+    async fn set_up_reads(&self) -> Result<()> {
+        if self.store.lacks_token() { setup::prepare(&self.store).await } else { Ok(()) }
+    }
+
+    fn setup_for_writes(&self) -> Option<BoxFuture<'_, Result<()>>> {
+        if self.store.is_ready() { None } else { Some(Box::pin(setup::prepare(&self.store))) }
+    }
+}
+
 impl pilotman_store::Store for EtagStore {
     type Version = Etag;
 
-    const KIND: &'static str = "azure";
-    // Each request costs money.
-    const POLL: Option<(Duration, Duration)> = Some((Duration::from_millis(250), Duration::from_secs(1)));
-    const TURN: Duration = Duration::from_millis(400);
-    const DEFAULT_LEASE: Duration = options::DEFAULT_LEASE;
-    const DELETES: bool = true;
-    const PHYSICAL_NAMES: bool = true;
-    const UNVERIFIED: Option<&'static str> = Some(options::UNVERIFIED);
+    fn settings(&self) -> Settings {
+        let mut settings = Settings::new("azure");
+        // Each request costs money.
+        settings.poll = Some((Duration::from_millis(250), Duration::from_secs(1)));
+        settings.turn = Duration::from_millis(400);
+        settings.default_lease = options::DEFAULT_LEASE;
+        settings.can_delete = true;
+        settings.physical_names = true;
+        settings.unverified = Some(options::UNVERIFIED);
+        settings
+    }
 
     fn key(&self, name: &Name, family: Family) -> Result<String> {
         let text = name.as_str();
@@ -168,13 +182,11 @@ impl pilotman_store::Store for EtagStore {
         self.store.start(environment.clone());
     }
 
-    /// A reader needs an Entra ID token, but no container.
-    async fn ready(&self) -> Result<()> {
-        if self.store.lacks_token() { setup::prepare(&self.store).await } else { Ok(()) }
-    }
-
-    fn ready_to_write(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        if self.store.is_ready() { None } else { Some(Box::pin(setup::prepare(&self.store))) }
+    fn ready(&self, purpose: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
+        match purpose {
+            Purpose::Read => Some(Box::pin(self.set_up_reads())),
+            Purpose::Hold => self.setup_for_writes(),
+        }
     }
 
     async fn get(&self, key: &str) -> Result<Snapshot<Etag>> {
@@ -203,13 +215,12 @@ impl pilotman_store::Store for EtagStore {
             Err(cause) if is_conflict(&cause) => Ok(PutOutcome::Conflict),
             Err(cause) if failure::has_code(&cause, &["LeaseIdMissing"]) => {
                 Err(Error::misconfigured(format!("can't write the lock: another program has a lease on '{key}'"))
-                    .with_advice("use another name or prefix, or end that lease")
-                    .no_effect(true))
+                    .with_advice("use another name or prefix, or end that lease"))
             }
             Err(cause) => {
                 let error = self.error("can't write the lock", &cause);
                 // The error describes only the last try.
-                Err(if self.store.has_supplied_client() { error.may_have_taken_effect() } else { error })
+                Err(if self.store.has_supplied_client() { error.with_effect(Effect::Unknown) } else { error })
             }
         }
     }
@@ -227,11 +238,7 @@ impl pilotman_store::Store for EtagStore {
         }
     }
 
-    async fn list(&self) -> Result<Vec<(String, Snapshot<Etag>)>> {
-        Page::collect(|cursor| self.list_page(cursor)).await
-    }
-
-    async fn list_page(&self, cursor: Option<String>) -> Result<Page<(String, Snapshot<Etag>)>> {
+    async fn list(&self, cursor: Option<String>, _: Option<TextFilter>) -> Result<KeyPage<Etag>> {
         let page = match self.list_blobs(cursor).await {
             Err(cause) if self.store.will_create_container(&cause) => None,
             page => page.map_err(|cause| self.error("can't list the locks", &cause))?,

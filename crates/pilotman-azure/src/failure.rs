@@ -7,6 +7,7 @@ use azure_core::error::ErrorKind as SdkKind;
 use azure_core::http::StatusCode;
 use pilotman_connect::tls_cause;
 use pilotman_core::Error;
+use pilotman_core::backend::{BackendError, Effect};
 
 use crate::answer::{NotFromService, retry_after};
 
@@ -116,7 +117,7 @@ pub(crate) fn own_error(error: &SdkError) -> Option<&Error> {
 /// Converts an SDK error to a pilotman error. `action` is the failed action, such as "can't acquire the lease".
 pub(crate) fn error(action: &str, error: &SdkError) -> Error {
     if let Some(source_error) = own_error(error) {
-        return source_error.clone().no_effect(true);
+        return source_error.clone().with_effect(Effect::None);
     }
     match error.kind() {
         SdkKind::HttpResponse { status, .. } => {
@@ -125,7 +126,7 @@ pub(crate) fn error(action: &str, error: &SdkError) -> Error {
         }
         SdkKind::Connection => match tls_problem(error) {
             Some((why, advice)) => Error::misconfigured(format!("{action}: {why}")).with_advice(advice),
-            None => Error::unavailable(format!("{action}: the service is unreachable{}", cause(error))).no_effect(true),
+            None => Error::unsent(format!("{action}: the service is unreachable{}", cause(error))),
         },
         SdkKind::Io if is_not_from_service(error) => Error::unavailable(format!("{action}{}", cause(error)))
             .with_advice("check whether a proxy, gateway or login page intercepts the requests")
@@ -134,7 +135,7 @@ pub(crate) fn error(action: &str, error: &SdkError) -> Error {
         SdkKind::Credential if has_transient_cause(error) => {
             let why = printable(&error.to_string());
             // No effect: the access token is fetched before the storage request is sent.
-            Error::unavailable(format!("{action}: can't get an Entra ID token at the moment: {why}")).no_effect(true)
+            Error::unsent(format!("{action}: can't get an Entra ID token at the moment: {why}"))
         }
         SdkKind::Credential => {
             Error::misconfigured(format!("{action}: can't get an Entra ID token: {}", printable(&error.to_string())))
@@ -211,7 +212,7 @@ fn response_error(action: &str, status: StatusCode, code: &str) -> Error {
     };
     // A rejected request had no effect, but an aborted one may have taken effect.
     let is_rejected = (400..=499).contains(&status) && status != 408;
-    error.no_effect(is_rejected)
+    error.with_effect(Effect::none_if(is_rejected))
 }
 
 /// Returns `: ` followed by the error's innermost cause. Returns an empty string if there is no cause, or if it is a

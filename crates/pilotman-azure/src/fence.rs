@@ -30,6 +30,7 @@ use azure_storage_blob::BlobClient;
 use azure_storage_blob::models::{
     BlobClientGetPropertiesOptions, BlobClientGetPropertiesResultHeaders, BlobClientUploadOptions,
 };
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, Fence, Result};
 
 use crate::answer::{require_service_reply, require_upload};
@@ -97,7 +98,7 @@ async fn try_upload(
     for tries in 0..MAX_TRIES {
         let mut options = options.clone();
         // An earlier upload may have conflicted only with the client's own first try, which wrote the blob.
-        let failed = |error: Error| if tries > 0 { error.may_have_taken_effect() } else { error };
+        let failed = |error: Error| if tries > 0 { error.with_effect(Effect::Unknown) } else { error };
         let (version, mut metadata) = read_metadata(blob, &key).await.map_err(failed)?;
         match &version {
             Some(version) => options.if_match = Some(version.etag.clone()),
@@ -111,7 +112,7 @@ async fn try_upload(
         metadata.extend(upload_id.clone().map(|id| (UPLOAD_ID.to_owned(), id)));
         options.metadata = Some(metadata);
         if !conditions.are_met_by(version.as_ref()) {
-            return Err(conditions_not_met().no_effect(true));
+            return Err(conditions_not_met().with_effect(Effect::None));
         }
 
         match require_upload(blob.upload(content.clone().into(), Some(options)).await.map(|uploaded| uploaded.etag)) {
@@ -119,17 +120,18 @@ async fn try_upload(
             Err(error) if failure::is_changed(&error) || failure::has_code(&error, &["BlobAlreadyExists"]) => {
                 if upload_id.is_some() {
                     // After a lost response, the client repeats the upload, which conflicts with its own first try.
-                    let (current, metadata) = read_metadata(blob, &key).await.map_err(Error::may_have_taken_effect)?;
+                    let (current, metadata) =
+                        read_metadata(blob, &key).await.map_err(|error| error.with_effect(Effect::Unknown))?;
                     if metadata.get(UPLOAD_ID) == upload_id.as_ref() {
                         return Ok(());
                     }
                     if depends_on_version || current == version {
-                        return Err(failed(conditions_not_met().no_effect(current == version)));
+                        return Err(failed(conditions_not_met().with_effect(Effect::none_if(current == version))));
                     }
                 }
             }
             // The error describes only the client's last try. An earlier try may have written the blob.
-            Err(error) => return Err(failure::error("can't write the blob", &error).may_have_taken_effect()),
+            Err(error) => return Err(failure::error("can't write the blob", &error).with_effect(Effect::Unknown)),
         }
     }
     Err(Error::unavailable("can't write the blob: others keep changing it"))

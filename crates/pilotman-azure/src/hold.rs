@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use azure_core::time::{OffsetDateTime, to_rfc3339};
-use pilotman_core::backend::AttemptId;
+use pilotman_core::backend::{AttemptId, BackendError, Effect};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 
@@ -57,7 +57,7 @@ pub(crate) async fn acquire(
     let mut created = None;
     let mut create_count = 0;
     // The attempt must be undone, to delete the created blob.
-    let given_up = || Err(Error::unavailable("the caller has given up").may_have_taken_effect());
+    let given_up = || Err(Error::unavailable("the caller has given up").with_effect(Effect::Unknown));
     // When holders delete their blobs on release, a free lock has no blob, so create the blob before trying to
     // lease it. Skip that for a blob that is kept after a release, because such a blob is missing only on first use.
     if request.expects_no_blob
@@ -98,7 +98,11 @@ pub(crate) async fn acquire(
             Err(error) => {
                 let failed = store.request_error("can't acquire the lease", &error);
                 // The caller must release what an earlier try may have acquired, and delete the created blob.
-                return Err(if is_uncertain || created.is_some() { failed.may_have_taken_effect() } else { failed });
+                return Err(if is_uncertain || created.is_some() {
+                    failed.with_effect(Effect::Unknown)
+                } else {
+                    failed
+                });
             }
         }
     }
@@ -128,7 +132,7 @@ async fn grant_with_token(store: &Store, blob: &Blob, id: &str, lease: BlobLease
         // it through `abandon`.
         Err(error) => {
             let is_released = undo(store, blob, id).await.is_ok();
-            Err(error.no_effect(is_released))
+            Err(error.with_effect(Effect::none_if(is_released)))
         }
     }
 }
@@ -153,7 +157,7 @@ async fn create(store: &Store, blob: &Blob, wants_token: bool) -> Result<Option<
         }
         Err(error) => {
             let failed = store.request_error("can't create the blob of the lock", &error);
-            Err(if is_uncertain { failed.may_have_taken_effect() } else { failed })
+            Err(if is_uncertain { failed.with_effect(Effect::Unknown) } else { failed })
         }
     }
 }

@@ -6,12 +6,11 @@ use std::time::{Duration, Instant};
 
 use azure_core::http::{AsyncRawResponse, HttpClient, Request, Url};
 use pilotman_connect::{Certificates, Source, crypto_provider, race_addresses};
+use pilotman_core::unstable::lock;
 use pilotman_core::{Error, Result};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::net::{TcpStream, lookup_host};
-
-use crate::sync::lock;
 
 /// How long an unused connection stays open. Firewalls and proxies drop idle connections silently after a few minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use pilotman_core::backend::{Attempt, AttemptId, Budget};
+use pilotman_core::backend::{Attempt, AttemptId, BackendError, Budget, Effect};
 use pilotman_core::clock::Sleep;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
@@ -19,7 +19,6 @@ use crate::failure;
 use crate::hold::{self, Acquired, LeaseRequest, Lock, lease_id};
 use crate::retry::retry;
 use crate::store::{Store, within};
-use crate::sync::lock;
 
 /// How long an attempt may run beyond the lease duration. A lease granted after that is left to expire.
 const EXTRA_TIME: Duration = Duration::from_secs(5);
@@ -62,7 +61,7 @@ impl InFlight {
         let task = run_attempt(self.attempts.clone(), store.clone(), lock.clone(), id, request, reply, end_sender);
         runtime.spawn(Budget::current().scope(Box::pin(task)));
         let answer = reply_receiver.await.unwrap_or_else(|_| {
-            Err(Error::new(ErrorKind::Closed, "the runtime of the backend has ended").may_have_taken_effect())
+            Err(Error::new(ErrorKind::Closed, "the runtime of the backend has ended").with_effect(Effect::Unknown))
         });
         let acquired_nothing = match &answer {
             Ok(acquired) => acquired.is_none(),

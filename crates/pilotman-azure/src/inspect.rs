@@ -8,7 +8,7 @@ use azure_storage_blob::models::{
     BlobContainerClientListBlobsOptions, BlobItem, LeaseDuration, LeaseState, ListBlobsIncludeItem,
 };
 use futures_util::{FutureExt, TryStreamExt};
-use pilotman_core::backend::{Holder, Inspection};
+use pilotman_core::backend::{BackendError, Effect, Holder, Inspection};
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Error, Result, Target};
 
@@ -194,7 +194,7 @@ pub(crate) async fn force_release(store: &Store, blob: &Blob, selected: Option<&
     let is_breaking = |current: Properties| current.lease == Some(LeaseState::Breaking);
     while store.has_supplied_client()
         && let Some(environment) = store.environment()
-        && properties(store, blob).await.map_err(Error::may_have_taken_effect)?.is_some_and(is_breaking)
+        && properties(store, blob).await.map_err(|error| error.with_effect(Effect::Unknown))?.is_some_and(is_breaking)
     {
         Sleep::new(environment.clock.clone(), BREAK_POLL_INTERVAL).await;
     }

@@ -2,10 +2,11 @@
 
 use std::sync::{Mutex, MutexGuard};
 
+use pilotman_core::unstable::lock;
+
 use crate::blob::{Answer, Blob, OWNER_KEY, Properties};
 use crate::retry::retry;
 use crate::store::Store;
-use crate::sync::lock;
 
 /// The state of a hold.
 #[derive(Debug, Default)]

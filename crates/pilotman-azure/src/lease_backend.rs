@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Budget, Environment, Finding, Grant, Holder, Holding, Inspection, Leftover, Outcome,
-    Prepared, RecordStore, Released, Renewal,
+    Attempt, Backend, BoxFuture, Budget, Describe, Diagnose, Environment, Extensions, Finding, ForceRelease, Grant,
+    Handles, Holder, Holding, Inspect, Inspection, Leftover, List, ListFilter, Outcome, Page, Prepared, Prune, Purpose,
+    Released, Renewal, Stage, Support, Tuning,
 };
 use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{
@@ -109,33 +110,42 @@ impl Backend for LeaseBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         capabilities.mutex = true;
         capabilities.fencing = Fencing::OnRequest;
         capabilities.fencing_scope = "Tokens keep increasing after a blob is deleted and after a failover to another \
                                       region, unless the service's clock goes back.";
         capabilities.waiting = Waiting::Poll;
-        capabilities.batch_size = Some(BATCH_SIZE);
         let default = self.store.options.lease;
         capabilities.lease = Some(LeaseBounds::new(options::SHORTEST_LEASE, options::LONGEST_LEASE, default));
         capabilities.loss = true;
-        capabilities.bounds_attempts = true;
         capabilities.cross_process = true;
         // After the lease has ended, a waiter polls within this time.
         capabilities.frees_dead_holder_within = Duration::from_secs(1);
-        capabilities.inspect = true;
-        capabilities.list = self.store.container().is_some();
-        capabilities.force_release = true;
         capabilities.physical_names = true;
-        capabilities.records = self.store.container().is_some();
-        capabilities.prune = capabilities.records;
         capabilities.unverified = Some(options::UNVERIFIED);
-        capabilities.way_out = Some(WAY_OUT);
         capabilities
     }
 
-    fn unsupported(&self, primitive: Primitive) -> Option<Error> {
-        (primitive != Primitive::Mutex).then(|| unsupported(primitive))
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = Some(self);
+        extensions.force_release = Some(self);
+        extensions.prune = Some(self);
+        extensions.diagnose = Some(self);
+        extensions.describe = Some(self);
+        extensions.records = self.store.container().is_some().then_some(self as _);
+        extensions.handles = Some(self);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.batch_size = Some(BATCH_SIZE);
+        tuning.bounds_attempts = true;
+        tuning.way_out = Some(WAY_OUT);
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -146,10 +156,6 @@ impl Backend for LeaseBackend {
         Ok(Arc::new(self.lock_for(target, options.token)?))
     }
 
-    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
-        crate::url::identity(url)
-    }
-
     fn physical_name(&self, target: &Target) -> Result<String> {
         Ok(self.blob(target)?.name.clone())
     }
@@ -158,7 +164,7 @@ impl Backend for LeaseBackend {
         Box::pin(with_timeout(&self.store, INSPECT_TIMEOUT, inspect::check(&self.store)))
     }
 
-    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
+    fn ready(&self, _: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
         if self.store.is_ready() { None } else { Some(Box::pin(setup::prepare(&self.store))) }
     }
 
@@ -207,10 +213,6 @@ impl Backend for LeaseBackend {
         })
     }
 
-    fn lease_id(&self, hold: &Holding) -> Option<String> {
-        Some(lease_id(hold.attempt.id))
-    }
-
     fn observe(&self, hold: &Arc<Holding>) {
         // If the lease is finite, its renewals already detect a loss.
         if hold.attempt.spec.lease.is_some() {
@@ -220,42 +222,78 @@ impl Backend for LeaseBackend {
         let lock = lock_of(&hold.attempt).clone();
         self.in_flight.spawn(watch::watch_hold(store, lock, Arc::downgrade(hold)));
     }
+}
 
-    fn records(&self) -> Option<&dyn RecordStore> {
-        self.store.container().is_some().then_some(self as _)
-    }
-
+impl Inspect for LeaseBackend {
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(with_timeout(&self.store, INSPECT_TIMEOUT, async move {
             inspect::inspect(&self.store, target, &*self.blob(target)?).await
         }))
     }
+}
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(with_timeout(&self.store, LIST_TIMEOUT, inspect::list(&self.store)))
+impl List for LeaseBackend {
+    fn list(&self, _: ListFilter, _: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(Page::whole(with_timeout(&self.store, LIST_TIMEOUT, inspect::list(&self.store))))
     }
 
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(crate::prune::prune(&self.store, older_than, is_dry_run))
+    fn support(&self) -> Support {
+        Support::from(self.store.container().is_some())
     }
+}
 
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
+impl ForceRelease for LeaseBackend {
+    fn force_release<'a>(
+        &'a self,
+        target: &'a Target,
+        only: Option<&'a [Holder]>,
+    ) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(with_timeout(&self.store, INSPECT_TIMEOUT, async move {
-            inspect::force_release(&self.store, &*self.blob(target)?, None).await
+            inspect::force_release(&self.store, &*self.blob(target)?, only).await
         }))
     }
+}
 
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(with_timeout(&self.store, INSPECT_TIMEOUT, async move {
-            inspect::force_release(&self.store, &*self.blob(target)?, Some(holders)).await
-        }))
+impl Prune for LeaseBackend {
+    fn prune(
+        &self,
+        older_than: Duration,
+        is_dry_run: bool,
+        _: Option<String>,
+    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(Page::whole(crate::prune::prune(&self.store, older_than, is_dry_run)))
     }
 
-    fn warnings(&self) -> Vec<Finding> {
-        self.store.skipped.warnings()
+    fn support(&self) -> Support {
+        Support::from(self.store.container().is_some())
     }
+}
 
+impl Diagnose for LeaseBackend {
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         Box::pin(with_timeout(&self.store, LIST_TIMEOUT, doctor::diagnose(&self.store)))
+    }
+
+    fn warnings(&self, stage: Stage) -> Vec<Finding> {
+        if stage != Stage::Running {
+            return Vec::new();
+        }
+        self.store.skipped.warnings()
+    }
+}
+
+impl Describe for LeaseBackend {
+    fn unsupported(&self, primitive: Primitive) -> Option<Error> {
+        (primitive != Primitive::Mutex).then(|| unsupported(primitive))
+    }
+
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::identity(url)
+    }
+}
+
+impl Handles for LeaseBackend {
+    fn lease_id(&self, hold: &Holding) -> Option<String> {
+        Some(lease_id(hold.attempt.id))
     }
 }

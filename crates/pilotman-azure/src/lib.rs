@@ -70,7 +70,6 @@
 // - `options`, `connection_string`: container location, credentials and blob settings
 // - `identity`, `bearer`, `shared_key`, `sas`, `http`: authorization and transport of requests
 // - `failure`, `answer`: error conversion, and telling the service's responses from a proxy's
-// - `sync`
 mod answer;
 mod backend;
 mod bearer;
@@ -99,7 +98,6 @@ mod setup;
 mod shared_key;
 mod skipped;
 mod store;
-mod sync;
 mod tokens;
 mod unsettled;
 mod url;

@@ -139,7 +139,7 @@ pub(crate) fn strict(name: &str) -> String {
     let readable: String =
         name.chars().take(READABLE_PREFIX_CHARS).map(|c| if plain(c) && c != '.' { c } else { '_' }).collect();
     let digest = Sha256::digest(name.as_bytes());
-    let hash: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash = hex::encode(digest);
     format!("{readable}~{hash}")
 }
 

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use futures_util::TryFutureExt;
-use pilotman_core::backend::{BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion};
+use pilotman_core::backend::{
+    BackendError, BoxFuture, Effect, ListedJob, NewRecord, Record, RecordKey, RecordStore, RecordVersion,
+};
 use pilotman_core::{Error, Result};
 
 use crate::blob::{Blob, Metadata, Properties, RECORD_KEY};
@@ -36,15 +38,13 @@ impl Content {
         let since = number()?;
         let version = RecordVersion { token, revision: revision.try_into().ok()? };
         let since = if since == 0 { properties.modified } else { since };
-        let digits = parts.next().unwrap_or_default();
-        let byte = |at: usize| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
-        let value = (0..digits.len()).step_by(2).map(byte).collect::<Option<Vec<u8>>>()?;
+        let value = hex::decode(parts.next().unwrap_or_default()).ok()?;
         Some(Self { version, since, value: String::from_utf8(value).ok()? })
     }
 
     fn metadata(record: &NewRecord, since: u64) -> Metadata {
         let RecordVersion { token, revision } = record.version;
-        let digits: String = record.value.bytes().map(|byte| format!("{byte:02x}")).collect();
+        let digits = hex::encode(&record.value);
         Metadata::from([(RECORD_KEY.to_owned(), format!("{token} {revision} {since} {digits}"))])
     }
 }
@@ -78,7 +78,7 @@ impl LeaseBackend {
         let blob = self.record_blob(key)?;
         // Whether a request whose response was lost may have written the record.
         let mut is_uncertain = false;
-        let failed = |error: Error, is_uncertain| if is_uncertain { error.may_have_taken_effect() } else { error };
+        let failed = |error: Error, is_uncertain| if is_uncertain { error.with_effect(Effect::Unknown) } else { error };
         for _ in 0..MAX_TRIES {
             let found = self.read_properties(&blob).await.map_err(|error| failed(error, is_uncertain))?;
             let written = match found {

@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use futures_util::FutureExt;
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, Result};
 
 use crate::answer::require_service_reply;
@@ -21,7 +22,7 @@ pub(crate) async fn prepare(store: &Store) -> Result<()> {
         } else {
             Error::unavailable(format!("the service did not respond within {limit:?}"))
         };
-        Err(error.no_effect(true))
+        Err(error.with_effect(Effect::None))
     })?;
     store.is_prepared.store(true, Ordering::Release);
     Ok(())

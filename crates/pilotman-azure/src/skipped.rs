@@ -3,10 +3,9 @@
 use std::sync::Mutex;
 
 use pilotman_core::backend::Finding;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 
 use crate::failure;
-use crate::sync::lock;
 
 /// A lifecycle rule or a backup can affect every blob, so only the first ones are named.
 const MAX_NAMED: usize = 10;

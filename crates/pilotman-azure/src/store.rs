@@ -12,9 +12,9 @@ use azure_core::http::{ClientOptions, RetryOptions, Transport, Url};
 use azure_storage_blob::{
     BlobClient, BlobContainerClient, BlobContainerClientOptions, BlobServiceClient, BlobServiceClientOptions,
 };
-use pilotman_core::backend::Environment;
+use pilotman_core::backend::{BackendError, Effect, Environment};
 use pilotman_core::clock::Time;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{Error, Name, Result};
 
 use crate::bearer::Bearer;
@@ -24,7 +24,6 @@ use crate::options::{Access, AzureBlob, BlobLocation};
 use crate::sas::Signer;
 use crate::shared_key::SharedKey;
 use crate::skipped::Skipped;
-use crate::sync::lock;
 use crate::unsettled::Unsettled;
 use crate::{failure, http, rejection};
 
@@ -236,7 +235,7 @@ impl Store {
         }
         if self.will_create_container(error) {
             self.is_prepared.store(false, Ordering::Release);
-            return Error::unavailable(format!("{action}: the container was deleted")).no_effect(true);
+            return Error::rejected(format!("{action}: the container was deleted"));
         }
         let failed = failure::error(action, error);
         match rejection::explain_rejection(&self.options.access, error) {
@@ -249,7 +248,7 @@ impl Store {
     /// lease expires, and an administrator may renew the secret or grant the permission before then.
     pub(crate) fn release_error(&self, action: &str, error: &SdkError) -> Error {
         // The error describes only the last try, and an earlier one may have released the lock.
-        let failed = self.request_error(action, error).may_have_taken_effect();
+        let failed = self.request_error(action, error).with_effect(Effect::Unknown);
         if failure::is_auth_failure(error) { failed.retryable(true) } else { failed }
     }
 
@@ -322,7 +321,7 @@ pub(crate) async fn with_timeout<T>(
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let Some(environment) = store.environment() else { return work.await };
-    environment.within(limit.max(store.setup_timeout()).max(environment.operation_timeout()), work).await
+    environment.within(limit.max(store.setup_timeout()).max(environment.operation_timeout), work).await
 }
 
 /// Creates the SDK clients, and returns them with the container URL.

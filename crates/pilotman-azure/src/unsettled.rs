@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use azure_core::error::ErrorKind as SdkKind;
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::lock;
 
 use crate::blob::{Answer, Blob};
-use crate::sync::lock;
 
 /// When an entry is forgotten. The engine has stopped repeating its undo or release by then.
 const LIFETIME: Duration = Duration::from_secs(120);

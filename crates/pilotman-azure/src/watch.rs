@@ -20,7 +20,7 @@ pub(crate) async fn watch_hold(store: Arc<Store>, lock: Lock, holding: Weak<Hold
     while let Some(id) = holding.upgrade().map(|holding| holding.attempt.id) {
         // Renewing an infinite lease changes nothing, and fails if the lease is lost.
         let renewal = async { hold::renew(&store, &lock.blob, &lease_id(id)).await };
-        match environment.within(environment.operation_timeout(), renewal).await {
+        match environment.within(environment.operation_timeout, renewal).await {
             Ok(true) => {}
             Ok(false) => return environment.events.lost(id, LossReason::Gone),
             Err(error) => logs::debug!(%error, "can't check an infinite lease"),

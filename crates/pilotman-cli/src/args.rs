@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::error::ErrorKind;
 use clap::{ArgGroup, Args, CommandFactory, Parser, Subcommand};
+use pilotman::unstable::JobExt;
 use pilotman::{Schedule, parse_duration};
 
 use self::labels::LabelOptions;

@@ -4,7 +4,9 @@ use std::env;
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
-use pilotman::backend::{Finding, Identity};
+use pilotman::backend::Finding;
+use pilotman::pilotman_core::backend::Identity;
+use pilotman::unstable::LocksExt;
 use pilotman::{Error, Labels, Locks, plain_url};
 
 use self::connection::Connection;

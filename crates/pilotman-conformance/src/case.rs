@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pilotman_core::Capabilities;
+use pilotman_core::backend::{Backend, Support};
 
 use crate::api::{Client, Form, Kind, Lock};
 use crate::context::Ctx;
@@ -24,7 +24,7 @@ pub(crate) struct Case {
     pub(crate) group: &'static str,
     pub(crate) name: &'static str,
     /// The claims that the case needs and tests, by their names in [`Capabilities::claims`]. The list can also contain
-    /// any of five conditions that aren't claims; see [`is_met`].
+    /// any of four conditions that aren't claims; see [`is_met`].
     pub(crate) needs: &'static [&'static str],
     pub(crate) forms: Forms,
     pub(crate) run: Run,
@@ -224,14 +224,13 @@ pub(crate) fn all_variants() -> Vec<Variant> {
 }
 
 /// Returns whether the backend meets a requirement of a case. `need` is either the name of a claim or one of the
-/// conditions `no fencing`, `no lease`, `detach`, `lose` and `own`. `lose` means that the suite can force a loss, and
-/// `own` that the backend is one of pilotman's.
-fn is_met(need: &str, under_test: &UnderTest, capabilities: &Capabilities) -> bool {
+/// conditions `no fencing`, `no lease`, `detach` and `lose`. `lose` means that the suite can force a loss.
+fn is_met(need: &str, under_test: &UnderTest, backend: &dyn Backend) -> bool {
+    let capabilities = &backend.capabilities();
     match need {
         "lose" => Ctx::can_lose(under_test, capabilities),
-        "own" => crate::repository::has_own_backends(),
         "detach" => capabilities.detach,
-        "list" => capabilities.list || capabilities.may_list,
+        "list" => backend.extensions().list.is_some_and(|list| list.support() != Support::Never),
         "no fencing" => capabilities.fencing == pilotman_core::Fencing::None,
         "no lease" => capabilities.lease.is_none(),
         claim => capabilities.claims().into_iter().any(|(name, claimed)| name == claim && claimed),
@@ -259,7 +258,8 @@ pub(crate) const KNOWN_CLAIMS: [&str; 16] = [
 ];
 
 /// Returns the variants that this backend's claims and options allow.
-pub(crate) fn applicable_variants(under_test: &UnderTest, capabilities: &Capabilities) -> Vec<Variant> {
+pub(crate) fn applicable_variants(under_test: &UnderTest, backend: &dyn Backend) -> Vec<Variant> {
+    let capabilities = backend.capabilities();
     let wanted = |variant: &Variant| {
         let is_async = variant.form == Form::Async;
         let needs_lease_wait = capabilities.lease.is_some() && variant.waits_for_leases;
@@ -271,7 +271,7 @@ pub(crate) fn applicable_variants(under_test: &UnderTest, capabilities: &Capabil
         lease_cases_allow && (is_async || !under_test.async_only)
     };
     let applies =
-        |variant: &Variant| wanted(variant) && variant.needs.iter().all(|need| is_met(need, under_test, capabilities));
+        |variant: &Variant| wanted(variant) && variant.needs.iter().all(|need| is_met(need, under_test, backend));
     all_variants().into_iter().filter(applies).collect()
 }
 
@@ -298,8 +298,7 @@ mod tests {
 
     fn memory_variants() -> Vec<Variant> {
         let under_test = UnderTest::new("memory", MemoryBackend::shared);
-        let capabilities = under_test.backend("tiers").capabilities();
-        applicable_variants(&under_test, &capabilities)
+        applicable_variants(&under_test, &*under_test.backend("tiers"))
     }
 
     #[test]

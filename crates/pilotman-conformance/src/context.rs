@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use pilotman_core::backend::Backend;
+use pilotman_core::backend::{Backend, Purpose};
 use pilotman_core::{Capabilities, LockOptions, Locks, Result};
 use tokio::runtime::{Builder, Runtime};
 
@@ -134,7 +134,7 @@ impl Ctx {
     /// Returns a client with a long lease that gets no notifications, so that only its own requests reveal a loss.
     pub(crate) fn uninformed_client(&self) -> (Client, Faults) {
         let options = self.long_lease_options().operation_timeout(OPERATION_TIMEOUT);
-        let backend = Faulty::over(self.under_test.backend(&self.place)).without_reports(options.clone());
+        let backend = Faulty::over(self.under_test.backend(&self.place)).without_reports();
         let faults = backend.faults();
         (self.client_over(Arc::new(backend), options), faults)
     }
@@ -150,7 +150,7 @@ impl Ctx {
     pub(crate) fn call_backend<T>(&self, backend: &dyn Backend, call: impl Future<Output = Result<T>>) -> T {
         let runtime = self.io_runtime.0.as_ref().expect("the case should have its own I/O runtime");
         let result = runtime.block_on(async {
-            if let Some(ready) = backend.ready() {
+            if let Some(ready) = backend.ready(Purpose::Hold) {
                 ready.await?;
             }
             call.await

@@ -22,18 +22,20 @@ use std::collections::HashMap;
 use std::fmt;
 use std::future::Future;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
 use pilotman_core::backend::{AttemptId, Backend, Environment, Events};
 use pilotman_core::clock::{Clock, Sleep, SystemClock, Time};
 use pilotman_core::memory::MemoryBackend;
-use pilotman_core::{Error, LockOptions, Locks, LossReason, Result, Waiting};
+use pilotman_core::unstable::lock;
+use pilotman_core::{Error, Locks, LossReason, Result, Waiting};
 use tokio::sync::watch;
 
 mod backend;
 mod direct;
+mod extensions;
 
 /// An operation of the backend interface that can have a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -49,21 +51,22 @@ pub enum Operation {
     Watch,
     /// [`Backend::abandon`].
     Abandon,
-    /// [`Backend::renew`], [`Backend::detach`] and [`Backend::renew_detached`].
+    /// [`Backend::renew`], [`Detach::detach`](pilotman_core::backend::Detach::detach) and
+    /// [`Detach::renew_detached`](pilotman_core::backend::Detach::renew_detached).
     Renew,
-    /// [`Backend::release`] and [`Backend::release_detached`].
+    /// [`Backend::release`] and [`Detach::release_detached`](pilotman_core::backend::Detach::release_detached).
     Release,
     /// [`Backend::mint`].
     Mint,
-    /// [`Backend::upgrade`].
+    /// [`Upgrade::upgrade`](pilotman_core::backend::Upgrade::upgrade).
     Upgrade,
-    /// [`Backend::try_upgrade`].
+    /// [`Upgrade::try_upgrade`](pilotman_core::backend::Upgrade::try_upgrade).
     TryUpgrade,
-    /// [`Backend::inspect`].
+    /// [`Inspect::inspect`](pilotman_core::backend::Inspect::inspect).
     Inspect,
-    /// [`Backend::list`].
+    /// [`List::list`](pilotman_core::backend::List::list).
     List,
-    /// [`Backend::force_release`].
+    /// [`ForceRelease::force_release`](pilotman_core::backend::ForceRelease::force_release).
     ForceRelease,
     /// [`Backend::close`].
     Close,
@@ -127,11 +130,6 @@ struct Shared {
     /// The error that ends the running calls.
     interruption: watch::Sender<Option<Error>>,
     environment: OnceLock<Environment>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No panic can leave the contents half changed.
-    mutex.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
 }
 
 impl Faults {
@@ -392,18 +390,18 @@ impl Faulty {
         self
     }
 
-    #[doc(hidden)]
+    /// Makes the engine [bound its attempts](pilotman_core::backend::Tuning::bounds_attempts), as it does for a server.
     #[must_use]
     pub fn bounding_attempts(self) -> Self {
         Self { bounds_attempts: true, ..self }
     }
 
-    /// Keeps the inner backend's reports from the engine, whose options these are.
-    pub(crate) fn without_reports(self, options: LockOptions) -> Self {
+    /// Keeps the inner backend's reports from the engine.
+    pub(crate) fn without_reports(self) -> Self {
         // Only an engine can create `Events`. Those of a dropped engine lead nowhere.
         let unused = Self::new(MemoryBackend::new());
         let faults = unused.faults();
-        drop(Locks::builder_shared(Arc::new(unused)).options(options).build());
+        drop(Locks::builder_shared(Arc::new(unused)).build());
         Self { diverted_events: Some(faults.events().expect("an engine starts its backend").clone()), ..self }
     }
 

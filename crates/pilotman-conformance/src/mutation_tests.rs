@@ -6,8 +6,8 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Grant, Holder, Holding, Inspection, Outcome, Prepared, Released, Renewal,
-    Spec,
+    Attempt, Backend, BoxFuture, Environment, Extensions, ForceRelease, Grant, Holding, Inspect, Inspection, Outcome,
+    Prepared, Purpose, Released, Renewal, Spec,
 };
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{Capabilities, Fencing, LockOptions, Name, Result, Target};
@@ -99,6 +99,15 @@ impl Backend for BrokenBackend {
         capabilities
     }
 
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = self.inner.extensions().list;
+        extensions.force_release = self.inner.extensions().force_release;
+        extensions.upgrade = self.inner.extensions().upgrade;
+        extensions
+    }
+
     fn start(&self, environment: Environment) {
         self.inner.start(environment);
     }
@@ -115,8 +124,8 @@ impl Backend for BrokenBackend {
         self.inner.check()
     }
 
-    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        self.inner.ready()
+    fn ready(&self, purpose: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
+        self.inner.ready(purpose)
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
@@ -169,7 +178,7 @@ impl Backend for BrokenBackend {
                 Defect::NoRelease => holds.iter().map(|_| Ok(Released::Free { others_wait: false })).collect(),
                 Defect::ReleasesOthers => {
                     for hold in holds {
-                        drop(self.inner.force_release(&hold.attempt.spec.target).await);
+                        drop(self.inner.force_release(&hold.attempt.spec.target, None).await);
                     }
                     holds.iter().map(|_| Ok(Released::Free { others_wait: false })).collect()
                 }
@@ -192,15 +201,9 @@ impl Backend for BrokenBackend {
             }
         })
     }
+}
 
-    fn upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
-        self.inner.upgrade(hold)
-    }
-
-    fn try_upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<bool>> {
-        self.inner.try_upgrade(hold)
-    }
-
+impl Inspect for BrokenBackend {
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move {
             let mut found = self.inner.inspect(target).await?;
@@ -209,14 +212,6 @@ impl Backend for BrokenBackend {
             }
             Ok(found)
         })
-    }
-
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        self.inner.list()
-    }
-
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        self.inner.force_release(target)
     }
 }
 

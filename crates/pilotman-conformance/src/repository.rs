@@ -6,12 +6,6 @@ pub(crate) fn runs_one_variant() -> bool {
     std::env::var_os("PILOTMAN_TEST_ONE_VARIANT").is_some()
 }
 
-/// Returns whether the backends are pilotman's own. Those promise more than the interface does: each renewal, release
-/// and fenced hand-off finds out by itself that its hold is lost. `.cargo/config.toml` sets the variable.
-pub(crate) fn has_own_backends() -> bool {
-    std::env::var_os("PILOTMAN_TEST_OWN_BACKENDS").is_some_and(|value| value == "1")
-}
-
 /// Returns whether this setup of the full tier also runs the [basic cases](crate::case::Variant::is_basic) in the quick
 /// tier. `.cargo/config.toml` has the list.
 pub(crate) fn runs_basic_cases(setup: &str) -> bool {

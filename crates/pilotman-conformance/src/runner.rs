@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
 
 use libtest_mimic::{Arguments, Completion, Failed, Trial};
-use pilotman_core::Capabilities;
+use pilotman_core::backend::Backend;
 
 use crate::case::{self, Variant};
 use crate::child_process;
@@ -134,8 +134,8 @@ fn backend_trials(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (
         Place::PerCase if under_test.has_each_case() => PLACEHOLDER_PLACE.to_owned(),
         Place::PerCase => new_place(under_test).0,
     };
-    let capabilities = under_test.backend(&probe_place).capabilities();
-    let mut chosen = case::applicable_variants(under_test, &capabilities);
+    let backend = under_test.backend(&probe_place);
+    let mut chosen = case::applicable_variants(under_test, &*backend);
     // Start the slow cases first, so that others run in the meantime.
     chosen.sort_by_key(|variant| !variant.waits_for_leases);
     let prefix = match tiers {
@@ -158,7 +158,7 @@ fn backend_trials(under_test: &Arc<UnderTest>, place: &Place, tiers: Tiers) -> (
     let mut quick_trial_names: BTreeSet<String> = quick.iter().map(|name| format!("{prefix}{name}")).collect();
     let mut trials = Vec::new();
     if !under_test.full_tier_only {
-        trials = claim_trials(under_test, &prefix, &capabilities, &chosen);
+        trials = claim_trials(under_test, &prefix, &*backend, &chosen);
         quick_trial_names.extend(trials.iter().map(|trial| trial.name().to_owned()));
     }
     if repository::runs_one_variant() {
@@ -248,14 +248,27 @@ pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     text.unwrap_or("the case panicked").to_owned()
 }
 
-/// Returns two trials. One checks that each of the backend's claimed capabilities is tested. The other checks that the
-/// suite knows every capability.
-fn claim_trials(
-    under_test: &Arc<UnderTest>,
-    prefix: &str,
-    capabilities: &Capabilities,
-    chosen: &[Variant],
-) -> Vec<Trial> {
+/// Returns the capabilities that don't agree with the backend's extensions, as in a wrapper that forwards only the former.
+fn mismatched_claims(backend: &dyn Backend) -> Vec<&'static str> {
+    let claimed = backend.capabilities();
+    let offered = backend.extensions().capabilities();
+    let pairs = [
+        ("inspect", claimed.inspect, offered.inspect),
+        ("list", claimed.list, offered.list),
+        ("force_release", claimed.force_release, offered.force_release),
+        ("prune", claimed.prune, offered.prune),
+        ("records", claimed.records, offered.records),
+        ("detach", claimed.detach, offered.detach),
+        ("upgradeable", claimed.upgradeable, offered.upgradeable),
+    ];
+    pairs.into_iter().filter(|(_, claimed, offered)| claimed != offered).map(|(name, ..)| name).collect()
+}
+
+/// Returns the trials which check that each of the backend's claimed capabilities is tested, that the suite knows every
+/// capability, and that they agree with the extensions.
+fn claim_trials(under_test: &Arc<UnderTest>, prefix: &str, backend: &dyn Backend, chosen: &[Variant]) -> Vec<Trial> {
+    let capabilities = &backend.capabilities();
+    let mismatched = mismatched_claims(backend);
     let claimed: Vec<_> =
         capabilities.claims().into_iter().filter_map(|(name, claimed)| claimed.then_some(name)).collect();
     let untested: Vec<_> =
@@ -287,6 +300,16 @@ fn claim_trials(
                 Ok(())
             } else {
                 Err(format!("this version of the suite doesn't know these claims: {}", unknown.join(", ")).into())
+            }
+        }),
+        Trial::test(format!("{prefix}claims::claims_follow_from_extensions"), move || {
+            if mismatched.is_empty() {
+                Ok(())
+            } else {
+                let advice =
+                    "start `capabilities` with `self.extensions().capabilities()`, and let a wrapper forward both";
+                Err(format!("the capabilities and the extensions differ in: {}; {advice}", mismatched.join(", "))
+                    .into())
             }
         }),
     ]

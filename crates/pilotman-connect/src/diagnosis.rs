@@ -6,6 +6,7 @@ use std::io;
 use std::sync::Arc;
 
 use pilotman_core::Error;
+use pilotman_core::backend::{BackendError, Effect};
 use rustls::{AlertDescription as Alert, CertificateError};
 
 /// Finds the error of rustls in an error or its causes.
@@ -44,7 +45,7 @@ pub fn tls_error(server: &impl Display, cause: &rustls::Error) -> Error {
         _ => transient(),
     }
     .with_source(cause.clone())
-    .no_effect(true)
+    .with_effect(Effect::None)
 }
 
 fn certificate_advice(why: &CertificateError) -> &'static str {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::within;
+use pilotman_core::backend::{BackendError, within};
 use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::{Error, Result};
 
@@ -85,9 +85,8 @@ where
 
 /// Returns the error for a host that opened no session within the connect timeout.
 pub fn connect_timed_out(host: &impl fmt::Display, limit: Duration) -> Error {
-    Error::unavailable(format!("can't open a session on {host} within {limit:?}"))
+    Error::unsent(format!("can't open a session on {host} within {limit:?}"))
         .with_advice("check that the host is reachable and its server responds")
-        .no_effect(true)
 }
 
 /// Splits `db.example`, `db.example:5432`, `[::1]:5432` or `::1` into a host and a port.

@@ -54,25 +54,23 @@ mod tls;
 mod verifier;
 
 #[cfg(feature = "tls")]
-#[doc(hidden)]
-pub use certificate::SignatureHash;
-#[cfg(feature = "tls")]
 pub use diagnosis::{tls_cause, tls_error};
 pub use host::{Host, connect_any, connect_timed_out, host_and_port};
 pub use panics::{catch_connect_panic, catch_panic};
-#[doc(hidden)]
-pub use pool_lookups::PoolLookups;
 #[cfg(feature = "tls")]
 pub use provider::{crypto_provider, install_crypto_provider, require_crypto_provider};
-pub use resolver::ConnectTimeout;
-#[doc(hidden)]
-pub use resolver::Resolver;
-#[doc(hidden)]
-pub use rivals::{Login, RIVALS_ADVICE, Rivals, describe_rivals};
+pub use resolver::{ConnectTimeout, Resolver};
 pub use source::Source;
 pub use stagger::{STANDBY_ADVICE, first_success};
-#[doc(hidden)]
-pub use tcp::connect_addresses;
-pub use tcp::{connect_tcp, keep_alive, optional_setting, race_addresses};
+pub use tcp::{connect_addresses, connect_tcp, keep_alive, optional_setting, race_addresses};
 #[cfg(feature = "tls")]
 pub use tls::{CertificateCheck, Certificates};
+
+/// What only pilotman's own backends need. Nothing here is part of the stable API.
+#[doc(hidden)]
+pub mod unstable {
+    #[cfg(feature = "tls")]
+    pub use crate::certificate::SignatureHash;
+    pub use crate::pool_lookups::PoolLookups;
+    pub use crate::rivals::{Login, RIVALS_ADVICE, Rivals, describe_rivals};
+}

@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::task::Poll;
 
 use pilotman_core::Error;
+use pilotman_core::backend::BackendError;
 
 /// Runs `work`, and turns a panic into an error by passing a message to `make_error`. Close the connection after such
 /// an error: its state is unknown.
@@ -24,9 +25,8 @@ pub async fn catch_panic<T, E>(
 /// Runs `connect`, and turns a panic into `Unavailable`. Tokio's resolver panics if the system refuses it a thread.
 pub async fn catch_connect_panic<T>(connect: impl Future<Output = Result<T, Error>> + Send) -> Result<T, Error> {
     let make_error = |_| {
-        Error::unavailable("the driver or the resolver panicked while connecting")
+        Error::unsent("the driver or the resolver panicked while connecting")
             .with_advice("check the process's limits on threads and open files")
-            .no_effect(true)
     };
     catch_panic(connect, make_error).await
 }

@@ -18,9 +18,7 @@ const ADVICE: &str = "enable pilotman's Cargo feature `tls`";
 /// `Misconfigured` if there is none.
 pub fn crypto_provider() -> Result<Arc<CryptoProvider>> {
     let provider = CryptoProvider::get_default().cloned().or_else(|| built_in_provider().map(Arc::new));
-    provider.ok_or_else(|| {
-        Error::misconfigured("this program has no crypto provider for TLS").with_advice(ADVICE).no_effect(true)
-    })
+    provider.ok_or_else(|| Error::misconfigured("this program has no crypto provider for TLS").with_advice(ADVICE))
 }
 
 /// Checks that there is a [provider](crypto_provider). Call it before each connection that may use TLS. Otherwise a

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use std::{fmt, io};
 
-use pilotman_core::backend::within;
+use pilotman_core::backend::{BackendError, within};
 use pilotman_core::clock::{Clock, Time};
 use pilotman_core::{Error, Result};
 
@@ -171,15 +171,13 @@ impl Resolver {
 }
 
 pub(crate) fn unresolved(host: &Host) -> Error {
-    Error::unavailable(format!("can't resolve the address of {host}"))
+    Error::unsent(format!("can't resolve the address of {host}"))
         .with_advice("check the host name, and this machine's DNS servers")
-        .no_effect(true)
 }
 
 fn lookup_timed_out(host: &Host, limit: Duration) -> Error {
-    Error::unavailable(format!("can't resolve the address of {host}: DNS gave no answer within {limit:?}"))
+    Error::unsent(format!("can't resolve the address of {host}: DNS gave no answer within {limit:?}"))
         .with_advice("check this machine's DNS servers; if they are only slow, set a longer connect-timeout")
-        .no_effect(true)
 }
 
 #[cfg(test)]
@@ -261,7 +259,7 @@ mod tests {
     fn pool_restarts_its_callers_only_during_its_own_slow_lookups() {
         let restarts = std::cell::Cell::new(0);
         run(ConnectTimeout::default(), async |resolver| {
-            let pool = crate::PoolLookups::default();
+            let pool = crate::unstable::PoolLookups::default();
             let connect = async {
                 pool.count(look_up(resolver, 50)).await?;
                 look_up(resolver, 1000).await?;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
-use pilotman_core::backend::within;
+use pilotman_core::backend::{BackendError, within};
 use pilotman_core::clock::{Clock, Time};
 use pilotman_core::{Error, Result};
 
@@ -181,5 +181,5 @@ async fn find_rivals<L: Login>(logins: &mut [L]) -> Option<Error> {
             rivals.push(login.host().to_string());
         }
     }
-    (rivals.len() > 1).then(|| Error::unavailable(describe_rivals(&rivals)).with_advice(RIVALS_ADVICE).no_effect(true))
+    (rivals.len() > 1).then(|| Error::unsent(describe_rivals(&rivals)).with_advice(RIVALS_ADVICE))
 }

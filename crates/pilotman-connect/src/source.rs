@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use pilotman_core::Result;
+use pilotman_core::backend::{BackendError, Effect};
 
 /// A password, certificate or key that is either fixed or read again for each connection. Its `Debug` output hides the
 /// value.
@@ -42,7 +43,7 @@ impl<T> Source<T> {
     ///
     /// Returns the errors of the function given to [`Self::asked`].
     pub fn read(&self) -> Result<T> {
-        (self.0)().map_err(|error| error.no_effect(true))
+        (self.0)().map_err(|error| error.with_effect(Effect::None))
     }
 }
 

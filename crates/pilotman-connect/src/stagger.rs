@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
+use pilotman_core::backend::BackendError;
 use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::{Error, ErrorKind, Result};
 
@@ -91,7 +92,7 @@ pub(crate) fn host_list_error(errors: &[Error]) -> Option<Error> {
         None if errors.len() > 1 && is_standby(error) => "no host is the primary".to_owned(),
         None => return Some(error.clone()),
     };
-    Some(Error::unavailable(summary).with_source(error.clone()).no_effect(true))
+    Some(Error::unsent(summary).with_source(error.clone()))
 }
 
 fn is_standby(error: &Error) -> bool {

@@ -209,7 +209,7 @@ fn no_authority() -> Error {
 }
 
 fn config_error(message: impl Into<String>) -> Error {
-    Error::misconfigured(message.into()).no_effect(true)
+    Error::misconfigured(message.into())
 }
 
 #[cfg(test)]

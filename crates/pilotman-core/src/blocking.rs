@@ -240,12 +240,6 @@ impl Locks {
         block_on(self.0.diagnose())
     }
 
-    /// Describes the neighbours that hold this name now.
-    #[doc(hidden)]
-    pub fn neighbours(&self, name: &str, primitive: Primitive) -> Vec<Finding> {
-        block_on(self.0.neighbours(name, primitive))
-    }
-
     /// See [`crate::Locks::close`].
     pub fn close(&self) {
         block_on(self.0.close());

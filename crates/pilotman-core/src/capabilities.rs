@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
+use crate::backend::Tuning;
 use crate::{Primitive, Target};
-
-/// The default of [`Capabilities::batch_size`].
-pub(crate) const DEFAULT_BATCH_SIZE: usize = 1000;
 
 /// When a backend issues fencing tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -24,9 +22,9 @@ pub enum Fencing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum Waiting {
-    /// The backend has a queue: [`Backend::enqueue`](crate::backend::Backend::enqueue).
+    /// Waiters join a queue of the backend.
     Queue,
-    /// The backend reports when another attempt is worthwhile: [`Backend::watch`](crate::backend::Backend::watch).
+    /// The backend reports when another attempt is worthwhile.
     Watch,
     /// The engine repeats attempts, with back-off and jitter.
     #[default]
@@ -52,8 +50,8 @@ impl LeaseBounds {
     }
 }
 
-/// What a backend can do, as it is configured.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+/// What a backend can do, as it is configured. [`Locks::capabilities`](crate::Locks::capabilities) returns it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Capabilities {
     /// [`Primitive::Mutex`].
@@ -77,15 +75,6 @@ pub struct Capabilities {
     pub waiting: Waiting,
     /// Waiters keep their place in the backend's queue, but get no notification, so they poll for their turn.
     pub polls_queue: bool,
-    /// The shortest pause between two attempts of a waiter that polls. It overrides a shorter
-    /// [`retry`](crate::LockOptions::retry). `None`: polling starts at 10 ms.
-    pub min_poll_interval: Option<Duration>,
-    /// How long a process pauses when it lets the waiters of other processes go first. `None`: the longest poll
-    /// interval if waiters poll, and 1 ms otherwise.
-    pub yield_pause: Option<Duration>,
-    /// The most holds or attempts in one call of `renew`, `release` or `abandon`. `None`: 1000. It also limits the
-    /// concurrent attempts of one [`acquire_all`](crate::Locks::acquire_all).
-    pub batch_size: Option<usize>,
     /// Renewals and releases need the program's runtime, because the backend uses the program's connections. A hold is
     /// lost if that runtime is blocked until the deadline. Close the locks before the runtime ends.
     pub needs_runtime: bool,
@@ -98,18 +87,18 @@ pub struct Capabilities {
     /// The maximum delay before a dead holder's lock is freed. It is measured from lease expiry, or from the process's
     /// death if there is no lease.
     pub frees_dead_holder_within: Duration,
-    /// [`Backend::inspect`](crate::backend::Backend::inspect) returns holders.
+    /// [`Locks::inspect`](crate::Locks::inspect) returns holders.
     pub inspect: bool,
-    /// [`Backend::list`](crate::backend::Backend::list) lists locks. This is false if that depends on the server's
+    /// [`Locks::list`](crate::Locks::list) lists locks. This is false if that depends on the server's
     /// settings, as on MySQL. The call then works where it can, and otherwise fails with `Unsupported`.
     pub list: bool,
-    /// [`Backend::force_release`](crate::backend::Backend::force_release) breaks a hold.
+    /// [`Locks::force_release`](crate::Locks::force_release) breaks a hold.
     pub force_release: bool,
     /// A force release ends the holder's database session, and with it all other holds of that session.
     pub force_release_ends_session: bool,
     /// The backend can store records, which elections and scheduled jobs need.
     pub records: bool,
-    /// [`Backend::prune`](crate::backend::Backend::prune) removes what unused locks leave behind.
+    /// [`Locks::prune`](crate::Locks::prune) removes what unused locks leave behind.
     pub prune: bool,
     /// A mutex can stay held without a process: see [`Guard::detach`](crate::Guard::detach).
     pub detach: bool,
@@ -119,63 +108,45 @@ pub struct Capabilities {
     /// rule out a deadlock. [`Locks::acquire_all`](crate::Locks::acquire_all) therefore holds no lock while it waits if
     /// any of the physical names has upper-case letters.
     pub may_ignore_case: bool,
-    /// The locks are on this machine, and need no server: see [`Backend::local`](crate::backend::Backend::local).
+    /// The locks are on this machine, and need no server.
     pub local: bool,
     /// A mutex is the write side of the reader-writer lock with the same physical name.
     pub mutex_is_writer: bool,
-    /// Listing works on some servers, although [`list`](Self::list) is false. Only a call can tell.
-    #[doc(hidden)]
-    pub may_list: bool,
-    /// An inspection has the holders of the mutex, the reader-writer lock and the semaphore of its name.
-    #[doc(hidden)]
-    pub inspects_all_kinds: bool,
-    /// A force release ends the holds of all readers or of none, even of those that an inspection doesn't show.
-    #[doc(hidden)]
-    pub breaks_readers_together: bool,
-    /// An attempt can block its thread while another process repairs a local backend's state.
-    #[doc(hidden)]
-    pub may_block: bool,
-    /// Closing makes durable writes, so it can take much longer than a release.
-    #[doc(hidden)]
-    pub slow_close: bool,
-    /// Concurrent attempts share their round trips, so many of them take hardly longer than one.
-    #[doc(hidden)]
-    pub pipelines_attempts: bool,
-    /// New attempts reach the server in bounded numbers. A wait must then report each refusal, which frees its slot.
-    #[doc(hidden)]
-    pub bounds_attempts: bool,
-    /// A single attempt waits behind this process's other requests while the server answers them, for up to 16
-    /// operation timeouts. Otherwise it waits for one.
-    #[doc(hidden)]
-    pub queues_single_attempts: bool,
-    /// Replaces the default operation timeout, for a server that can be slow. A lock gets a third of its lease at most.
-    #[doc(hidden)]
-    pub default_timeout: Option<Duration>,
-    /// How long the servers take at most to replace a leader that hangs, with their default settings. Waits and jobs
-    /// outlast that, as long as [a member answers](crate::backend::Backend::any_member_answers).
-    #[doc(hidden)]
-    pub failover: Option<Duration>,
-    /// How often to make an attempt during a queued wait, if the backend can't notice that the wait has fallen silent.
-    #[doc(hidden)]
-    pub wait_probe_interval: Option<Duration>,
-    /// A release may miss a recent loss, so the engine [verifies](crate::backend::Backend::verify) a hold first if its
-    /// caller awaits the result. A dropped guard is spared that cost.
-    #[doc(hidden)]
-    pub verifies_awaited_release: bool,
-    /// Advice that names the URL option with which this service has the locks or the holds that it lacks now.
-    #[doc(hidden)]
-    pub way_out: Option<&'static str>,
-    /// Advice that names the option which allows a longer lease.
-    #[doc(hidden)]
-    pub long_lease_advice: Option<&'static str>,
     /// One sentence on anything that has not been verified against a real server.
     pub unverified: Option<&'static str>,
 }
 
 impl Capabilities {
-    pub(crate) fn batch_limit(&self) -> usize {
-        self.batch_size.unwrap_or(DEFAULT_BATCH_SIZE).max(1)
-    }
+    /// Backends start from their extensions, so that the two agree.
+    pub(crate) const NONE: Self = Self {
+        mutex: false,
+        rw_lock: false,
+        upgradeable: false,
+        semaphore: false,
+        writer_preference: false,
+        fifo: false,
+        fencing: Fencing::None,
+        fencing_scope: "",
+        waiting: Waiting::Poll,
+        polls_queue: false,
+        needs_runtime: false,
+        lease: None,
+        loss: false,
+        cross_process: false,
+        frees_dead_holder_within: Duration::ZERO,
+        inspect: false,
+        list: false,
+        force_release: false,
+        force_release_ends_session: false,
+        records: false,
+        prune: false,
+        detach: false,
+        physical_names: false,
+        may_ignore_case: false,
+        local: false,
+        mutex_is_writer: false,
+        unverified: None,
+    };
 
     /// Returns whether the backend has this primitive.
     pub fn supports(&self, primitive: Primitive) -> bool {
@@ -185,12 +156,6 @@ impl Capabilities {
             Primitive::UpgradeableRead => self.upgradeable,
             Primitive::Permit(_) => self.semaphore,
         }
-    }
-
-    /// Returns the backend's own default for the operation timeout of a lock whose options set this lease.
-    #[doc(hidden)]
-    pub fn timeout_for(&self, lease: Option<Duration>) -> Option<Duration> {
-        self.default_timeout.map(|timeout| lease.map_or(timeout, |lease| timeout.min(lease / 3)))
     }
 
     /// Returns each capability with its name, and whether the backend claims it. The conformance suite uses this list.
@@ -226,8 +191,7 @@ impl Capabilities {
     }
 
     /// Fails if the backend has leases, and `lease` is outside their bounds.
-    #[doc(hidden)]
-    pub fn check_lease_bounds(&self, lease: Option<Duration>) -> crate::Result<()> {
+    pub(crate) fn check_lease_bounds(&self, tuning: &Tuning, lease: Option<Duration>) -> crate::Result<()> {
         let Some((lease, bounds)) = lease.zip(self.lease) else { return Ok(()) };
         if (bounds.min..=bounds.max).contains(&lease) {
             return Ok(());
@@ -236,27 +200,27 @@ impl Capabilities {
         let [wanted, min, max] = [lease, bounds.min, bounds.max].map(crate::error::spell_duration);
         let message = format!("a lease of {wanted} is outside the allowed range of {min} to {max}");
         let error = crate::Error::misconfigured(message);
-        Err(match self.long_lease_advice {
+        Err(match tuning.long_lease_advice {
             Some(advice) if lease > bounds.max => error.with_advice(advice),
             _ => error,
         })
     }
 
     /// Checks a target and its options before anything is sent.
-    pub(crate) fn check(&self, target: &Target, options: &crate::LockOptions) -> crate::Result<()> {
+    pub(crate) fn check(&self, tuning: &Tuning, target: &Target, options: &crate::LockOptions) -> crate::Result<()> {
         use crate::Error;
         self.check_name(&target.name)?;
         if !self.supports(target.primitive) {
             let error = Error::unsupported(format!("this backend doesn't support {} locks", target.primitive));
             return Err(match target.primitive {
                 Primitive::UpgradeableRead => error.with_advice("take the write lock instead"),
-                _ => error.with_advice(self.way_out.unwrap_or("use a mutex, or another backend")),
+                _ => error.with_advice(tuning.way_out.unwrap_or("use a mutex, or another backend")),
             });
         }
         if options.token && self.fencing == Fencing::None {
             return Err(Error::unsupported("this backend doesn't support fencing tokens"));
         }
-        self.check_lease_bounds(options.lease)?;
+        self.check_lease_bounds(tuning, options.lease)?;
         match (self.lease, options.lease) {
             (None, Some(_)) => Err(Error::unsupported("this backend's locks don't expire, so a lease can't be set")
                 .with_advice("remove the lease, or limit the hold time with hold_at_most")),

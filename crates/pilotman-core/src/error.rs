@@ -8,6 +8,10 @@ use std::time::Duration;
 use crate::votes::{Vote, Votes};
 use crate::{LossReason, redact};
 
+mod backend;
+
+pub use backend::{BackendError, Cause, Effect};
+
 /// The result of the operations of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -111,28 +115,6 @@ struct Inner {
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
 
-/// The causes that callers inside pilotman treat differently from others of the same kind.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cause {
-    /// The server refused the lock, perhaps because of this client's own request. That passes.
-    Unsettled,
-    /// The lock had room, but so many processes wrote its record that this one lost every race.
-    Crowded,
-    /// The server is up, but the client can get no further connection until one of its own is free.
-    PoolFull,
-    /// The server is a replica, or a primary that has not been opened for writes yet.
-    ReadOnly,
-    /// Like `ReadOnly`, but this client has had a session at that address. So a failover is the likely reason.
-    OldPrimary,
-    /// The server has become read-only during a wait, so its grant was given back.
-    Demoted,
-    /// The server's commits wait for a standby.
-    StuckCommit,
-    /// The server answers, but the call has run out of time behind other calls of its process.
-    OwnRequests,
-    Silence,
-}
-
 impl Error {
     /// Creates an error. `message` says what happened. Leave out the lock and the backend, which are added separately.
     ///
@@ -194,85 +176,19 @@ impl Error {
             .with_advice("try again in a few seconds, and check the network and the server's load")
     }
 
-    /// Creates the error for a call that found room on a lock, but no moment to take it.
-    #[doc(hidden)]
-    pub fn crowded() -> Self {
-        Self::unavailable("too many processes use the lock at once")
-            .with_cause(Cause::Crowded)
-            .with_advice("wait longer, use a longer lease, or spread the work over more names")
-    }
-
-    /// Records that nothing is known to have failed: the answer only didn't come in time.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn silent(self) -> Self {
-        self.with_cause(Cause::Silence).may_have_taken_effect()
-    }
-
-    /// Returns whether the answer only didn't come in time.
-    #[doc(hidden)]
-    pub fn is_silent(&self) -> bool {
-        matches!(self.known_cause(), Some(Cause::Silence))
-    }
-
-    /// Records that the client's connections are all in use, and that it can't open another.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn pool_full(self) -> Self {
-        self.with_cause(Cause::PoolFull)
-    }
-
-    /// Records that the server is read-only.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn read_only(self) -> Self {
-        self.with_cause(Cause::ReadOnly)
-    }
-
-    /// Records that the server is read-only, although this client has had a session at its address.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn old_primary(self) -> Self {
-        self.with_cause(Cause::OldPrimary)
+    /// Keeps the message, which explains a delay, for a call that has timed out with its request still under way.
+    pub(crate) fn into_timeout(self) -> Self {
+        self.with_cause(Cause::Silence).with_effect(Effect::Unknown)
     }
 
     pub(crate) fn is_old_primary(&self) -> bool {
         self.known_cause() == Some(Cause::OldPrimary)
     }
 
-    /// Returns whether the server was read-only.
-    #[doc(hidden)]
-    pub fn is_read_only(&self) -> bool {
-        matches!(self.known_cause(), Some(Cause::ReadOnly | Cause::OldPrimary))
-    }
-
-    /// Records that the server has become read-only during a wait. That wait goes on until a writable server answers.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn demoted(self) -> Self {
-        self.with_cause(Cause::Demoted)
-    }
-
-    /// Records that no write was sent, because the server's commits wait for a standby.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn stuck_commit(self) -> Self {
-        self.with_cause(Cause::StuckCommit)
-    }
-
     /// Returns the same error as a retryable `Unavailable`.
     pub(crate) fn into_outage(mut self) -> Self {
         self.inner_mut().kind = ErrorKind::Unavailable;
         self.retryable(true)
-    }
-
-    pub(crate) fn known_cause(&self) -> Option<Cause> {
-        self.0.cause
-    }
-
-    pub(crate) fn with_cause(mut self, cause: Cause) -> Self {
-        self.inner_mut().cause = Some(cause);
-        self
     }
 
     /// Takes the message and the advice of `other`, and keeps the rest.
@@ -285,14 +201,6 @@ impl Error {
 
     fn inner_mut(&mut self) -> &mut Inner {
         Arc::make_mut(&mut self.0)
-    }
-
-    /// Prefixes the message with the affected component, such as one node of a quorum.
-    #[must_use]
-    pub fn with_part(mut self, part: &str) -> Self {
-        let message = format!("{part}: {}", self.0.message);
-        self.inner_mut().message = redact::message(message).into();
-        self
     }
 
     /// Sets the lock name, unless it is already set. Long names are truncated for display.
@@ -341,46 +249,11 @@ impl Error {
         self
     }
 
-    /// Adds the votes of a quorum.
-    #[must_use]
-    pub fn with_votes(mut self, votes: Votes) -> Self {
-        self.inner_mut().votes = Some(Arc::new(votes));
-        self
-    }
-
     /// Sets whether trying again can help.
     #[must_use]
     pub fn retryable(mut self, retryable: bool) -> Self {
         self.inner_mut().retryable = retryable;
         self
-    }
-
-    /// Lets a [`Backoff`](crate::unstable::retry::Backoff) repeat the request after at least this pause.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_retry_after(mut self, pause: Option<Duration>) -> Self {
-        self.inner_mut().retry_after = pause;
-        self
-    }
-
-    /// Returns the shortest pause before the request may be repeated within its call, or `None` if it may not.
-    #[doc(hidden)]
-    pub fn retry_after(&self) -> Option<Duration> {
-        self.0.retry_after
-    }
-
-    /// Sets whether the failed operation is known to have changed nothing at the backend. `false` means that it may
-    /// have taken effect.
-    #[must_use]
-    pub fn no_effect(mut self, no_effect: bool) -> Self {
-        self.inner_mut().no_effect = no_effect;
-        self
-    }
-
-    /// Records that the failed operation may have changed something at the backend. The same as `no_effect(false)`.
-    #[must_use]
-    pub fn may_have_taken_effect(self) -> Self {
-        self.no_effect(false)
     }
 
     /// Returns the kind, which says what the caller can do.

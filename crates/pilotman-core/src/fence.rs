@@ -1,8 +1,11 @@
 //! Fencing tokens in a form that can be sent to the protected resource.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 use crate::{Error, ErrorKind, Name, Primitive, Result};
 
@@ -141,8 +144,8 @@ impl Fence {
 /// Formats the fence as a URL query in printable ASCII: `lock=NAME&source=SOURCE&epoch=EPOCH&token=TOKEN`.
 impl fmt::Display for Fence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let lock = PercentEncoded(self.lock());
-        let source = PercentEncoded(&self.source);
+        let lock = utf8_percent_encode(self.lock(), ESCAPED);
+        let source = utf8_percent_encode(&self.source, ESCAPED);
         write!(f, "lock={lock}&source={source}&epoch={}&token={}", self.epoch, self.token)
     }
 }
@@ -194,39 +197,18 @@ fn parse_digits(digits: &str) -> Option<u64> {
     digits.parse().ok().filter(|_| digits.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// Percent-encodes everything except characters that are safe in queries, HTTP headers and quoted shell words.
-struct PercentEncoded<'a>(&'a str);
-
-impl fmt::Display for PercentEncoded<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for byte in self.0.bytes() {
-            match byte {
-                b'-' | b'.' | b'/' | b':' | b'@' | b'_' | b'~' => write!(f, "{}", char::from(byte))?,
-                _ if byte.is_ascii_alphanumeric() => write!(f, "{}", char::from(byte))?,
-                _ => write!(f, "%{byte:02X}")?,
-            }
-        }
-        Ok(())
-    }
-}
+/// Everything except the characters that are safe in queries, HTTP headers and quoted shell words.
+const ESCAPED: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'/').remove(b':').remove(b'@').remove(b'_').remove(b'~');
 
 /// Percent-decodes a field. Accepts `+` for a space, because other encoders produce it.
 fn percent_decode(text: &str) -> Option<String> {
-    let mut bytes = text.bytes();
-    let mut decoded = Vec::with_capacity(text.len());
-    while let Some(byte) = bytes.next() {
-        decoded.push(match byte {
-            b'+' => b' ',
-            b'%' => {
-                let digit = |byte: Option<u8>| char::from(byte?).to_digit(16);
-                let high = digit(bytes.next())?;
-                let low = digit(bytes.next())?;
-                (high * 16 + low) as u8
-            }
-            byte => byte,
-        });
+    // The decoder would keep an escape such as `%zz` as text, and so name another lock.
+    let is_escape = |rest: &str| rest.get(..2).is_some_and(|digits| hex::decode(digits).is_ok());
+    if !text.split('%').skip(1).all(is_escape) {
+        return None;
     }
-    String::from_utf8(decoded).ok()
+    percent_decode_str(&text.replace('+', " ")).decode_utf8().ok().map(Cow::into_owned)
 }
 
 /// The serde representation of a fence.

@@ -15,6 +15,7 @@ use crate::metrics::JobMetrics;
 use crate::records::Records;
 use crate::select::{Either, either};
 use crate::shutdown::Shutdown;
+use crate::unstable::JobExt;
 use crate::{Error, FencedGuard, Guard, Held, Mutex, Result};
 
 mod attempts;
@@ -23,6 +24,7 @@ mod claim;
 #[cfg(feature = "schedule")]
 mod due;
 mod end;
+pub(crate) mod extension;
 mod failure;
 mod history;
 mod listing;
@@ -260,21 +262,13 @@ impl Job {
         }
     }
 
-    /// Like [`tick`](Self::tick), for the command's `--once-per`. A period never comes back, so it needs no page.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn period(self, tick: impl Into<String>) -> Self {
-        Self { is_period: true, ..self.tick(tick) }
-    }
-
     /// Returns whether the user has named the tick. Otherwise it comes from the clock, if there is one.
     fn has_named_tick(&self) -> bool {
         self.tick.is_some() && self.due.is_none() && !self.is_period
     }
 
-    /// Fails if `tick` is invalid. The command asks before it locks.
-    #[doc(hidden)]
-    pub fn check_tick(tick: &str) -> Result<()> {
+    /// Fails if `tick` is invalid.
+    pub(crate) fn validate_tick(tick: &str) -> Result<()> {
         is_tick(tick).then_some(()).ok_or_else(|| {
             Error::misconfigured(format!(
                 "a tick needs 1 to {MAX_TICK_BYTES} bytes, and no spaces or control characters"
@@ -319,13 +313,6 @@ impl Job {
     #[must_use]
     pub fn max_attempts(self, attempts: u32) -> Self {
         Self { max_attempts: Some(attempts), ..self.retry_failed() }
-    }
-
-    /// Lets the job run whatever runs have ended before, for the command's `--force`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn force(self) -> Self {
-        Self { force: true, ..self }
     }
 
     /// Sets the pid shown in [`LastRun::owner`], which defaults to the current process. Use this when holding the lock
@@ -395,7 +382,7 @@ impl Job {
         self.check()?;
         #[cfg(feature = "schedule")]
         if self.schedule.is_some() && self.due.is_none() {
-            return self.clone().due_at(self.mutex.engine().clock.wall_time());
+            return self.clone().with_due_time(self.mutex.engine().clock.wall_time());
         }
         Ok(self.clone())
     }

@@ -2,12 +2,11 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use crate::backend::{Backend, Finding, Holder, Inspection, Leftover, Page};
+use crate::backend::{Backend, Finding, Holder, Inspection, Leftover, ListFilter, Page};
 use crate::clock::{Clock, SystemClock};
 use crate::election::Election;
 use crate::engine::Engine;
@@ -18,6 +17,7 @@ use crate::primitives::{Lock, Mutex, RwLock, Semaphore};
 use crate::random::{Random, SystemRandom};
 use crate::{Capabilities, Error, Labels, LockOptions, Name, Primitive, Result, Target};
 
+pub(crate) mod extension;
 mod groups;
 
 /// Creates locks on one backend. Clones are cheap, and share lock queues, connections and renewals.
@@ -223,24 +223,6 @@ impl Locks {
         self.engine.backend.physical_name(&target).map_err(|error| self.add_context(error, name))
     }
 
-    /// Returns [`Backend::identity`], for the `pilotman` command.
-    #[doc(hidden)]
-    pub fn identity(&self, url: &str) -> Result<crate::backend::Identity> {
-        self.engine.backend.identity(url)
-    }
-
-    /// Returns [`Backend::warnings`], for the `pilotman` command.
-    #[doc(hidden)]
-    pub fn warnings(&self) -> Vec<Finding> {
-        self.engine.backend.warnings()
-    }
-
-    /// Returns [`Backend::stranded_locks_warning`], for the `pilotman` command.
-    #[doc(hidden)]
-    pub fn stranded_locks_warning(&self) -> Option<Finding> {
-        self.engine.backend.stranded_locks_warning()
-    }
-
     fn add_context(&self, error: Error, name: &str) -> Error {
         error.with_lock(name).with_backend(self.engine.kind)
     }
@@ -274,7 +256,7 @@ impl Locks {
         let (engine, key) = (self.engine.clone(), target.clone());
         let query = async move {
             let backend = engine.backend.clone();
-            engine.call_backend(async move { backend.inspect(&target).await }).await
+            engine.call_backend(async move { backend.extensions().require_inspect()?.inspect(&target).await }).await
         };
         let inspection = self.engine.merge_query(&self.engine.inspections, key, query).await;
         let mut inspection = inspection.map_err(|error| self.add_context(error, name))?;
@@ -283,14 +265,6 @@ impl Locks {
             inspection.name = None;
         }
         Ok(inspection)
-    }
-
-    /// Returns [`Backend::may_be_held`], for the `pilotman` command.
-    #[doc(hidden)]
-    pub async fn may_be_held(&self, name: &str, primitive: Primitive) -> Result<bool> {
-        let target = self.target(name, primitive)?;
-        let backend = self.engine.backend.clone();
-        self.engine.call_backend(async move { backend.may_be_held(&target).await }).await
     }
 
     /// Lists the locks that the backend knows, held or not.
@@ -304,7 +278,11 @@ impl Locks {
     /// It depends on the backend, which may have to read everything.
     pub async fn list(&self) -> Result<Vec<Inspection>> {
         let backend = self.engine.backend.clone();
-        let mut locks = self.engine.call_backend(async move { backend.list().await }).await?;
+        let listing = async move {
+            let list = backend.extensions().require_list()?;
+            Page::collect(|cursor| list.list(ListFilter::All, cursor)).await
+        };
+        let mut locks = self.engine.call_backend(listing).await?;
         locks.retain(is_lock);
         Ok(locks)
     }
@@ -318,17 +296,14 @@ impl Locks {
     ///
     /// `Unsupported`, or another error of the backend.
     pub async fn list_page(&self, cursor: Option<String>) -> Result<Page<Inspection>> {
-        let backend = self.engine.backend.clone();
-        let mut page = self.engine.call_backend(async move { backend.list_page(cursor).await }).await?;
+        let mut page = self.read_page(ListFilter::All, cursor).await?;
         page.items.retain(is_lock);
         Ok(page)
     }
 
-    /// Returns [`Backend::list_page_in_use`], for the `pilotman` command.
-    #[doc(hidden)]
-    pub async fn list_page_in_use(&self, cursor: Option<String>) -> Result<Page<Inspection>> {
+    async fn read_page(&self, filter: ListFilter, cursor: Option<String>) -> Result<Page<Inspection>> {
         let backend = self.engine.backend.clone();
-        self.engine.call_backend(async move { backend.list_page_in_use(cursor).await }).await
+        self.engine.call_backend(async move { backend.extensions().require_list()?.list(filter, cursor).await }).await
     }
 
     /// Breaks the lock and returns its former holders. They don't notice until their guards report the loss; each
@@ -346,11 +321,7 @@ impl Locks {
     ///
     /// A few round trips. PostgreSQL and MySQL also wait up to 5 s for the holders' sessions to end.
     pub async fn force_release(&self, name: &str, primitive: Primitive) -> Result<Vec<Holder>> {
-        let target = self.target(name, primitive)?;
-        check_force_release(&self.lock(name, primitive)).await?;
-        let backend = self.engine.backend.clone();
-        let broken = self.engine.call_backend(async move { backend.force_release(&target).await }).await;
-        broken.map_err(|error| self.add_context(error, name))
+        self.break_holds(name, primitive, None).await
     }
 
     /// Force-releases only the holds of `holders`, which come from [`Self::inspect`]. Returns the former holders.
@@ -368,12 +339,16 @@ impl Locks {
     ///
     /// That of [`Self::force_release`], and on some backends another inspection.
     pub async fn force_release_of(&self, name: &str, primitive: Primitive, holders: &[Holder]) -> Result<Vec<Holder>> {
+        self.break_holds(name, primitive, Some(holders.to_vec())).await
+    }
+
+    async fn break_holds(&self, name: &str, primitive: Primitive, only: Option<Vec<Holder>>) -> Result<Vec<Holder>> {
         let target = self.target(name, primitive)?;
         check_force_release(&self.lock(name, primitive)).await?;
         let backend = self.engine.backend.clone();
-        let holders = holders.to_vec();
-        let broken = self.engine.call_backend(async move { backend.force_release_of(&target, &holders).await }).await;
-        broken.map_err(|error| self.add_context(error, name))
+        let release =
+            async move { backend.extensions().require_force_release()?.force_release(&target, only.as_deref()).await };
+        self.engine.call_backend(release).await.map_err(|error| self.add_context(error, name))
     }
 
     /// Removes the records and files of locks that were last used at least `older_than` ago, and returns them. Held and
@@ -399,25 +374,14 @@ impl Locks {
         self.leftovers(older_than, true).await
     }
 
-    /// Returns [`Backend::prune_page`], for the `pilotman` command.
-    #[doc(hidden)]
-    pub async fn prune_page(&self, age: Duration, is_dry_run: bool, cursor: Option<String>) -> Result<Page<Leftover>> {
-        self.engine.check_open()?;
-        let backend = self.engine.backend.clone();
-        self.engine.prune_progress.store(0, Ordering::Relaxed);
-        self.engine.call_backend(async move { backend.prune_page(age, is_dry_run, cursor).await }).await
-    }
-
-    /// Returns how many leftovers the backend has [reported](crate::backend::Events::pruned) for the latest page.
-    #[doc(hidden)]
-    pub fn prune_progress(&self) -> usize {
-        self.engine.prune_progress.load(Ordering::Relaxed)
-    }
-
     async fn leftovers(&self, older_than: Duration, is_dry_run: bool) -> Result<Vec<Leftover>> {
         self.engine.check_open()?;
         let backend = self.engine.backend.clone();
-        let mut found = self.engine.call_backend(async move { backend.prune(older_than, is_dry_run).await }).await?;
+        let pruning = async move {
+            let prune = backend.extensions().require_prune()?;
+            Page::collect(|cursor| prune.prune(older_than, is_dry_run, cursor)).await
+        };
+        let mut found = self.engine.call_backend(pruning).await?;
         found.sort_by(|a, b| (&a.name, &a.physical).cmp(&(&b.name, &b.physical)));
         Ok(found)
     }
@@ -435,7 +399,13 @@ impl Locks {
     pub async fn diagnose(&self) -> Result<Vec<Finding>> {
         self.engine.check_open()?;
         let backend = self.engine.backend.clone();
-        let mut findings = self.engine.call_backend(async move { backend.diagnose().await }).await?;
+        let diagnosis = async move {
+            match backend.extensions().diagnose {
+                Some(diagnose) => diagnose.diagnose().await,
+                None => backend.check().await.map(|()| vec![Finding::fine("use", "it can be reached and used")]),
+            }
+        };
+        let mut findings = self.engine.call_backend(diagnosis).await?;
         findings.extend(Box::pin(self.diagnose_neighbours()).await);
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
         Ok(findings)

@@ -7,13 +7,14 @@ use crate::backend::{Finding, Neighbour, Neighbours, RecordKind, Severity};
 use crate::calls::budget::Queueing;
 use crate::engine::Engine;
 use crate::records::{Records, call_with_timeout};
+use crate::unstable::JobStatusExt;
 use crate::{Error, LastRun, Lock, Locks, Primitive, Result, Waiver, logs};
 
 const SKIP_HARM: &str = "the job would be skipped here without having run";
 
 /// Returns what the backend knows, unless the program accepts other databases and schemas.
 fn unwaived(engine: &Engine) -> Option<&dyn Neighbours> {
-    engine.backend.neighbours().filter(|_| !engine.waivers.contains(&Waiver::OtherDatabase))
+    engine.backend.extensions().neighbours.filter(|_| !engine.waivers.contains(&Waiver::OtherDatabase))
 }
 
 /// Like [`unwaived`], for one lock. A physical name is shared on purpose, and no prefix could change it.
@@ -86,12 +87,12 @@ enum Place {
 async fn find_holder(lock: &Lock, place: Place) -> Option<Neighbour> {
     let is_possible = match place {
         Place::OtherDatabase => may_have_other_database(lock),
-        Place::Table => lock.engine().backend.neighbours().is_some(),
+        Place::Table => lock.engine().backend.extensions().neighbours.is_some(),
     };
     let target = lock.target().ok().filter(|_| is_possible)?.clone();
     let backend = lock.engine().backend.clone();
     let query = async move {
-        match (backend.neighbours(), place) {
+        match (backend.extensions().neighbours, place) {
             (Some(neighbours), Place::OtherDatabase) => neighbours.holder_in_other_database(&target).await,
             (Some(neighbours), Place::Table) => neighbours.holder_on_table(&target).await,
             (None, _) => Ok(None),
@@ -105,8 +106,7 @@ async fn find_holder(lock: &Lock, place: Place) -> Option<Neighbour> {
 
 impl Locks {
     /// Describes the neighbours that hold this name now.
-    #[doc(hidden)]
-    pub async fn neighbours(&self, name: &str, primitive: Primitive) -> Vec<Finding> {
+    pub(crate) async fn find_neighbours(&self, name: &str, primitive: Primitive) -> Vec<Finding> {
         let lock = self.lock(name, primitive);
         let found = [find_holder(&lock, Place::OtherDatabase).await, find_holder(&lock, Place::Table).await];
         found.iter().flatten().map(|neighbour| neighbour.finding(Severity::Warning, name)).collect()
@@ -114,12 +114,12 @@ impl Locks {
 
     /// Returns the findings of [`Self::diagnose`] that concern neighbours.
     pub(crate) async fn diagnose_neighbours(&self) -> Vec<Finding> {
-        if self.engine().backend.neighbours().is_none() {
+        if self.engine().backend.extensions().neighbours.is_none() {
             return Vec::new();
         }
         let backend = self.engine().backend.clone();
         let holders = self.engine().call_backend(async move {
-            match backend.neighbours() {
+            match backend.extensions().neighbours {
                 Some(neighbours) => neighbours.find_all().await,
                 None => Ok(Vec::new()),
             }

@@ -5,6 +5,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use crate::backend::BackendError;
 use crate::{Error, Result};
 
 /// A source of randomness.
@@ -47,9 +48,8 @@ impl Random for SystemRandom {
             return Ok(());
         }
         getrandom::u64().map_err(|error| {
-            Error::unavailable(format!("can't get random numbers from the operating system: {error}"))
+            Error::unsent(format!("can't get random numbers from the operating system: {error}"))
                 .with_advice("allow the getrandom system call, or make /dev/urandom readable")
-                .no_effect(true)
         })?;
         IS_AVAILABLE.store(true, Ordering::Relaxed);
         Ok(())

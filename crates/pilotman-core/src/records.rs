@@ -4,7 +4,9 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backend::{Holder, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion};
+use crate::backend::{
+    BackendError, Effect, Holder, NewRecord, Purpose, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
+};
 use crate::calls::budget::{Call, CallKind, Queueing};
 use crate::clock::{Sleep, Time};
 use crate::engine::Engine;
@@ -45,8 +47,8 @@ impl Records {
     pub(crate) async fn connect(&self) -> Result<()> {
         self.engine.check_open().map_err(|error| self.add_context(error))?;
         let backend = self.engine.backend.clone();
-        let login = async move { if let Some(ready) = backend.ready_to_read() { ready.await } else { Ok(()) } };
-        self.engine.call_backend(login).await.map_err(|error| self.add_context(error).no_effect(true))
+        let login = async move { if let Some(ready) = backend.ready(Purpose::Read) { ready.await } else { Ok(()) } };
+        self.engine.call_backend(login).await.map_err(|error| self.add_context(error).with_effect(Effect::None))
     }
 
     pub(crate) async fn read(&self) -> Result<Option<Record>> {
@@ -101,7 +103,7 @@ impl std::fmt::Debug for Records {
 }
 
 pub(crate) fn record_store(engine: &Engine) -> Result<&dyn RecordStore> {
-    engine.backend.records().ok_or_else(|| {
+    engine.backend.extensions().records.ok_or_else(|| {
         Error::unsupported("this backend can't store records, which elections, ticks and 'at least' intervals need")
             .with_advice("use a backend with the 'records' capability, such as file, redis or postgres")
     })
@@ -112,7 +114,7 @@ pub(crate) fn announce(mutex: &Lock) {
     let engine = mutex.engine();
     // In a forked child, a thread of the parent may have held one of the backend's mutexes.
     if engine.check_open().is_ok()
-        && let (Some(records), Ok(target)) = (engine.backend.records(), mutex.target())
+        && let (Some(records), Ok(target)) = (engine.backend.extensions().records, mutex.target())
     {
         records.expect_job_or_election(&target.name);
     }
@@ -123,8 +125,11 @@ pub(crate) async fn mutex_holders(mutex: &Lock, kind: RecordKind) -> Result<Vec<
     let engine = mutex.engine().clone();
     let target = mutex.target()?.clone();
     let inspect = async move {
-        let cheaper = engine.backend.records().and_then(|records| records.inspect_mutex(&target, kind));
-        cheaper.unwrap_or_else(|| engine.backend.inspect(&target)).await
+        let extensions = engine.backend.extensions();
+        match extensions.records.and_then(|records| records.inspect_mutex(&target, kind)) {
+            Some(cheaper) => cheaper.await,
+            None => extensions.require_inspect()?.inspect(&target).await,
+        }
     };
     let queueing = Queueing::in_order(mutex.patience());
     let mut holders = call_with_timeout(mutex.engine(), mutex.record_timeout(), queueing, inspect).await?.holders;
@@ -142,7 +147,7 @@ pub(crate) async fn call_with_timeout<T: Send + 'static>(
     let backend = engine.backend.clone();
     let pace = engine.pace.clone();
     let timed_request = async move {
-        if let Some(ready) = backend.ready_to_read() {
+        if let Some(ready) = backend.ready(Purpose::Read) {
             ready.await?;
         }
         let call = Call::queueing(&pace, CallKind::Limited, timeout, queueing);

@@ -10,10 +10,12 @@ use croner::parser::{CronParser, FixedTimeRule, Year};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 
-use crate::error::printable_name;
 use crate::{Error, Result};
 
 mod dialect;
+mod extension;
+
+pub use extension::ScheduleExt;
 
 /// A start this long before a due time counts for it, because this clock may be behind the scheduler's.
 pub(crate) const MAX_LEAD: Duration = Duration::from_secs(5);
@@ -101,60 +103,6 @@ impl Schedule {
 
     pub(crate) fn follows_clock(&self) -> bool {
         self.follows_clock
-    }
-
-    /// Returns the due time to which a start at `time` belongs, and the one after it.
-    #[doc(hidden)]
-    pub fn due(&self, time: SystemTime) -> Result<(SystemTime, SystemTime)> {
-        let (latest, next) = self.around(time)?;
-        let lead = MAX_LEAD.min(next.duration_since(latest).unwrap_or_default() / 10);
-        if time + lead >= next { self.around(next) } else { Ok((latest, next)) }
-    }
-
-    /// Returns the tick of a due time. Machines compare these texts, so they must never change.
-    #[doc(hidden)]
-    pub fn tick(due: SystemTime) -> String {
-        Timestamp::try_from(due).unwrap_or(Timestamp::MAX).strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
-    }
-
-    /// Returns the due time that a tick names.
-    #[doc(hidden)]
-    pub fn due_of(tick: &str) -> Option<SystemTime> {
-        tick.parse::<Timestamp>().ok()?.try_into().ok()
-    }
-
-    /// Returns whether the text has named a zone.
-    #[doc(hidden)]
-    pub fn names_zone(&self) -> bool {
-        self.zone.is_some()
-    }
-
-    /// Returns the same expression in the zone `name`.
-    #[doc(hidden)]
-    pub fn in_zone(&self, name: &str) -> Result<Self> {
-        let zone = find_zone(name).ok_or_else(|| {
-            Error::misconfigured(format!("the time zone '{}' is unknown", printable_name(name)))
-                .with_advice("use a name such as Europe/Berlin or UTC")
-        })?;
-        Ok(Self { zone: Some(zone), ..self.clone() })
-    }
-
-    /// Returns a time as the clocks in the schedule's zone show it.
-    #[doc(hidden)]
-    pub fn local_time(&self, time: SystemTime) -> String {
-        self.local(time).map_or_else(|| Self::tick(time), |local| local.strftime("%a %Y-%m-%d %H:%M:%S %Z").to_string())
-    }
-
-    /// Returns why the schedule probably doesn't mean what its author thinks.
-    #[doc(hidden)]
-    pub fn warning(&self) -> Option<String> {
-        dialect::misleading_item(&self.expression)
-    }
-
-    /// Parses an expression that may not name a zone.
-    #[doc(hidden)]
-    pub fn without_zone(expression: &str) -> Result<Self> {
-        Self::from_fields(&expression.split_whitespace().collect::<Vec<_>>())
     }
 
     /// An expression that needs no translation keeps its text, because records compare that.

@@ -60,6 +60,17 @@ pub struct Target {
     pub primitive: Primitive,
 }
 
+/// Whether the holds of a lock get fencing tokens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenPolicy {
+    /// Each hold gets a token.
+    Required,
+    /// A hold gets a token if the backend [always issues one](crate::Fencing::Always).
+    IfFree,
+    /// The holder wants no token, so a backend can skip creating one.
+    Declined,
+}
+
 /// The options of a lock. Waiters in one process share an entry in the backend's queue only if their options are equal.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
@@ -91,7 +102,6 @@ pub struct LockOptions {
     /// example during a [free turn](crate::backend::FreeTurns).
     pub will_wait: bool,
     /// How long such a caller waits in all. Its single attempt must not yield for that long.
-    #[doc(hidden)]
     pub wait_limit: Option<Duration>,
     /// Whether the caller reports an error and starts over, so that no acquire needs to outlast a read-only server.
     #[doc(hidden)]
@@ -105,9 +115,13 @@ impl LockOptions {
         Self { operation_timeout: Some(timeout), ..self }
     }
 
-    /// Returns whether the holder wants no fencing token, so that a backend can skip creating one.
-    pub fn declines_token(&self) -> bool {
-        self.without_token && !self.token
+    /// Returns what [`token`](Self::token) and [`without_token`](Self::without_token) ask for together.
+    pub fn token_policy(&self) -> TokenPolicy {
+        match (self.token, self.without_token) {
+            (true, _) => TokenPolicy::Required,
+            (false, true) => TokenPolicy::Declined,
+            (false, false) => TokenPolicy::IfFree,
+        }
     }
 
     /// Returns whether an acquire goes on while its address leads to the read-only old primary.

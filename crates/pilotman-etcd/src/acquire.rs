@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, Grant, Outcome};
+use pilotman_core::backend::{Attempt, BackendError, Effect, Grant, Outcome};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
@@ -28,12 +28,12 @@ pub(crate) async fn try_once(cluster: &Arc<Cluster>, attempt: &Attempt) -> Resul
         // The engine abandons the attempt.
         Err(error) => return Err(error),
     };
-    undo(cluster, attempt).await.map_err(Error::may_have_taken_effect)?;
+    undo(cluster, attempt).await.map_err(|error| error.with_effect(Effect::Unknown))?;
     outcome
 }
 
 fn lease_ended() -> Error {
-    Error::unavailable("the lease ended before its key was written").with_advice("use a longer lease").no_effect(true)
+    Error::rejected("the lease ended before its key was written").with_advice("use a longer lease")
 }
 
 pub(crate) async fn wait(cluster: &Arc<Cluster>, attempt: &Attempt) -> Result<Grant> {
@@ -41,7 +41,7 @@ pub(crate) async fn wait(cluster: &Arc<Cluster>, attempt: &Attempt) -> Result<Gr
         let (contender, valid_from) = Contender::new(cluster, attempt).await?;
         let mut waiter = Waiter { contender, valid_from, permits: permits(attempt.spec.target.primitive) };
         // The key can become the oldest at any time, so an error may leave a hold behind.
-        if waiter.wait().await.map_err(Error::may_have_taken_effect)? {
+        if waiter.wait().await.map_err(|error| error.with_effect(Effect::Unknown))? {
             return Ok(grant(waiter.contender, waiter.valid_from));
         }
         if waiter.contender.token() == 0 {

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::backend::{
-    self, Attempt, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Identity, Inspection, Leftover,
-    Outcome, RecordStore, Released, Renewal, SharedReads,
+    self, Attempt, Backend, BoxFuture, Describe, Diagnose, Environment, Extensions, Failover, Finding, ForceRelease,
+    Grant, Holder, Holding, Identity, Inspect, Inspection, Leftover, List, ListFilter, Outcome, Page, Prune, Purpose,
+    Released, Renewal, SharedReads, Tuning,
 };
-use pilotman_core::unstable::logs;
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 
 use crate::client::Cluster;
@@ -65,7 +65,7 @@ impl Backend for EtcdBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut can = Capabilities::default();
+        let mut can = self.extensions().capabilities();
         can.mutex = true;
         can.rw_lock = true;
         can.semaphore = true;
@@ -73,33 +73,42 @@ impl Backend for EtcdBackend {
         can.fifo = true;
         can.loss = true;
         can.cross_process = true;
-        can.records = true;
         can.physical_names = true;
-        can.inspect = true;
-        can.inspects_all_kinds = true;
-        can.list = true;
-        can.force_release = true;
-        can.prune = true;
         can.fencing = Fencing::Always;
         can.fencing_scope = "Tokens are etcd's revisions, so they keep increasing across any failure that the cluster \
                              survives. They can go back after a restore from a snapshot or a move to another cluster.";
         can.waiting = Waiting::Queue;
-        can.bounds_attempts = true;
-        can.pipelines_attempts = true;
         can.lease = Some(LeaseBounds::new(SHORTEST_LEASE, LONGEST_LEASE, Some(DEFAULT_LEASE)));
         // Leases are rounded up to whole seconds, and the leader looks for expired ones twice a second.
         can.frees_dead_holder_within = Duration::from_secs(2);
-        can.default_timeout = Some(DEFAULT_TIMEOUT);
-        can.batch_size = Some(256);
-        can.failover = Some(FAILOVER);
         can
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = Some(self);
+        extensions.force_release = Some(self);
+        extensions.prune = Some(self);
+        extensions.diagnose = Some(self);
+        extensions.describe = Some(self);
+        extensions.records = Some(self);
+        extensions.shared_reads = Some(self);
+        extensions.failover = Some(self);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.bounds_attempts = true;
+        tuning.pipelines_attempts = true;
+        tuning.default_timeout = Some(DEFAULT_TIMEOUT);
+        tuning.batch_size = Some(256);
+        tuning
     }
 
     fn start(&self, environment: Environment) {
         self.cluster.environment.get_or_init(|| environment);
-        for warning in self.warnings() {
-            logs::warn!(advice = warning.advice, "{}", warning.what);
-        }
     }
 
     fn prepare(&self, target: &Target, _: &LockOptions) -> Result<backend::Prepared> {
@@ -110,12 +119,8 @@ impl Backend for EtcdBackend {
         Ok(self.lock(target).physical)
     }
 
-    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
+    fn ready(&self, _: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
         (!self.cluster.is_connected()).then(|| self.connected(async { Ok(()) }))
-    }
-
-    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
-        Box::pin(self.cluster.any_member_answers())
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
@@ -150,10 +155,6 @@ impl Backend for EtcdBackend {
         Box::pin(async { contender.write(None).await?.map(|_| contender.token()).ok_or(Error::lost(LossReason::Gone)) })
     }
 
-    fn shared_reads(&self) -> Option<&dyn SharedReads> {
-        Some(self)
-    }
-
     fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async { self.cluster.disconnect() })
     }
@@ -163,47 +164,74 @@ impl Backend for EtcdBackend {
         self.connected(async { self.cluster.client().read(key).await.map(drop) })
     }
 
-    fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
-        self.connected(admin::has_entries(&self.cluster, target))
+    fn observe(&self, hold: &Arc<Holding>) {
+        Hold::of(hold).observe();
     }
+}
 
+impl Inspect for EtcdBackend {
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         self.connected(admin::inspect(&self.cluster, target))
     }
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        self.connected(admin::list(&self.cluster))
+    fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
+        self.connected(admin::has_entries(&self.cluster, target))
     }
 
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        self.connected(admin::force_release(&self.cluster, target, None))
+    fn shows_all_kinds(&self) -> bool {
+        true
     }
+}
 
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        self.connected(admin::force_release(&self.cluster, target, Some(holders)))
+impl List for EtcdBackend {
+    fn list(&self, _: ListFilter, _: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(Page::whole(self.connected(admin::list(&self.cluster))))
     }
+}
 
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        self.connected(records::prune(&self.cluster, older_than, is_dry_run))
+impl ForceRelease for EtcdBackend {
+    fn force_release<'a>(
+        &'a self,
+        target: &'a Target,
+        only: Option<&'a [Holder]>,
+    ) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        self.connected(admin::force_release(&self.cluster, target, only))
     }
+}
 
+impl Prune for EtcdBackend {
+    fn prune(
+        &self,
+        older_than: Duration,
+        is_dry_run: bool,
+        _: Option<String>,
+    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(Page::whole(self.connected(records::prune(&self.cluster, older_than, is_dry_run))))
+    }
+}
+
+impl Diagnose for EtcdBackend {
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         Box::pin(doctor::diagnose(&self.cluster))
     }
+}
 
+impl Describe for EtcdBackend {
     /// Any member leads to the same locks, and the prefix is part of their physical names.
     fn identity(&self, _: &str) -> Result<Identity> {
         let mut identity = Identity::default();
         identity.servers = self.cluster.options.hosts.iter().map(|host| format!("etcd://{host}")).collect();
         Ok(identity)
     }
+}
 
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
+impl Failover for EtcdBackend {
+    fn longest_failover(&self) -> Duration {
+        FAILOVER
     }
 
-    fn observe(&self, hold: &Arc<Holding>) {
-        Hold::of(hold).observe();
+    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.cluster.any_member_answers())
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures_util::future::{FutureExt, Shared, join_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use pilotman_connect::{Host, connect_any, connect_timed_out, first_success};
-use pilotman_core::backend::{BoxFuture, Budget, Environment, within};
+use pilotman_core::backend::{BackendError, BoxFuture, Budget, Effect, Environment, within};
 use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
 use pilotman_core::unstable::retry::repeat;
@@ -214,7 +214,7 @@ impl Cluster {
 
     /// Returns a client for requests that belong to no lock.
     pub(crate) fn client(&self) -> Client<'_> {
-        Client { cluster: self, timeout: self.environment().operation_timeout() }
+        Client { cluster: self, timeout: self.environment().operation_timeout }
     }
 }
 
@@ -275,7 +275,7 @@ impl Client<'_> {
                 next = next => match next {
                     Ok(Ok(answer)) => return Ok(answer),
                     Ok(Err(unanswered)) => earlier.push(unanswered),
-                    Err(error) if is_repeat => return Err(error.may_have_taken_effect()),
+                    Err(error) if is_repeat => return Err(error.with_effect(Effect::Unknown)),
                     Err(error) => return Err(error),
                 },
             }
@@ -305,7 +305,7 @@ impl Client<'_> {
     }
 
     pub(crate) async fn range(self, range: Range) -> Result<Found> {
-        self.call(range).await.map_err(|error| error.no_effect(true))
+        self.call(range).await.map_err(|error| error.with_effect(Effect::None))
     }
 
     /// Reads all keys under `prefix` as of one revision, and returns what `select` makes of them.
@@ -339,7 +339,7 @@ impl Client<'_> {
         let send = |connection: Arc<Connection>| async move {
             Ok(Watch { listener: connection.watch(create).await?, connection })
         };
-        self.request(send).await.map_err(|error| error.no_effect(true))
+        self.request(send).await.map_err(|error| error.with_effect(Effect::None))
     }
 }
 

@@ -12,7 +12,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use pilotman_connect::{
     CertificateCheck, Host, keep_alive, optional_setting, require_crypto_provider, tls_cause, tls_error,
 };
-use pilotman_core::backend::{Environment, within};
+use pilotman_core::backend::{BackendError, Effect, Environment, within};
 use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::unstable::{explain_refusal, logs};
 use pilotman_core::{Error, Result};
@@ -204,7 +204,7 @@ impl Connection {
 
     async fn log_in(&self, options: &Etcd) -> Result<Token> {
         let Some((user, password)) = &options.login else { return Ok(None) };
-        let password = password.read().map_err(|error| error.no_effect(true))?;
+        let password = password.read().map_err(|error| error.with_effect(Effect::None))?;
         let reply = match self.call(Login { user: user.clone(), password: password.clone() }).await {
             Ok(reply) => reply,
             // Clients get their logins before the cluster starts to require them.
@@ -220,7 +220,7 @@ impl Connection {
     fn not_opened(&self, options: &Etcd, status: &Status) -> Error {
         match failure::transport_cause(status) {
             Some(cause) => not_connected(options, &self.host).with_source(cause),
-            None => failure::error(&self.host, status).no_effect(true),
+            None => failure::error(&self.host, status).with_effect(Effect::None),
         }
     }
 
@@ -385,5 +385,5 @@ fn not_connected(options: &Etcd, host: &Host) -> Error {
         Some(_) => "check that this is the member's client port; if it has no TLS, write etcd://",
         None => "check that this is the member's client port; if it has TLS, write etcds://",
     };
-    Error::unavailable(format!("can't connect to etcd at {host}")).with_advice(advice).no_effect(true)
+    Error::unsent(format!("can't connect to etcd at {host}")).with_advice(advice)
 }

@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, AttemptId, within};
+use pilotman_core::backend::{Attempt, AttemptId, BackendError, Effect, within};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, LossReason, Result};
 
@@ -107,7 +107,7 @@ impl Contender {
         // A lease without a key blocks nobody, and expires.
         let (lease, sent) = client(cluster, attempt).request(grant).await.map_err(|error| {
             locked(leases).remove(&attempt.id);
-            error.no_effect(true)
+            error.with_effect(Effect::None)
         })?;
         locked(leases).insert(attempt.id, lease);
         let cluster = cluster.clone();

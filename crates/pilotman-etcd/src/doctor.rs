@@ -75,7 +75,7 @@ async fn ask(cluster: &Cluster, host: &Host) -> Result<Report> {
         Ok(Report { cluster_id: header.ok().map(|header| header.cluster_id), status })
     };
     let environment = cluster.environment();
-    environment.within(environment.operation_timeout(), report).await
+    environment.within(environment.operation_timeout, report).await
 }
 
 fn size(voters: usize, hosts: usize) -> Finding {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pilotman_connect::Host;
 use pilotman_core::Error;
+use pilotman_core::backend::{BackendError, Effect};
 use tonic::{Code, Status};
 
 pub(crate) const FULL_ADVICE: &str = "compact etcd's history, defragment each member (the leader after `etcdctl \
@@ -54,7 +55,7 @@ pub(crate) fn explain_silence(error: Error, option: &str) -> Error {
     error.with_advice(format!("{MAJORITY_ADVICE}; if etcd is only slow, raise {option}"))
 }
 
-/// Returns the error for `status`. It has a [`retry_after`](Error::retry_after) if a repeat may soon succeed.
+/// Returns the error for `status`. It has a [`retry_after`](BackendError::retry_after) if a repeat may soon succeed.
 ///
 /// etcd gives many failures the same code, and its own clients tell them apart by their texts too.
 pub(crate) fn error(host: &Host, status: &Status) -> Error {
@@ -84,7 +85,7 @@ pub(crate) fn error(host: &Host, status: &Status) -> Error {
             refused("requires a login", "set a user and a password, or a client certificate (cert-file, key-file)")
         }
         _ if needs_new_login(status) => {
-            failed("give etcd's tokens a longer life").no_effect(true).with_retry_after(at_once)
+            failed("give etcd's tokens a longer life").with_effect(Effect::None).with_retry_after(at_once)
         }
         Code::PermissionDenied => refused(
             "refused the request",
@@ -94,6 +95,6 @@ pub(crate) fn error(host: &Host, status: &Status) -> Error {
         Code::InvalidArgument | Code::Unimplemented => {
             refused("refused the request", "check that the port is the client port of etcd 3.4 or newer")
         }
-        _ => failed(MAJORITY_ADVICE).no_effect(has_no_leader(status)).with_retry_after(at_once),
+        _ => failed(MAJORITY_ADVICE).with_effect(Effect::none_if(has_no_leader(status))).with_retry_after(at_once),
     }
 }

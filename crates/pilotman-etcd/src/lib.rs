@@ -60,16 +60,11 @@ mod records;
 mod stream;
 mod url;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use backend::EtcdBackend;
 pub use options::Etcd;
 pub use url::URL_FORMAT;
 
-/// No change under these mutexes can be left half done, so a panic doesn't matter.
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
+use pilotman_core::unstable::lock as locked;
 
 #[cfg(doctest)]
 #[doc = include_str!("../etcd.md")]

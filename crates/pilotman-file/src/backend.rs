@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Finding, FreeTurns, Holder, Holding, Inspection, Leftover, LocalBackend,
-    Outcome, Prepared, RecordStore, Released, Spec, Watch,
+    Attempt, Backend, BoxFuture, Describe, Diagnose, Environment, Extensions, Finding, ForceRelease, FreeTurns,
+    Handles, Holder, Holding, Inspect, Inspection, LeaveFree, Leftover, List, ListFilter, LocalBackend, Outcome, Page,
+    Prepared, Prune, Released, Spec, Support, Tuning, Watch,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, LossReason, Result, Target, Waiting};
 
@@ -131,31 +132,43 @@ impl Backend for FileBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         capabilities.mutex = true;
         capabilities.rw_lock = true;
         capabilities.semaphore = true;
         capabilities.writer_preference = true;
-        capabilities.verifies_awaited_release = true;
         capabilities.fencing = Fencing::OnRequest;
         capabilities.fencing_scope = "Tokens follow the clock, so they also increase over a lost counter file and a \
                                       power failure, unless the clock goes back. Durable tokens cover a power failure \
                                       without the clock.";
         capabilities.waiting = Waiting::Watch;
-        capabilities.yield_pause = crate::acquire::watch::YIELD_PAUSE;
         capabilities.loss = sys::CAN_REMOVE_HELD_FILE;
         capabilities.cross_process = true;
         capabilities.local = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(250);
-        capabilities.inspect = true;
-        capabilities.inspects_all_kinds = true;
-        capabilities.list = true;
-        capabilities.force_release = sys::CAN_REMOVE_HELD_FILE;
-        capabilities.breaks_readers_together = true;
-        capabilities.records = true;
-        capabilities.prune = true;
         capabilities.physical_names = true;
         capabilities
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = Some(self);
+        extensions.force_release = Some(self);
+        extensions.prune = Some(self);
+        extensions.diagnose = Some(self);
+        extensions.describe = Some(self);
+        extensions.records = Some(self);
+        extensions.leave_free = Some(self);
+        extensions.handles = Some(self);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.verifies_awaited_release = true;
+        tuning.yield_pause = crate::acquire::watch::YIELD_PAUSE;
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -164,12 +177,6 @@ impl Backend for FileBackend {
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
         Ok(Arc::new(FileSlot::new(&self.shared, target, options)?))
-    }
-
-    fn identity(&self, _: &str) -> Result<pilotman_core::backend::Identity> {
-        let mut identity = pilotman_core::backend::Identity::default();
-        identity.directories = vec![self.shared.options.directory.clone()];
-        Ok(identity)
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {
@@ -214,51 +221,65 @@ impl Backend for FileBackend {
         Box::pin(async move { LocalBackend::mint(self, hold) })
     }
 
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
-    }
-
     fn verify(&self, hold: &Holding) -> Option<LossReason> {
         slot_of(hold).verify(hold)
-    }
-
-    fn is_left_free(&self, spec: &Spec) -> bool {
-        spec.prepared::<FileSlot>().is_left_free()
     }
 
     fn observe(&self, hold: &Arc<Holding>) {
         self.observe_hold(hold);
     }
+}
 
-    #[cfg(unix)]
-    fn descriptor(&self, hold: &Holding) -> Option<Arc<std::os::fd::OwnedFd>> {
-        slot_of(hold).descriptor(hold)
+impl Inspect for FileBackend {
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        Box::pin(async move { inspect::inspect(&self.shared, target) })
     }
 
     fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move { inspect::has_lock_file(&self.shared, target) })
     }
 
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(async move { inspect::inspect(&self.shared, target) })
+    fn shows_all_kinds(&self) -> bool {
+        true
+    }
+}
+
+impl List for FileBackend {
+    fn list(&self, _: ListFilter, _: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(Page::whole(async move { inspect::list(&self.shared) }))
+    }
+}
+
+impl ForceRelease for FileBackend {
+    fn force_release<'a>(
+        &'a self,
+        target: &'a Target,
+        only: Option<&'a [Holder]>,
+    ) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(async move { inspect::force_release(&self.shared, target, only) })
     }
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(async move { inspect::list(&self.shared) })
+    fn support(&self) -> Support {
+        Support::from(sys::CAN_REMOVE_HELD_FILE)
     }
 
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(async move { crate::admin::prune::prune(&self.shared, older_than, is_dry_run) })
+    fn breaks_readers_together(&self) -> bool {
+        true
     }
+}
 
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move { inspect::force_release(&self.shared, target, None) })
+impl Prune for FileBackend {
+    fn prune(
+        &self,
+        older_than: Duration,
+        is_dry_run: bool,
+        _: Option<String>,
+    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(Page::whole(async move { crate::admin::prune::prune(&self.shared, older_than, is_dry_run) }))
     }
+}
 
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move { inspect::force_release(&self.shared, target, Some(holders)) })
-    }
-
+impl Diagnose for FileBackend {
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         Box::pin(async {
             // Don't create the directory here: it would belong to the user that runs `doctor`, who might not be the one
@@ -271,6 +292,27 @@ impl Backend for FileBackend {
             findings.extend(doctor::diagnose_location(&self.shared));
             Ok(findings)
         })
+    }
+}
+
+impl Describe for FileBackend {
+    fn identity(&self, _: &str) -> Result<pilotman_core::backend::Identity> {
+        let mut identity = pilotman_core::backend::Identity::default();
+        identity.directories = vec![self.shared.options.directory.clone()];
+        Ok(identity)
+    }
+}
+
+impl LeaveFree for FileBackend {
+    fn is_left_free(&self, spec: &Spec) -> bool {
+        spec.prepared::<FileSlot>().is_left_free()
+    }
+}
+
+impl Handles for FileBackend {
+    #[cfg(unix)]
+    fn descriptor(&self, hold: &Holding) -> Option<Arc<std::os::fd::OwnedFd>> {
+        slot_of(hold).descriptor(hold)
     }
 }
 

@@ -7,8 +7,10 @@ use std::task::Poll;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Inspection, Leftover, ListedJob,
-    LocalBackend, NewRecord, Outcome, Prepared, Record, RecordKey, RecordStore, Released, Spec, Watch,
+    Attempt, Backend, BackendError, BoxFuture, Describe, Diagnose, Effect, Environment, Extensions, Finding,
+    ForceRelease, Grant, Handles, Holder, Holding, Inspect, Inspection, LeaveFree, Leftover, List, ListFilter,
+    ListedJob, LocalBackend, NewRecord, Outcome, Page, Prepared, Prune, Record, RecordKey, RecordStore, Released, Spec,
+    Support, Tuning, Watch,
 };
 use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Name, NameRule, Primitive, Result, Target};
 
@@ -74,6 +76,24 @@ impl Backend for FallbackBackend {
         self.main.capabilities()
     }
 
+    fn tuning(&self) -> Tuning {
+        self.main.tuning()
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = Some(self);
+        extensions.force_release = Some(self);
+        extensions.prune = Some(self);
+        extensions.diagnose = Some(self);
+        extensions.describe = Some(self);
+        extensions.records = Some(self);
+        extensions.leave_free = Some(self);
+        extensions.handles = Some(self);
+        extensions
+    }
+
     fn start(&self, environment: Environment) {
         self.main.start(environment.clone());
         self.fallback.start(environment);
@@ -87,12 +107,6 @@ impl Backend for FallbackBackend {
         };
         let fallback = is_in_both.then(|| spec(&self.fallback)).transpose()?;
         Ok(Arc::new(Specs { main: spec(&self.main)?, fallback }))
-    }
-
-    fn identity(&self, _: &str) -> Result<pilotman_core::backend::Identity> {
-        let mut identity = pilotman_core::backend::Identity::default();
-        identity.directories = vec![self.main.options().directory.clone(), self.fallback.options().directory.clone()];
-        Ok(identity)
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {
@@ -151,22 +165,10 @@ impl Backend for FallbackBackend {
         Box::pin(async move { LocalBackend::mint(self, hold) })
     }
 
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
-    }
-
     fn verify(&self, hold: &Holding) -> Option<LossReason> {
         let holds = hold.state::<Holds>()?;
         let fallback = || self.fallback.verify(holds.fallback.as_ref()?);
         self.main.verify(&holds.main).or_else(fallback)
-    }
-
-    fn is_left_free(&self, spec: &Spec) -> bool {
-        let specs = spec.prepared::<Specs>();
-        // Don't short-circuit: each call has a side effect. It can schedule a free turn (a pause for programs that
-        // poll) in its directory, starting at the next release.
-        let fallback = specs.fallback.as_ref().is_some_and(|spec| self.fallback.is_left_free(spec));
-        self.main.is_left_free(&specs.main) | fallback
     }
 
     fn observe(&self, hold: &Arc<Holding>) {
@@ -177,22 +179,9 @@ impl Backend for FallbackBackend {
             }
         }
     }
+}
 
-    #[cfg(unix)]
-    fn descriptor(&self, hold: &Holding) -> Option<Arc<std::os::fd::OwnedFd>> {
-        let holds = hold.state::<Holds>()?;
-        if let Some(other) = holds.fallback.as_ref().and_then(|hold| self.fallback.descriptor(hold)) {
-            // Only one descriptor can be returned. Clear close-on-exec on the other, so that all future children
-            // inherit it.
-            rustix::io::fcntl_setfd(&other, rustix::io::FdFlags::empty()).ok()?;
-        }
-        self.main.descriptor(&holds.main)
-    }
-
-    fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(async move { Ok(self.main.may_be_held(target).await? || self.fallback.may_be_held(target).await?) })
-    }
-
+impl Inspect for FallbackBackend {
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move {
             let (target, is_in_both) = self.target_in_both(target);
@@ -204,13 +193,23 @@ impl Backend for FallbackBackend {
         })
     }
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(async move {
-            let mut list = self.main.list().await?;
+    fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move { Ok(self.main.may_be_held(target).await? || self.fallback.may_be_held(target).await?) })
+    }
+
+    fn shows_all_kinds(&self) -> bool {
+        self.main.shows_all_kinds()
+    }
+}
+
+impl List for FallbackBackend {
+    fn list(&self, filter: ListFilter, _: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(Page::whole(async move {
+            let mut list = self.main.list(filter, None).await?.items;
             if self.uses_fallback()? {
                 let file = |lock: &Inspection| Path::new(&lock.physical).file_name().map(ToOwned::to_owned);
                 let known: HashMap<_, usize> = list.iter().map(file).zip(0..).collect();
-                for other in self.fallback.list().await? {
+                for other in self.fallback.list(filter, None).await?.items {
                     match known.get(&file(&other)) {
                         Some(index) => merge_inspection(&mut list[*index], other),
                         None => list.push(other),
@@ -218,27 +217,46 @@ impl Backend for FallbackBackend {
                 }
             }
             Ok(list)
-        })
+        }))
+    }
+}
+
+impl ForceRelease for FallbackBackend {
+    fn force_release<'a>(
+        &'a self,
+        target: &'a Target,
+        only: Option<&'a [Holder]>,
+    ) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(async move { self.force_release_both(target, only) })
     }
 
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(async move {
-            let mut leftovers = self.main.prune(older_than, is_dry_run).await?;
+    fn support(&self) -> Support {
+        ForceRelease::support(&self.main)
+    }
+
+    fn breaks_readers_together(&self) -> bool {
+        self.main.breaks_readers_together()
+    }
+}
+
+impl Prune for FallbackBackend {
+    fn prune(
+        &self,
+        older_than: Duration,
+        is_dry_run: bool,
+        _: Option<String>,
+    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(Page::whole(async move {
+            let mut leftovers = self.main.prune(older_than, is_dry_run, None).await?.items;
             if self.uses_fallback()? {
-                leftovers.extend(self.fallback.prune(older_than, is_dry_run).await?);
+                leftovers.extend(self.fallback.prune(older_than, is_dry_run, None).await?.items);
             }
             Ok(leftovers)
-        })
+        }))
     }
+}
 
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move { self.force_release_both(target, None) })
-    }
-
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move { self.force_release_both(target, Some(holders)) })
-    }
-
+impl Diagnose for FallbackBackend {
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         Box::pin(async {
             let mut findings = self.main.diagnose().await?;
@@ -252,6 +270,37 @@ impl Backend for FallbackBackend {
             }
             Ok(findings)
         })
+    }
+}
+
+impl Describe for FallbackBackend {
+    fn identity(&self, _: &str) -> Result<pilotman_core::backend::Identity> {
+        let mut identity = pilotman_core::backend::Identity::default();
+        identity.directories = vec![self.main.options().directory.clone(), self.fallback.options().directory.clone()];
+        Ok(identity)
+    }
+}
+
+impl LeaveFree for FallbackBackend {
+    fn is_left_free(&self, spec: &Spec) -> bool {
+        let specs = spec.prepared::<Specs>();
+        // Don't short-circuit: each call has a side effect. It can schedule a free turn (a pause for programs that
+        // poll) in its directory, starting at the next release.
+        let fallback = specs.fallback.as_ref().is_some_and(|spec| self.fallback.is_left_free(spec));
+        self.main.is_left_free(&specs.main) | fallback
+    }
+}
+
+impl Handles for FallbackBackend {
+    #[cfg(unix)]
+    fn descriptor(&self, hold: &Holding) -> Option<Arc<std::os::fd::OwnedFd>> {
+        let holds = hold.state::<Holds>()?;
+        if let Some(other) = holds.fallback.as_ref().and_then(|hold| self.fallback.descriptor(hold)) {
+            // Only one descriptor can be returned. Clear close-on-exec on the other, so that all future children
+            // inherit it.
+            rustix::io::fcntl_setfd(&other, rustix::io::FdFlags::empty()).ok()?;
+        }
+        self.main.descriptor(&holds.main)
     }
 }
 
@@ -395,7 +444,7 @@ impl FallbackBackend {
             && matches!(target.primitive, Primitive::Read | Primitive::Write)
             && known.iter().any(|holder| holder.primitive == Some("read"));
         let others = inspect::force_release(&self.fallback.shared, target, (!ends_all_readers).then_some(&known))
-            .map_err(|error| if broken.is_empty() { error } else { error.may_have_taken_effect() })?;
+            .map_err(|error| if broken.is_empty() { error } else { error.with_effect(Effect::Unknown) })?;
         add_holders(&mut broken, others);
         Ok(broken)
     }

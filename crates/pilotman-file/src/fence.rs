@@ -31,6 +31,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, Fence, Result};
 
 use crate::disk::failure::{failed, unusable};
@@ -157,12 +158,8 @@ impl Files {
                 return Ok(locked);
             }
             if start.elapsed() > LOCK_TIMEOUT {
-                return Err(Error::unavailable(format!(
-                    "{} is still locked by another process",
-                    self.record.display()
-                ))
-                .with_advice("look for a process that was suspended during a write, and resume or kill it")
-                .no_effect(true));
+                return Err(Error::rejected(format!("{} is still locked by another process", self.record.display()))
+                    .with_advice("look for a process that was suspended during a write, and resume or kill it"));
             }
             std::thread::sleep(pause);
             pause = (pause * 2).min(MAX_RETRY_INTERVAL);
@@ -175,7 +172,7 @@ fn replace(new: &Path, old: &Path) -> Result<()> {
     sys::replace(new, old)
         .and_then(|()| sys::flush_name(old))
         .map_err(io_error("can't replace", old))
-        .map_err(|error| error.may_have_taken_effect())
+        .map_err(|error| error.with_effect(Effect::Unknown))
 }
 
 /// Creates a file at `path` with the permissions of the file `old`, and flushes it to the disk. Replaces any file that

@@ -52,7 +52,6 @@
 // - `wakeup`: file events, and the table of waiters
 // - `names`, `options`: from a lock's name to its files
 // - `disk`: files, directories and system calls
-// - `sync`
 mod acquire;
 mod admin;
 mod backend;
@@ -65,7 +64,6 @@ mod options;
 mod order;
 mod records;
 mod shared;
-mod sync;
 #[cfg(feature = "url")]
 mod url;
 mod wakeup;

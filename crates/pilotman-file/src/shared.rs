@@ -9,7 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use pilotman_core::backend::{AttemptId, Environment};
 use pilotman_core::clock::{Clock, SystemClock, Time};
 use pilotman_core::random::{Random, SystemRandom};
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{LossReason, Result, Waiver};
 
 use crate::FileOptions;
@@ -17,7 +17,6 @@ use crate::disk::directory::Trust;
 use crate::disk::file::LockFile;
 use crate::disk::lock_path::LockPath;
 use crate::disk::{mounts, sys};
-use crate::sync::lock;
 use crate::wakeup::events::{Interest, Subscription, subscribe};
 use crate::wakeup::waiters::{OtherWaiters, Waiters};
 
@@ -77,7 +76,7 @@ impl Shared {
 
     /// Returns the labels that this program attaches to its holds, such as `deploy=blue`, or an empty string.
     pub(crate) fn labels(&self) -> &str {
-        self.environment.get().map_or("", Environment::labels)
+        self.environment.get().map_or("", |environment| environment.labels.as_str())
     }
 
     /// Returns whether to record holders. This is always true if the program has labels, because labels are only

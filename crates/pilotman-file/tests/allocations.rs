@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, DirectBackend, Environment, Holding, LocalBackend, Outcome, Prepared, Released,
+    Attempt, Backend, BoxFuture, DirectBackend, Environment, Holding, LocalBackend, Outcome, Prepared, Released, Tuning,
 };
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{Capabilities, LockOptions, Locks, Result, Target};
@@ -129,6 +129,10 @@ impl Backend for Direct {
 
     fn start(&self, environment: Environment) {
         self.0.start(environment);
+    }
+
+    fn tuning(&self) -> Tuning {
+        self.0.tuning()
     }
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::{Either, select};
 use http::{Method, Request, Response};
 use kube::client::{AuthError, Body};
-use pilotman_core::backend::printable;
+use pilotman_core::backend::{BackendError, Effect, printable};
 use pilotman_core::unstable::retry;
 use pilotman_core::{Error, Result};
 use serde_json::Value;
@@ -134,7 +134,9 @@ impl Answer {
             403 => refused("grant the verb on leases with a Role; `pilotman doctor` lists the missing ones"),
             404 if self.body["details"]["kind"] == "namespaces" => refused("create the namespace, or name another"),
             400 | 413 | 422 => refused("check the cluster's admission policies"),
-            status => Error::unavailable(message).no_effect(status == 429).with_retry_after(self.retry_after),
+            status => Error::unavailable(message)
+                .with_effect(Effect::none_if(status == 429))
+                .with_retry_after(self.retry_after),
         })
     }
 }
@@ -149,14 +151,15 @@ pub(crate) fn failure(error: kube::Error) -> Error {
     };
     // The text of these errors quotes the plugin's environment and output, which may be secret.
     if let Some(AuthError::AuthExecRun { .. } | AuthError::AuthExecParse(_)) = auth {
-        return Error::unavailable("the credential plugin of the kubeconfig failed")
-            .with_advice("run `kubectl get leases` to see why")
-            .no_effect(true);
+        return Error::unsent("the credential plugin of the kubeconfig failed")
+            .with_advice("run `kubectl get leases` to see why");
     }
     if let Some(cause) = pilotman_connect::tls_cause(&error) {
         let error = pilotman_connect::tls_error(&"the API server", cause);
         // The error can also end a connection that has carried the request.
-        return error.with_advice("check the server and the certificates in the kubeconfig").may_have_taken_effect();
+        return error
+            .with_advice("check the server and the certificates in the kubeconfig")
+            .with_effect(Effect::Unknown);
     }
     let transport = match &error {
         _ if auth.is_some() => return Error::misconfigured("can't get the credentials").with_source(error),
@@ -175,6 +178,6 @@ pub(crate) fn failure(error: kube::Error) -> Error {
     let reason = std::iter::successors(error.source(), |cause| (*cause).source()).last().map(ToString::to_string);
     Error::unavailable(format!("can't reach the API server ({})", reason.unwrap_or_default()))
         .with_source(error)
-        .no_effect(is_unsent)
+        .with_effect(Effect::none_if(is_unsent))
         .with_retry_after(retry_after)
 }

@@ -26,7 +26,7 @@ pub(crate) fn lease_name(name: &Name, family: Family) -> Result<String> {
     let words: Vec<&str> = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
     let mut readable = words.join("-").to_ascii_lowercase();
     readable.truncate(MAX_READABLE);
-    let hash: String = Sha256::digest(text)[..HASH_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash = hex::encode(&Sha256::digest(text)[..HASH_BYTES]);
     Ok(format!("{readable}-{hash}.{}{SUFFIX}", family.as_str()).trim_start_matches('-').to_owned())
 }
 

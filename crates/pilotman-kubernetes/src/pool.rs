@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, Result};
 use tokio::sync::Mutex;
 
@@ -82,6 +83,6 @@ impl CurrentPool {
             Ok(pool.clone())
         });
         let cancelled = |_| Err(Error::unavailable("the connection to the API server was cancelled"));
-        replaced.await.unwrap_or_else(cancelled).map_err(|error| error.no_effect(true))
+        replaced.await.unwrap_or_else(cancelled).map_err(|error| error.with_effect(Effect::None))
     }
 }

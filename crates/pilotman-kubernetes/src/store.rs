@@ -4,15 +4,15 @@ use std::fmt;
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::{StreamExt, TryFutureExt};
+use futures_util::{FutureExt, StreamExt, TryFutureExt};
 use http::Method;
 use k8s_openapi::jiff::Timestamp;
 use kube::core::WatchEvent;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use pilotman_core::backend::{Budget, Environment, Finding, Page};
+use pilotman_core::backend::{BoxFuture, Budget, Environment, Finding, Page, Purpose};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Name, Result};
-use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store};
+use pilotman_store::{Family, KeyPage, Object, Put, PutOutcome, Settings, Snapshot, Store, TextFilter};
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
@@ -53,16 +53,25 @@ impl Leases {
     }
 }
 
+impl Leases {
+    async fn set_up(&self) -> Result<()> {
+        self.api().await.map(drop)
+    }
+}
+
 impl Store for Leases {
     type Version = Lease;
 
-    const KIND: &'static str = "kubernetes";
-    const POLL: Option<(Duration, Duration)> = None;
-    const DEFAULT_LEASE: Duration = Duration::from_secs(15);
-    // A busy etcd or an admission webhook can delay a write for seconds.
-    const DEFAULT_TIMEOUT: Option<Duration> = Some(Duration::from_secs(5));
-    const DELETES: bool = true;
-    const PHYSICAL_NAMES: bool = true;
+    fn settings(&self) -> Settings {
+        let mut settings = Settings::new("kubernetes");
+        settings.poll = None;
+        settings.default_lease = Duration::from_secs(15);
+        // A busy etcd or an admission webhook can delay a write for seconds.
+        settings.default_timeout = Some(Duration::from_secs(5));
+        settings.can_delete = true;
+        settings.physical_names = true;
+        settings
+    }
 
     fn key(&self, name: &Name, family: Family) -> Result<String> {
         names::lease_name(name, family)
@@ -79,7 +88,7 @@ impl Store for Leases {
 
     fn start(&self, _: &Environment) {
         for warning in &self.warnings() {
-            logs::warn!(lock.backend = Self::KIND, "{}", warning.what);
+            logs::warn!(lock.backend = "kubernetes", "{}", warning.what);
         }
     }
 
@@ -87,8 +96,8 @@ impl Store for Leases {
         Vec::from_iter(config::ignored_file(&self.options))
     }
 
-    async fn ready(&self) -> Result<()> {
-        self.api().await.map(drop)
+    fn ready(&self, purpose: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
+        (purpose == Purpose::Read).then(|| self.set_up().boxed())
     }
 
     async fn get(&self, key: &str) -> Result<Snapshot<Lease>> {
@@ -112,11 +121,7 @@ impl Store for Leases {
         Ok(PutOutcome::Written { time: answer.date, version: Lease::new(answer.into_body()?)? })
     }
 
-    async fn list(&self) -> Result<Vec<(String, Snapshot<Lease>)>> {
-        Page::collect(|cursor| self.list_page(cursor)).await
-    }
-
-    async fn list_page(&self, cursor: Option<String>) -> Result<Page<(String, Snapshot<Lease>)>> {
+    async fn list(&self, cursor: Option<String>, _: Option<TextFilter>) -> Result<KeyPage<Lease>> {
         let api = self.api().await?;
         let cursor = cursor.unwrap_or_default();
         let path =

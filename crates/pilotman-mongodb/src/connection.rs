@@ -80,7 +80,7 @@ impl Connection {
         options.retry_reads = Some(false);
         options.retry_writes = Some(false);
         options.max_adaptive_retries = Some(0);
-        options.server_selection_timeout = Some(selection_timeout(environment.operation_timeout()));
+        options.server_selection_timeout = Some(selection_timeout(environment.operation_timeout));
         options.connect_timeout.get_or_insert(CONNECT_TIMEOUT);
         options.max_idle_time = Some(MAX_IDLE_TIME);
         // By default, two logins that get no answer would block all others.
@@ -98,7 +98,7 @@ impl Connection {
 
     pub(crate) async fn send_to(&self, database: &str, mut command: Document) -> Reply<Document> {
         let database = self.open().await?.client().database(database);
-        let limit = self.environment().operation_timeout().max(SERVER_TIMEOUT);
+        let limit = self.environment().operation_timeout.max(SERVER_TIMEOUT);
         if !command.contains_key("maxTimeMS") {
             command.insert("maxTimeMS", millis(limit));
         }

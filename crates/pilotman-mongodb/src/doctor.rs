@@ -35,7 +35,7 @@ pub(crate) async fn diagnose(connection: &Connection, deployment: &Deployment) -
 
 /// An arbiter's vote keeps a primary in office even if nobody can confirm its writes.
 async fn require_majority(connection: &Connection) -> Result<()> {
-    let limit = before_timeout(connection.environment().operation_timeout());
+    let limit = before_timeout(connection.environment().operation_timeout);
     let query = doc! {
         "find": &connection.options.collection,
         "filter": { "_id": "" },

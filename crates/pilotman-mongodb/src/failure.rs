@@ -7,7 +7,7 @@ use std::time::Duration;
 use mongodb::bson::Document;
 use mongodb::error::{CommandError, Error as Cause, ErrorKind};
 use pilotman_core::Error;
-use pilotman_core::backend::printable;
+use pilotman_core::backend::{BackendError, printable};
 
 use crate::MongoDb;
 
@@ -123,9 +123,8 @@ pub(crate) fn convert(cause: &Cause, options: &MongoDb) -> Error {
         }
         ErrorKind::ServerSelection { message, .. } => no_primary(&shown(&server_errors(message).join("; "))),
         ErrorKind::DnsResolve { message, .. } => {
-            Error::unavailable(format!("can't look up the servers of MongoDB ({})", shown(message)))
+            Error::unsent(format!("can't look up the servers of MongoDB ({})", shown(message)))
                 .with_advice("check the host name")
-                .no_effect(true)
         }
         ErrorKind::InvalidArgument { message, .. }
         | ErrorKind::InvalidTlsConfig { message, .. }
@@ -152,14 +151,13 @@ fn no_primary(server_errors: &str) -> Error {
         "" => "MongoDB has no primary".to_owned(),
         _ => format!("can't reach a primary of MongoDB ({server_errors})"),
     };
-    Error::unavailable(message).with_advice(NO_PRIMARY_ADVICE).no_effect(true)
+    Error::rejected(message).with_advice(NO_PRIMARY_ADVICE)
 }
 
 pub(crate) fn not_initiated(server_errors: &str) -> Error {
     let others = if server_errors.is_empty() { String::new() } else { format!(" ({server_errors})") };
-    Error::unavailable(format!("MongoDB runs with --replSet, but is not yet a member of a replica set{others}"))
+    Error::rejected(format!("MongoDB runs with --replSet, but is not yet a member of a replica set{others}"))
         .with_advice("if the set is new, run rs.initiate() once; otherwise check that rs.conf() names this server")
-        .no_effect(true)
 }
 
 pub(crate) fn not_primary() -> Error {

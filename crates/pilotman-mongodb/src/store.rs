@@ -22,12 +22,13 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
+use futures_util::FutureExt;
 use mongodb::bson::oid::ObjectId;
 use mongodb::bson::{Bson, Document, doc};
 use mongodb::error::Result as Reply;
-use pilotman_core::backend::{Environment, Finding, Page, printable};
+use pilotman_core::backend::{BackendError, BoxFuture, Effect, Environment, Finding, Page, Purpose, printable};
 use pilotman_core::{Error, Name, Result};
-use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store};
+use pilotman_store::{Family, KeyPage, Object, Put, PutOutcome, Settings, Snapshot, Store, TextFilter};
 
 use crate::connection::{Connection, SETUP_TIMEOUT};
 use crate::deployment::{Deployment, Kind};
@@ -55,16 +56,18 @@ impl Documents {
     }
 
     async fn kind(&self) -> Result<Kind> {
-        self.deployment.kind(&self.connection).await.map_err(|error| error.no_effect(true))
+        self.deployment.kind(&self.connection).await.map_err(|error| error.with_effect(Effect::None))
     }
 
     /// Sends a command for this kind of server, and returns the driver's result unless another kind answered.
     async fn send(&self, kind: Kind, command: Document) -> Result<Reply<Document>> {
         let reply = self.connection.send(command).await;
         match &reply {
-            Ok(reply) => {
-                self.deployment.verify(&self.connection, kind, reply).await.map_err(Error::may_have_taken_effect)?
-            }
+            Ok(reply) => self
+                .deployment
+                .verify(&self.connection, kind, reply)
+                .await
+                .map_err(|error| error.with_effect(Effect::Unknown))?,
             Err(cause) if failure::is_duplicate(cause) || failure::is_denied(cause) => {}
             Err(_) => self.deployment.forget(),
         }
@@ -146,22 +149,33 @@ impl Documents {
     }
 }
 
+impl Documents {
+    async fn set_up(&self) -> Result<()> {
+        let hello = self.connection.hello().await?;
+        let accepted = self.deployment.accept(&self.connection, &hello);
+        self.connection.environment().within(SETUP_TIMEOUT, accepted).await.map(drop)
+    }
+}
+
 impl Store for Documents {
     type Version = ObjectId;
 
-    const KIND: &'static str = "mongodb";
-    const CLOCK_RESOLUTION: Duration = Duration::from_millis(1);
-    const HAS_ONE_CLOCK: bool = true;
-    const DELETES: bool = true;
-    /// After a primary hangs, the election takes 10 to 12 s, and a majority confirms writes again after 17 to 25 s.
-    const FAILOVER: Option<Duration> = Some(Duration::from_secs(30));
-    /// Half of a lease lies between a renewal and the time at which work must stop, and a failover must fit into that.
-    const DEFAULT_LEASE: Duration = Duration::from_secs(60);
-    /// Each write waits for a secondary, which can be seconds behind.
-    const DEFAULT_TIMEOUT: Option<Duration> = Some(Duration::from_secs(6));
-
-    fn needs_runtime(&self) -> bool {
-        self.connection.options.has_client_of_program()
+    fn settings(&self) -> Settings {
+        let mut settings = Settings::new("mongodb");
+        settings.clock_resolution = Duration::from_millis(1);
+        settings.has_one_clock = true;
+        settings.can_delete = true;
+        // After a primary hangs, the election takes 10 to 12 s, and a majority confirms writes again after 17 to 25 s.
+        settings.failover = Some(Duration::from_secs(30));
+        // Half of a lease lies between a renewal and the time at which work must stop, and a failover must fit into that.
+        settings.default_lease = Duration::from_secs(60);
+        // Each write waits for a secondary, which can be seconds behind.
+        settings.default_timeout = Some(Duration::from_secs(6));
+        settings.needs_runtime = self.connection.options.has_client_of_program();
+        settings.max_requests = self.connection.max_requests();
+        // In a set of one, a linearizable read waits for the next flush of the journal, by default for up to 100 ms.
+        settings.can_peek = true;
+        settings
     }
 
     fn key(&self, name: &Name, family: Family) -> Result<String> {
@@ -173,18 +187,12 @@ impl Store for Documents {
         Some(format!("{} {}", hosts.join(","), self.connection.options.namespace()))
     }
 
-    fn max_requests(&self) -> usize {
-        self.connection.max_requests()
-    }
-
     fn start(&self, environment: &Environment) {
         self.connection.start(environment);
     }
 
-    async fn ready(&self) -> Result<()> {
-        let hello = self.connection.hello().await?;
-        let accepted = self.deployment.accept(&self.connection, &hello);
-        self.connection.environment().within(SETUP_TIMEOUT, accepted).await.map(drop)
+    fn ready(&self, purpose: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
+        (purpose == Purpose::Read).then(|| self.set_up().boxed())
     }
 
     async fn any_member_answers(&self) -> bool {
@@ -202,11 +210,6 @@ impl Store for Documents {
             self.wait_for_journal(key).await?;
         }
         Ok(snapshot)
-    }
-
-    /// In a set of one, a linearizable read waits for the next flush of the journal, by default for up to 100 ms.
-    fn can_peek(&self) -> bool {
-        true
     }
 
     async fn peek(&self, key: &str) -> Result<Snapshot<ObjectId>> {
@@ -231,11 +234,7 @@ impl Store for Documents {
         Ok(self.modify(key, *expected, doc! { "remove": true }).await?.is_some())
     }
 
-    async fn list(&self) -> Result<Vec<(String, Snapshot<ObjectId>)>> {
-        Page::collect(|cursor| self.list_page(cursor)).await
-    }
-
-    async fn list_page(&self, cursor: Option<String>) -> Result<Page<(String, Snapshot<ObjectId>)>> {
+    async fn list(&self, cursor: Option<String>, _: Option<TextFilter>) -> Result<KeyPage<ObjectId>> {
         let query = doc! {
             "find": self.collection(),
             "filter": { "_id": { "$gt": cursor.unwrap_or_default() } },

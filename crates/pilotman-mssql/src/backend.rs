@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
+    Backend, BoxFuture, Describe, Diagnose, Environment, Extensions, Finding, ForceRelease, Holder, Inspect,
+    Inspection, Leftover, List, ListFilter, Page, Prepared, Prune, Tuning,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Result, Target, Waiting};
 use pilotman_session::{Session, Sessions, VisitKind, delegate_records, delegate_to_sessions};
@@ -85,10 +86,9 @@ impl Backend for MsSqlBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         capabilities.mutex = true;
         capabilities.rw_lock = true;
-        capabilities.upgradeable = true;
         capabilities.semaphore = true;
         capabilities.writer_preference = true;
         capabilities.fifo = true;
@@ -96,26 +96,39 @@ impl Backend for MsSqlBackend {
         capabilities.fencing_scope = "Tokens keep increasing across restarts, crashes, failovers and restores from a \
                                       backup, unless the server's clock goes back.";
         capabilities.waiting = Waiting::Queue;
-        capabilities.wait_probe_interval = Some(self.connector.mssql.sessions.heartbeat.saturating_mul(2));
         capabilities.loss = true;
-        capabilities.bounds_attempts = true;
-        capabilities.queues_single_attempts = true;
         capabilities.cross_process = true;
         capabilities.mutex_is_writer = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(500);
-        capabilities.inspect = true;
-        capabilities.inspects_all_kinds = true;
-        capabilities.list = true;
-        capabilities.force_release = true;
         capabilities.force_release_ends_session = true;
-        capabilities.records = true;
-        capabilities.prune = true;
         capabilities.physical_names = true;
         capabilities.unverified = Some(
             "Unverified against a real server: tested on a stand-in that implements the protocol and the locks as \
              Microsoft documents them.",
         );
         capabilities
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = Some(self);
+        extensions.force_release = Some(self);
+        extensions.prune = Some(self);
+        extensions.diagnose = Some(self);
+        extensions.describe = Some(self);
+        extensions.records = Some(self);
+        extensions.upgrade = Some(&self.sessions);
+        extensions.shared_reads = Some(&self.sessions);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.wait_probe_interval = Some(self.connector.mssql.sessions.heartbeat.saturating_mul(2));
+        tuning.bounds_attempts = true;
+        tuning.queues_single_attempts = true;
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -126,10 +139,6 @@ impl Backend for MsSqlBackend {
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
         let resource = self.connector.mssql.naming.resource(target)?;
         Ok(Arc::new(MsSqlRequest::new(target, resource, options.token)))
-    }
-
-    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
-        crate::url::identity(url)
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {
@@ -146,9 +155,11 @@ impl Backend for MsSqlBackend {
             })
         }))
     }
+}
 
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
+impl Inspect for MsSqlBackend {
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        Box::pin(self.find_holders(target, VisitKind::Lookup))
     }
 
     fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
@@ -163,26 +174,39 @@ impl Backend for MsSqlBackend {
         })
     }
 
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(self.find_holders(target, VisitKind::Lookup))
+    fn shows_all_kinds(&self) -> bool {
+        true
     }
+}
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(self.sessions.visit(|session| Box::pin(inspect::list(session))))
+impl List for MsSqlBackend {
+    fn list(&self, _: ListFilter, _: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(Page::whole(self.sessions.visit(|session| Box::pin(inspect::list(session)))))
     }
+}
 
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(self.sessions.prune_records(older_than, is_dry_run))
+impl ForceRelease for MsSqlBackend {
+    fn force_release<'a>(
+        &'a self,
+        target: &'a Target,
+        only: Option<&'a [Holder]>,
+    ) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(self.end_holders(target, only.map(<[_]>::to_vec)))
     }
+}
 
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(self.end_holders(target, None))
+impl Prune for MsSqlBackend {
+    fn prune(
+        &self,
+        older_than: Duration,
+        is_dry_run: bool,
+        _: Option<String>,
+    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(Page::whole(self.sessions.prune_records(older_than, is_dry_run)))
     }
+}
 
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(self.end_holders(target, Some(holders.to_vec())))
-    }
-
+impl Diagnose for MsSqlBackend {
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         let sessions = &self.connector.mssql.sessions;
         let session_limits = (sessions.max_sessions, sessions.max_waiting.min(sessions.max_sessions));
@@ -190,5 +214,11 @@ impl Backend for MsSqlBackend {
             self.sessions
                 .visit(move |session| Box::pin(async move { doctor::diagnose(session, session_limits).await })),
         )
+    }
+}
+
+impl Describe for MsSqlBackend {
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::identity(url)
     }
 }

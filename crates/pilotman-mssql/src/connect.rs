@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use pilotman_connect::{Resolver, connect_addresses, connect_timed_out, keep_alive};
+use pilotman_core::backend::BackendError;
 use pilotman_core::unstable::explain_refusal;
 use pilotman_core::{Error, Result};
 use pilotman_session::{EnvironmentCell, Tokens};
@@ -89,8 +90,7 @@ impl Connector {
         config.authentication(match &mssql.login {
             Login::Missing => {
                 return Err(Error::misconfigured("no login is set for SQL Server")
-                    .with_advice("set a user and password, or a Microsoft Entra token")
-                    .no_effect(true));
+                    .with_advice("set a user and password, or a Microsoft Entra token"));
             }
             Login::Password(user, password) => AuthMethod::sql_server(user, password.read()?),
             Login::From(source) => {
@@ -127,10 +127,9 @@ impl Connector {
     }
 
     fn unreachable(&self, redirect: Option<&(String, u16)>, error: std::io::Error) -> Error {
-        Error::unavailable(format!("{} can't be reached", self.describe(redirect)))
+        Error::unsent(format!("{} can't be reached", self.describe(redirect)))
             .with_source(error)
             .with_advice("check the host and port, and that the server is running")
-            .no_effect(true)
     }
 
     /// Names the server that is being contacted. A firewall may block the target of a redirect, but not the host.
@@ -204,7 +203,7 @@ impl Connector {
         let (identity, updateability) = rows
             .first()
             .and_then(parse_identity)
-            .ok_or_else(|| Error::unavailable(format!("{host} returned no data about its session")).no_effect(true))?;
+            .ok_or_else(|| Error::unsent(format!("{host} returned no data about its session")))?;
         if updateability == "READ_ONLY" {
             return Err(failure::read_only_error(&host, &identity.database, self.had_session.load(Ordering::Acquire)));
         }

@@ -21,7 +21,7 @@ pub(crate) struct Refusal {
 
 impl Refusal {
     pub(crate) fn into_error(self) -> Error {
-        Error::misconfigured(self.harm).with_advice(self.way_out).no_effect(true)
+        Error::misconfigured(self.harm).with_advice(self.way_out)
     }
 
     pub(crate) fn into_problem(self, about: &'static str) -> Finding {

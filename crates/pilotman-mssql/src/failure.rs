@@ -3,6 +3,7 @@
 use std::fmt;
 
 use pilotman_connect::tls_error;
+use pilotman_core::backend::{BackendError, Cause, Effect};
 use pilotman_core::{Error, ErrorKind};
 use pilotman_session::ConnectionLimit;
 use tiberius::error::Error as DriverError;
@@ -116,14 +117,14 @@ pub(crate) fn statement_error(failure: Failure) -> Error {
             .with_advice("grant the permissions that the backend's documentation lists"),
         Some(3906) => Error::misconfigured(text("the database is read-only"))
             .with_advice("connect to the primary, or use another database")
-            .read_only(),
+            .with_cause(Cause::ReadOnly),
         Some(11728 | 11732) => Error::misconfigured(text("the fencing token sequence is exhausted"))
             .with_advice("drop it, or replace it with a bigint sequence without MAXVALUE"),
         // A TDS attention signal or a lock timeout cancelled the statement.
         Some(0 | 1222 | 3617) => Error::unavailable(text("the statement was cancelled")),
         _ => Error::unavailable(text("the server rejected the statement")),
     }
-    .no_effect(true)
+    .with_effect(Effect::None)
 }
 
 /// Returns the error for a status of `sp_getapplock` that means neither a grant nor a timeout.
@@ -136,7 +137,7 @@ pub(crate) fn status_error(code: i32) -> Error {
             .with_advice("check that the login may use the database, and that the name is valid"),
         code => Error::unavailable(format!("sp_getapplock returned the undocumented status {code}")).retryable(false),
     }
-    .no_effect(true)
+    .with_effect(Effect::None)
 }
 
 /// Returns the error for a read-only database, such as that of a secondary replica. `had_session` means that the
@@ -149,8 +150,8 @@ pub(crate) fn read_only_error(host: &str, database: &str, had_session: bool) -> 
     );
     if had_session { Error::unavailable(text) } else { Error::misconfigured(text) }
         .with_advice("connect to the primary, or through the listener of the availability group")
-        .read_only()
-        .no_effect(true)
+        .with_cause(Cause::ReadOnly)
+        .with_effect(Effect::None)
 }
 
 /// Returns the error for an established connection that broke.
@@ -163,14 +164,16 @@ pub(crate) fn lost(failure: Failure) -> Error {
         Failure::Broken(source) => error.with_source(source),
         _ => error,
     }
-    .may_have_taken_effect()
+    .with_effect(Effect::Unknown)
 }
 
 /// Returns the error for a failed attempt to open a session. `had_session` means that a session was opened before, with
 /// the same login and database.
 pub(crate) fn connect_error(host: &str, failure: Failure, had_session: bool) -> Error {
     let text = |what: &str| format!("{host} {what}: {failure}");
-    let Some(number) = failure.number() else { return broken_connection_error(host, failure).no_effect(true) };
+    let Some(number) = failure.number() else {
+        return broken_connection_error(host, failure).with_effect(Effect::None);
+    };
     match number {
         18450 | 18452 | 18456 | 18463..=18468 | 18470 | 33147..=33156 | 40607 => {
             Error::misconfigured(text("refuses the login"))
@@ -207,7 +210,7 @@ pub(crate) fn connect_error(host: &str, failure: Failure, had_session: bool) -> 
         // temporary too.
         _ => Error::unavailable(text("accepts no sessions at the moment")),
     }
-    .no_effect(true)
+    .with_effect(Effect::None)
 }
 
 fn broken_connection_error(host: &str, failure: Failure) -> Error {

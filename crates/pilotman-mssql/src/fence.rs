@@ -55,6 +55,7 @@
 //! ```
 
 use futures_util::{AsyncRead, AsyncWrite};
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, ErrorKind, Fence, Result};
 use pilotman_session::fence::{check_length, missing_table, signed_token};
 use tiberius::Client;
@@ -176,7 +177,7 @@ where
     let newest =
         number(0).and_then(|epoch| epoch.try_into().ok()).zip(number(1).and_then(|token| token.try_into().ok()));
     let (epoch, token) = newest
-        .ok_or_else(|| Error::unavailable("the server didn't return the newest fence").may_have_taken_effect())?;
+        .ok_or_else(|| Error::unavailable("the server didn't return the newest fence").with_effect(Effect::Unknown))?;
     fence.ensure_current(epoch, token)
 }
 
@@ -187,7 +188,7 @@ fn convert_error(failure: Failure) -> Error {
         Some(SNAPSHOT_CONFLICT) => {
             Error::new(ErrorKind::Deadlock, "another transaction has written the fence since this one began")
                 .with_advice("run the transaction again")
-                .no_effect(true)
+                .with_effect(Effect::None)
         }
         _ if failure.is_missing_object() => missing_table("mssql"),
         _ => failure::statement_error(failure),

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pilotman_core::backend::{Holder, Inspection};
+use pilotman_core::backend::{BackendError, Effect, Holder, Inspection};
 use pilotman_core::{Error, NameRule, Primitive, Result, Target};
 
 use crate::driver::{Row, Value};
@@ -319,8 +319,7 @@ pub(crate) async fn end_holders(
         return Err(Error::misconfigured(
             "can't identify the holder: several locks begin with the same 32 characters, and the server shows only those",
         )
-        .with_advice("use names=strict for shorter resources, or end the right session with KILL")
-        .no_effect(true));
+        .with_advice("use names=strict for shorter resources, or end the right session with KILL"));
     }
     let mut ended = BTreeSet::new();
     let mut holders = Vec::new();
@@ -359,7 +358,7 @@ pub(crate) async fn end_holders(
             ended.join(", ")
         ))
         .with_advice(KILL_ADVICE)
-        .may_have_taken_effect()),
+        .with_effect(Effect::Unknown)),
     }
 }
 

@@ -100,10 +100,12 @@ pub use names::resource_name;
 pub use options::{MsSql, TlsMode};
 pub use pilotman_session::SessionOptions;
 // Without TLS, the driver would send the password of a program's own connection in plain text.
+#[doc(inline)]
+pub use pilotman_session::Wait;
 #[cfg(feature = "tls")]
 pub use tiberius;
 pub use url::URL_FORMAT;
-pub use user_connection::{Wait, lock_in, lock_on, unlock_on};
+pub use user_connection::{lock_in, lock_on, unlock_on};
 
 #[cfg(doctest)]
 #[doc = include_str!("../mssql.md")]

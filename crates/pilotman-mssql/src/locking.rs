@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, LossReason, Result};
-use pilotman_session::{Attempted, Driver, Granted, Session, Stop, permits};
+use pilotman_session::{Attempted, Driver, Granted, QueueTimer, Session, Stop, permits};
 
 use crate::connect::Connector;
 use crate::driver::Client;
@@ -35,7 +35,7 @@ impl fmt::Debug for MsSqlDriver {
 impl Driver for MsSqlDriver {
     type Session = MsSqlSession;
 
-    fn connect(&self) -> BoxFuture<'_, Result<MsSqlSession>> {
+    fn connect(&self, _: QueueTimer) -> BoxFuture<'_, Result<MsSqlSession>> {
         Box::pin(async {
             let (client, identity) = self.0.open_session().await?;
             Ok(MsSqlSession::new(self.0.clone(), client, identity))

@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use pilotman_core::{Error, NameRule, Primitive, Result, Target};
-use pilotman_session::hex;
 use sha2::{Digest, Sha256, Sha512};
 
 /// The longest resource that the server accepts, in UTF-16 units.
@@ -150,7 +149,7 @@ fn dotnet_semaphore(name: &str) -> String {
         }
     }
     text.truncate(DOTNET_PREFIX_LENGTH);
-    text + &hex(&Sha256::digest(name.as_bytes())) + DOTNET_SEMAPHORE_SUFFIX
+    text + &hex::encode(Sha256::digest(name.as_bytes())) + DOTNET_SEMAPHORE_SUFFIX
 }
 
 /// Returns a resource made of the letter `kind` and a hash of the name, short enough for the server's views.

@@ -1,6 +1,6 @@
 //! The statements for the table with the records of elections and jobs.
 
-use pilotman_core::backend::{Finding, NewRecord, RecordVersion};
+use pilotman_core::backend::{BackendError, Effect, Finding, NewRecord, RecordVersion};
 use pilotman_core::{Error, NameRule, Result};
 use pilotman_session::record_table::{
     OldRecord, ROW_LOCK_MILLIS, RecordTable, Row, Selection, Upserted, blocked_error,
@@ -57,7 +57,7 @@ impl MsSqlSession {
             blocked_error(&table, failure)
         } else if failure.is_missing_object() || failure.number() == Some(NO_COLUMN) {
             let error = Error::misconfigured(format!("{table} is not a record table: {failure}"));
-            error.with_advice(OTHER_TABLE_ADVICE).no_effect(true)
+            error.with_advice(OTHER_TABLE_ADVICE).with_effect(Effect::None)
         } else {
             failure::statement_error(failure)
         }
@@ -72,7 +72,7 @@ fn parse_row(row: &driver::Row) -> Row {
 
 /// Returns the parameters for `id`, `token` and `revision`.
 fn id_and_version(id: &str, version: RecordVersion) -> Result<[Value; 3]> {
-    let too_large = |_| Error::misconfigured("the fencing token is too large for a bigint").no_effect(true);
+    let too_large = |_| Error::misconfigured("the fencing token is too large for a bigint");
     let token = version.token.try_into().map_err(too_large)?;
     Ok([id.into(), Value::BigInt(token), Value::BigInt(version.revision.into())])
 }
@@ -182,7 +182,7 @@ impl RecordTable for MsSqlSession {
         }
         let counts = self.run_on_table(&sql, &parameters, self.page_lock_millis()).await;
         let counts =
-            counts.map_err(|failure| self.table_error(failure, "SELECT and DELETE").may_have_taken_effect())?;
+            counts.map_err(|failure| self.table_error(failure, "SELECT and DELETE").with_effect(Effect::Unknown))?;
         let deleted = records.iter().zip(flags(&counts)).filter(|(_, is_deleted)| *is_deleted);
         Ok(deleted.map(|(record, _)| record.id.clone()).collect())
     }

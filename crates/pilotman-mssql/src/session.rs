@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::within;
+use pilotman_core::backend::{BackendError, Effect, within};
 use pilotman_core::clock::Clock;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
@@ -90,7 +90,7 @@ impl MsSqlSession {
     pub(crate) fn fail_if_timed_out<T>(&mut self, answer: Option<Result<T>>) -> Result<T> {
         answer.unwrap_or_else(|| {
             self.mark_lost();
-            Err(Error::unavailable("a waiting session doesn't respond").may_have_taken_effect())
+            Err(Error::unavailable("a waiting session doesn't respond").with_effect(Effect::Unknown))
         })
     }
 
@@ -110,7 +110,7 @@ impl MsSqlSession {
     pub(crate) async fn query_number(&mut self, sql: &str, parameters: &[Value]) -> Result<u64> {
         let value = self.query_value(sql, parameters).await.map_err(failure::statement_error)?;
         let number = value.and_then(|value| u64::try_from(value.number()?).ok());
-        number.ok_or_else(|| Error::unavailable("the server didn't return the requested number").no_effect(true))
+        number.ok_or_else(|| Error::rejected("the server didn't return the requested number"))
     }
 
     /// Runs a statement, and returns its only value.
@@ -142,7 +142,7 @@ impl MsSqlSession {
     pub(crate) async fn cancel(&mut self) {
         let Ok(environment) = self.connector.environment.get() else { return self.mark_lost() };
         let timed_out = || Err(Failure::unexpected_reply("the server didn't acknowledge a cancellation"));
-        let cancelled = within(&environment.clock, environment.operation_timeout(), self.client.cancel())
+        let cancelled = within(&environment.clock, environment.operation_timeout, self.client.cancel())
             .await
             .unwrap_or_else(timed_out);
         if let Err(failure) = cancelled {
@@ -189,7 +189,7 @@ impl MsSqlSession {
             Ok(0) => Ok(true),
             Ok(code) => {
                 self.mark_lost();
-                Err(Error::unavailable(format!("sp_releaseapplock returned {code}")).may_have_taken_effect())
+                Err(Error::unavailable(format!("sp_releaseapplock returned {code}")).with_effect(Effect::Unknown))
             }
             Err(failure) if failure.number() == Some(NOT_HELD) => Ok(false),
             Err(failure) => {
@@ -215,7 +215,7 @@ impl MsSqlSession {
                 let failure = answer
                     .err()
                     .unwrap_or_else(|| Failure::unexpected_reply("the server didn't report what it released"));
-                Err(failure::statement_error(failure).may_have_taken_effect())
+                Err(failure::statement_error(failure).with_effect(Effect::Unknown))
             }
         }
     }

@@ -3,6 +3,7 @@
 //! Before its first token, each session advances the sequence to the server's time with `sp_sequence_get_range`, which
 //! needs only `UPDATE`. An application lock lets one session at a time do that.
 
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
 
@@ -33,7 +34,7 @@ pub(crate) async fn next(session: &mut MsSqlSession) -> Result<u64> {
                 let number = value.as_ref().and_then(Value::number).and_then(|number| u64::try_from(number).ok());
                 let number = number.ok_or_else(|| {
                     Error::new(ErrorKind::Internal, "the server returned no number for a fencing token")
-                        .may_have_taken_effect()
+                        .with_effect(Effect::Unknown)
                 })?;
                 if let Some(token) = session.tokens().accept(number, floor) {
                     return Ok(token);

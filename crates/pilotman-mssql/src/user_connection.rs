@@ -1,10 +1,9 @@
 //! Locking on caller-supplied connections and transactions. These locks have no guard: they end with the connection or
 //! transaction.
 
-use std::time::Duration;
-
 use futures_util::{AsyncRead, AsyncWrite};
 use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_session::Wait;
 use tiberius::Client;
 
 use crate::driver::{Row, Value};
@@ -12,28 +11,15 @@ use crate::failure::{self, Failure};
 use crate::statements::{GET, TRANSACTION_STATE, release_all};
 use crate::wire;
 
-/// How long to wait for a lock on a caller-supplied connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wait {
-    /// Don't wait.
-    No,
-    /// Wait at most this long, rounded down to milliseconds. The longest possible wait is about 24 days.
-    For(Duration),
-    /// Wait without a limit.
-    Forever,
-}
-
-impl Wait {
-    /// Returns the value for `@LockTimeout`.
-    fn millis(self) -> Result<i32> {
-        match self {
-            Self::No => Ok(0),
-            Self::Forever => Ok(-1),
-            Self::For(limit) => i32::try_from(limit.as_millis()).map_err(|_| {
-                Error::misconfigured(format!("{limit:?} is longer than SQL Server can wait"))
-                    .with_advice("use Wait::Forever")
-            }),
-        }
+/// Returns the value for `@LockTimeout`.
+fn timeout_millis(wait: Wait) -> Result<i32> {
+    match wait {
+        Wait::No => Ok(0),
+        Wait::Forever => Ok(-1),
+        Wait::For(limit) => i32::try_from(limit.as_millis()).map_err(|_| {
+            Error::misconfigured(format!("{limit:?} is longer than SQL Server can wait"))
+                .with_advice("use Wait::Forever")
+        }),
     }
 }
 
@@ -139,7 +125,7 @@ async fn acquire<S>(client: &mut Client<S>, resource: &str, wait: Wait, owner: O
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    let millis = wait.millis()?;
+    let millis = timeout_millis(wait)?;
     let units = resource.encode_utf16().count();
     if !(1..=255).contains(&units) {
         return Err(Error::invalid_name(format!(
@@ -151,9 +137,8 @@ where
     let rows = rows.map_err(failure::statement_error)?;
     let row: &[Value] = rows.first().map_or(&[], Row::as_slice);
     if owner == Owner::Transaction {
-        let misconfigured = |what: &str, advice: &'static str| {
-            Err(Error::misconfigured(what.to_owned()).with_advice(advice).no_effect(true))
-        };
+        let misconfigured =
+            |what: &str, advice: &'static str| Err(Error::misconfigured(what.to_owned()).with_advice(advice));
         match row.first().and_then(Value::number) {
             Some(1) => {}
             Some(-1) => {

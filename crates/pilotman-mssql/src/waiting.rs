@@ -6,9 +6,9 @@
 //! waiter *claims* the lock by cancelling the batch during that sleep. The waiter then checks whether it holds the
 //! lock, so a late claim can't cause a false grant.
 
-use pilotman_core::backend::within;
+use pilotman_core::backend::{BackendError, Effect, within};
 use pilotman_core::{Error, Result};
-use pilotman_session::{Stop, hex};
+use pilotman_session::Stop;
 
 use crate::driver::{Client, Row};
 use crate::failure::{self, Failure};
@@ -40,7 +40,7 @@ fn wait_batch(resource: &str, mode: Mode, claim_seconds: Option<u64>) -> String 
         "DECLARE @r int, @n nvarchar(255) = CAST(0x{} AS nvarchar(255)); \
          EXEC @r = {GET} @Resource = @n, @LockMode = '{}', @LockOwner = 'Session', @LockTimeout = -1; \
          {release_unclaimed}SELECT @r",
-        hex(&name),
+        hex::encode(&name),
         mode.name()
     )
 }
@@ -82,7 +82,7 @@ impl MsSqlSession {
         }
         match granted {
             Ok(_) if self.is_lost => {
-                Err(Error::unavailable("the session failed at the end of a wait").may_have_taken_effect())
+                Err(Error::unavailable("the session failed at the end of a wait").with_effect(Effect::Unknown))
             }
             granted => granted,
         }
@@ -95,7 +95,7 @@ fn parse_status(rows: &[Row]) -> Result<bool> {
     match rows.first().and_then(|row| i32::try_from(row.first()?.number()?).ok()) {
         Some(0 | 1) => Ok(true),
         Some(UNCLAIMED) => Ok(false),
-        Some(-1) | None => Err(Error::unavailable("the server ended a wait that has no time limit").no_effect(true)),
+        Some(-1) | None => Err(Error::rejected("the server ended a wait that has no time limit")),
         Some(status) => Err(failure::status_error(status)),
     }
 }

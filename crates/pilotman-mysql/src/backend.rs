@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Neighbours, Prepared, RecordStore,
+    Backend, BoxFuture, Describe, Diagnose, Environment, Extensions, Finding, ForceRelease, Holder, Inspect,
+    Inspection, Leftover, List, ListFilter, Page, Prepared, Prune, Stage, Support, Tuning,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, NameRule, Primitive, Result, Target, Waiting};
 use pilotman_session::{Lookups, Sessions, VisitKind, delegate_records, delegate_to_sessions};
@@ -141,30 +142,20 @@ impl Backend for MySqlBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         capabilities.mutex = true;
         capabilities.fifo = true;
-        capabilities.pipelines_attempts = !self.connector.mysql.trusts_proxy;
         capabilities.fencing = Fencing::OnRequest;
         capabilities.fencing_scope = "Tokens keep increasing across restarts, crashes, failovers and restores from a \
                                       backup, unless the server's clock goes back. The same applies if the token \
                                       table is dropped.";
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
-        capabilities.bounds_attempts = true;
-        capabilities.queues_single_attempts = true;
         capabilities.cross_process = true;
         // The server normally notices a disconnect at once, but while a session waits for a lock, the server checks its
         // connection only once a second.
         capabilities.frees_dead_holder_within = Duration::from_millis(1100);
-        capabilities.inspect = true;
-        // By default, MariaDB and MySQL 5.7 don't record their locks, so `list` can't be claimed.
-        capabilities.may_list = true;
-        capabilities.force_release = true;
         capabilities.force_release_ends_session = true;
-        capabilities.records = true;
-        capabilities.way_out = Some("use `run`, or add scope=lease to the URL, on all clients");
-        capabilities.prune = true;
         capabilities.physical_names = true;
         capabilities.may_ignore_case = true;
         capabilities.unverified = Some(
@@ -174,11 +165,27 @@ impl Backend for MySqlBackend {
         capabilities
     }
 
-    fn unsupported(&self, primitive: Primitive) -> Option<Error> {
-        inspect::unsupported_reason(primitive).map(|why| {
-            Error::unsupported(format!("MySQL and MariaDB don't support {primitive} locks: {why}"))
-                .with_advice("use a mutex, or add scope=lease to the URL, on all clients")
-        })
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = Some(self);
+        extensions.force_release = Some(self);
+        extensions.prune = Some(self);
+        extensions.diagnose = Some(self);
+        extensions.describe = Some(self);
+        extensions.records = Some(self);
+        extensions.shared_reads = Some(&self.sessions);
+        extensions.neighbours = Some(self);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.pipelines_attempts = !self.connector.mysql.trusts_proxy;
+        tuning.bounds_attempts = true;
+        tuning.queues_single_attempts = true;
+        tuning.way_out = Some("use `run`, or add scope=lease to the URL, on all clients");
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -190,19 +197,11 @@ impl Backend for MySqlBackend {
         Ok(Arc::new(MySqlRequest { name: self.name(target)?, token: options.token }))
     }
 
-    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
-        crate::url::identity(url)
-    }
-
     fn physical_name(&self, target: &Target) -> Result<String> {
         self.name(target).map(|name| name.as_str().to_owned())
     }
 
     delegate_to_sessions!(MySqlRequest, beside_table);
-
-    fn neighbours(&self) -> Option<&dyn Neighbours> {
-        Some(self)
-    }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.sessions.visit(|session| {
@@ -212,39 +211,51 @@ impl Backend for MySqlBackend {
             })
         }))
     }
+}
 
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
-    }
-
+impl Inspect for MySqlBackend {
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(self.inspect_in_full(target, VisitKind::Lookup))
     }
+}
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(self.sessions.visit(|session| Box::pin(list::list(session))))
+impl List for MySqlBackend {
+    fn list(&self, _: ListFilter, _: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(Page::whole(self.sessions.visit(|session| Box::pin(list::list(session)))))
     }
 
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(async move {
+    /// By default, MariaDB and MySQL 5.7 don't record their locks.
+    fn support(&self) -> Support {
+        Support::DependsOnServer
+    }
+}
+
+impl ForceRelease for MySqlBackend {
+    fn force_release<'a>(
+        &'a self,
+        target: &'a Target,
+        only: Option<&'a [Holder]>,
+    ) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(self.end_holders(target, only.map(<[_]>::to_vec)))
+    }
+}
+
+impl Prune for MySqlBackend {
+    fn prune(
+        &self,
+        older_than: Duration,
+        is_dry_run: bool,
+        _: Option<String>,
+    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(Page::whole(async move {
             let mut leftovers = self.sessions.prune_records(older_than, is_dry_run).await?;
             leftovers.extend(prune::prune_tokens(&self.sessions, older_than, is_dry_run).await?);
             Ok(leftovers)
-        })
+        }))
     }
+}
 
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(self.end_holders(target, None))
-    }
-
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(self.end_holders(target, Some(holders.to_vec())))
-    }
-
-    fn stranded_locks_warning(&self) -> Option<Finding> {
-        self.connector.hold_counts.warning()
-    }
-
+impl Diagnose for MySqlBackend {
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         let max_sessions = self.connector.mysql.sessions.max_sessions;
         Box::pin(async move {
@@ -253,5 +264,25 @@ impl Backend for MySqlBackend {
             findings.extend(doctor::hosts_finding(&self.connector).await?);
             Ok(findings)
         })
+    }
+
+    fn warnings(&self, stage: Stage) -> Vec<Finding> {
+        if stage != Stage::Exiting {
+            return Vec::new();
+        }
+        Vec::from_iter(self.connector.hold_counts.warning())
+    }
+}
+
+impl Describe for MySqlBackend {
+    fn unsupported(&self, primitive: Primitive) -> Option<Error> {
+        inspect::unsupported_reason(primitive).map(|why| {
+            Error::unsupported(format!("MySQL and MariaDB don't support {primitive} locks: {why}"))
+                .with_advice("use a mutex, or add scope=lease to the URL, on all clients")
+        })
+    }
+
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::identity(url)
     }
 }

@@ -3,10 +3,10 @@
 //! The login only notes whether its server may be one. Each attempt on such a session asks again, so `status` costs
 //! nothing more, and a refusal ends as soon as the cluster has one primary.
 
-use pilotman_core::backend::{Finding, within};
+use pilotman_core::backend::{BackendError, Effect, Finding, within};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Result, Waiver};
-use pilotman_session::cluster::{Cluster, GROUP_IS_RUNNING};
+use pilotman_session::unstable::cluster::{Cluster, GROUP_IS_RUNNING};
 
 use crate::failure;
 use crate::session::MySqlSession;
@@ -57,7 +57,7 @@ impl MySqlSession {
     /// Asks the server. Fails only if the session has ended.
     async fn membership(&mut self) -> Result<Membership> {
         let variables = match self.rows(&variables::query()).await {
-            Err(error) if self.is_lost => return Err(failure::statement_error(error).no_effect(true)),
+            Err(error) if self.is_lost => return Err(failure::statement_error(error).with_effect(Effect::None)),
             answer => Variables::new(answer),
         };
         let Some(cluster) = variables.as_ref().and_then(configured) else { return Ok(Membership::None) };
@@ -65,7 +65,7 @@ impl MySqlSession {
             && let Err(error) = self.rows(GROUP_IS_RUNNING).await
         {
             if self.is_lost {
-                return Err(failure::statement_error(error).no_effect(true));
+                return Err(failure::statement_error(error).with_effect(Effect::None));
             }
             logs::debug!(%error, "the server's replication group isn't running");
             return Ok(Membership::Unconfirmed);

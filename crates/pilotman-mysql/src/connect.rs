@@ -9,11 +9,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row};
-use pilotman_connect::{Host, Rivals};
+use pilotman_connect::Host;
+use pilotman_connect::unstable::Rivals;
+use pilotman_core::backend::{BackendError, Cause};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
-use pilotman_session::table::TableCheck;
-use pilotman_session::{EnvironmentCell, PrimarySearch, Tokens};
+use pilotman_session::unstable::PrimarySearch;
+use pilotman_session::unstable::table::TableCheck;
+use pilotman_session::{EnvironmentCell, Tokens};
 
 use self::failover::MySqlLogin;
 use crate::cluster;
@@ -169,11 +172,8 @@ impl Connector {
         }
         let mut results = rows_of_each(&mut conn, &sql).await.into_iter();
         let row = next_row(&mut results).map_err(failed)?;
-        let not_mysql = || {
-            Error::misconfigured(format!("{host} is not a MySQL or MariaDB server"))
-                .with_advice("check the port")
-                .no_effect(true)
-        };
+        let not_mysql =
+            || Error::misconfigured(format!("{host} is not a MySQL or MariaDB server")).with_advice("check the port");
         let mut row = row.ok_or_else(not_mysql)?;
         let id = number(&row, 0).ok_or_else(not_mysql)?;
         let version = text(&row, 1).ok_or_else(not_mysql)?;
@@ -182,7 +182,11 @@ impl Connector {
         if is_on(&row, 2) || is_on(&row, 3) {
             log_out(conn).await;
             let error = failure::read_only_error(&host.to_string());
-            return Err(if self.had_session.load(Ordering::Relaxed) { error.old_primary() } else { error });
+            return Err(if self.had_session.load(Ordering::Relaxed) {
+                error.with_cause(Cause::OldPrimary)
+            } else {
+                error
+            });
         }
         // Behind a proxy, the connection id differs from the id in the handshake. The handshake contains only the low
         // 32 bits.
@@ -193,8 +197,7 @@ impl Connector {
             .with_advice(
                 "connect to the server itself; if the proxy gives each connection its own session, always on the \
                  same server, set proxy=session",
-            )
-            .no_effect(true));
+            ));
         }
         let settings = self.settings(version_numbers(&version), is_mariadb);
         let has_early_settings = matches!(results.nth(settings.len()), Some(Ok(_)));
@@ -258,8 +261,7 @@ impl Connector {
         }
         let [major, minor, patch] = needed;
         Err(Error::misconfigured(format!("{host} is too old to hold several locks in a session"))
-            .with_advice(format!("use version {major}.{minor}.{patch} or newer"))
-            .no_effect(true))
+            .with_advice(format!("use version {major}.{minor}.{patch} or newer")))
     }
 }
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 use mysql_async::Row;
 use mysql_async::prelude::Queryable;
 use pilotman_connect::{STANDBY_ADVICE, connect_any};
-use pilotman_core::backend::{Finding, printable};
+use pilotman_core::backend::{BackendError, Finding, printable};
 use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_session::unstable::SessionOptionsExt;
 use tokio::sync::mpsc;
 
 use crate::connect::{Connector, Server, version_numbers};
@@ -29,7 +30,7 @@ const TEST_LOCK: &str = "SELECT GET_LOCK(CONCAT('pilotman doctor ',CONNECTION_ID
 pub(crate) async fn diagnose(session: &mut MySqlSession, max_sessions: usize) -> Result<Vec<Finding>> {
     let rows = session.rows(SETTINGS_QUERY).await.map_err(failure::statement_error)?;
     let mut findings = Vec::new();
-    let row = rows.first().ok_or_else(|| Error::unavailable("the server returned no settings").no_effect(true))?;
+    let row = rows.first().ok_or_else(|| Error::rejected("the server returned no settings"))?;
     let number = |index: usize| number(row, index).unwrap_or(0);
     let version = text(row, 3).unwrap_or_default();
     findings.push(match session.rows(TEST_LOCK).await.map_err(failure::statement_error) {
@@ -121,9 +122,9 @@ pub(crate) async fn hosts_finding(connector: &Arc<Connector>) -> Result<Option<F
             Err(_) => {}
         }
     }
-    let text = pilotman_connect::describe_rivals(&granting);
+    let text = pilotman_connect::unstable::describe_rivals(&granting);
     let finding = if is_refused { Finding::problem("hosts", text) } else { Finding::warning("hosts", text) };
-    Ok((granting.len() > 1).then(|| finding.advice(pilotman_connect::RIVALS_ADVICE)).or(refusal))
+    Ok((granting.len() > 1).then(|| finding.advice(pilotman_connect::unstable::RIVALS_ADVICE)).or(refusal))
 }
 
 /// Returns whether the server applies another server's changes. MySQL shows that only to users with the

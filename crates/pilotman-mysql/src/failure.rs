@@ -6,7 +6,7 @@ use std::io;
 
 use mysql_async::{DriverError, Error as ClientError, IoError, TlsError};
 use pilotman_connect::tls_error;
-use pilotman_core::backend::printable;
+use pilotman_core::backend::{BackendError, Cause, Effect, printable};
 use pilotman_core::{Error, ErrorKind};
 use pilotman_session::ConnectionLimit;
 
@@ -172,7 +172,7 @@ pub(crate) fn statement_error(error: ClientError) -> Error {
         _ if ends_session(&error) => return connection_error(error),
         _ => Error::unavailable(with_cause("the server rejected the statement")),
     }
-    .no_effect(true)
+    .with_effect(Effect::None)
 }
 
 /// Returns the error for a failed `CREATE TABLE`. It has this advice only if the cause is a missing permission.
@@ -184,13 +184,12 @@ pub(crate) fn create_table_error(error: ClientError, advice: String) -> Error {
 pub(crate) fn read_only_error(host: &str) -> Error {
     Error::misconfigured(format!("{host} is read-only, like a replica: its locks don't exclude clients of the primary"))
         .with_advice(pilotman_connect::STANDBY_ADVICE)
-        .read_only()
-        .no_effect(true)
+        .with_cause(Cause::ReadOnly)
 }
 
 /// Returns the error for a failed connection.
 pub(crate) fn connection_error(error: ClientError) -> Error {
-    with_driver_source(Error::unavailable("the connection to the server failed"), error).may_have_taken_effect()
+    with_driver_source(Error::unavailable("the connection to the server failed"), error).with_effect(Effect::Unknown)
 }
 
 /// Adds the driver's error as the source, without the two wrappers that both print "Input/output error".
@@ -211,7 +210,7 @@ pub(crate) fn tunnel_socket_error(cause: io::Error) -> ClientError {
     };
     let error = Error::new(kind, "can't create the temporary socket that is needed to check this certificate")
         .with_advice("set TMPDIR to a writable directory with a short path");
-    ClientError::Other(error.with_source(cause).no_effect(true).into())
+    ClientError::Other(error.with_source(cause).with_effect(Effect::None).into())
 }
 
 /// Returns the error for a failed login.
@@ -225,14 +224,12 @@ pub(crate) fn login_error(host: &str, user: &str, error: ClientError) -> Error {
     let unsupported = |other_advice: &str| {
         Error::misconfigured(format!("{host} requires an unsupported login method for the user {user:?}"))
             .with_advice(format!("use caching_sha2_password, ed25519 or mysql_native_password; {other_advice}"))
-            .no_effect(true)
     };
     match error {
         // The server offers the account's next login method, but the driver switches methods only once.
         ClientError::Driver(DriverError::UnexpectedPacket { .. }) => {
             Error::misconfigured(format!("{host} refuses the first login method of the user {user:?}"))
                 .with_advice("check the password, or use an account with only one login method")
-                .no_effect(true)
         }
         ClientError::Driver(UnknownAuthPlugin { .. } | CleartextPluginDisabled | MysqlOldPasswordDisabled) => {
             unsupported("check the user name, because MySQL requests a random method for unknown users")
@@ -280,7 +277,7 @@ pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error
             _ => Error::unavailable(format!("can't open a session on {host}"))
                 .with_advice("check that the server is running, and that this is its SQL port (usually 3306)"),
         };
-        return with_driver_source(converted, error).no_effect(true);
+        return with_driver_source(converted, error).with_effect(Effect::None);
     };
     let cause = format!("{} ({})", sanitize(&server_error.message), server_error.code);
     let with_cause = |summary: &str| format!("{host} {summary}: {cause}");
@@ -305,7 +302,7 @@ pub(crate) fn connect_error(host: &str, user: &str, error: ClientError) -> Error
         }
         _ => Error::misconfigured(with_cause("refuses the session")),
     }
-    .no_effect(true)
+    .with_effect(Effect::None)
 }
 
 fn tls_cause(error: &ClientError) -> Option<&rustls::Error> {

@@ -57,7 +57,7 @@
 use mysql_async::Transaction;
 use mysql_async::prelude::Queryable;
 use pilotman_core::{Error, Fence, Result};
-use pilotman_session::fence::mysql as shared;
+use pilotman_session::unstable::mysql_fence as shared;
 
 use crate::failure;
 

@@ -101,7 +101,7 @@ mod tunnel;
 mod url;
 mod variables;
 
-use pilotman_session::names::mysql as names;
+use pilotman_session::unstable::names::mysql as names;
 
 pub use backend::MySqlBackend;
 pub use mysql_async;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use mysql_async::Error as ClientError;
-use pilotman_core::backend::Inspection;
+use pilotman_core::backend::{BackendError, Effect, Inspection};
 use pilotman_core::{Error, NameRule, Result};
 
 use crate::neighbours::marks;
@@ -46,14 +46,14 @@ pub(crate) async fn list(session: &mut MySqlSession) -> Result<Vec<Inspection>> 
     }?;
     if rows.iter().all(|row| is_on(row, 0)) {
         let error = Error::unsupported("the server doesn't record its locks, so it can't list them");
-        return Err(error.with_advice(INSTRUMENT_ADVICE).no_effect(true));
+        return Err(error.with_advice(INSTRUMENT_ADVICE).with_effect(Effect::None));
     }
     let rows: Vec<_> = rows.iter().filter(|row| is_on(row, 0)).collect();
     let ids: Vec<_> = rows.iter().filter_map(|row| number(row, 3)).collect();
     let holders = if ids.is_empty() { BTreeMap::new() } else { inspect::describe_holders(session, &ids).await? };
     let mut locks: BTreeMap<String, Inspection> = BTreeMap::new();
     for row in rows {
-        let name = text(row, 1).and_then(|digits| pilotman_session::from_hex(&digits)).unwrap_or_default();
+        let name = text(row, 1).and_then(|digits| hex::decode(digits).ok()).unwrap_or_default();
         let physical = String::from_utf8_lossy(&name).into_owned() + if is_on(row, 4) { "…" } else { "" };
         let lock = locks.entry(physical.clone()).or_default();
         lock.name = logical_name(session.mysql(), &physical).filter(|_| !is_on(row, 4));

@@ -14,9 +14,11 @@ use std::time::Duration;
 
 use mysql_async::Row;
 use mysql_async::prelude::Queryable;
-use pilotman_core::backend::{BoxFuture, within};
+use pilotman_core::backend::{BackendError, BoxFuture, Cause, Effect, within};
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
-use pilotman_session::{Attempted, Driver, Granted, HoldLimit, Round, RoundResults, Session, Stop, UnlockReply};
+use pilotman_session::{
+    Attempted, Driver, Granted, HoldLimit, QueueTimer, Round, RoundResults, Session, Stop, UnlockReply,
+};
 
 use self::batch::Extras;
 use crate::connect::{Connector, IDLE_TIMEOUT_SECONDS};
@@ -49,7 +51,7 @@ impl fmt::Debug for MySqlDriver {
 impl Driver for MySqlDriver {
     type Session = MySqlSession;
 
-    fn connect(&self) -> BoxFuture<'_, Result<MySqlSession>> {
+    fn connect(&self, _: QueueTimer) -> BoxFuture<'_, Result<MySqlSession>> {
         Box::pin(MySqlSession::open(&self.0))
     }
 
@@ -100,7 +102,7 @@ impl MySqlSession {
             }
             _ => {
                 self.is_lost = true;
-                Err(Error::unavailable("the server returned no result for the attempt").no_effect(true))
+                Err(Error::rejected("the server returned no result for the attempt"))
             }
         }
     }
@@ -127,7 +129,7 @@ impl MySqlSession {
         let is_read_only = last_answer.map_err(failure::statement_error)?.is_some_and(|rows| is_true(&rows));
         if is_read_only {
             self.release_if_held(self.physical_name(request)).await;
-            return Err(self.old_primary_error().demoted());
+            return Err(self.old_primary_error().with_cause(Cause::Demoted));
         }
         Ok(self.count_grant())
     }
@@ -165,7 +167,7 @@ impl MySqlSession {
     /// Marks the session as lost after a step of a wait has timed out, and returns the error to report.
     pub(crate) fn give_up_after_timeout(&mut self) -> Error {
         self.mark_lost();
-        Error::unavailable("a waiting session doesn't respond").may_have_taken_effect()
+        Error::unavailable("a waiting session doesn't respond").with_effect(Effect::Unknown)
     }
 
     /// Checks that no proxy has moved the connection to another session, and creates a fencing token if one was

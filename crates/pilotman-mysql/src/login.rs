@@ -10,6 +10,7 @@ use pilotman_connect::{Host, Source};
 use pilotman_core::Result;
 use pilotman_core::unstable::{explain_refusal, logs};
 use pilotman_session::ConnectionLimit;
+use pilotman_session::unstable::SessionOptionsExt;
 
 use crate::connect::{Connector, IDLE_TIMEOUT_SECONDS, Server};
 use crate::failure::{self, catch_panic};
@@ -154,7 +155,7 @@ impl Connector {
             .pass(password)
             .db_name(mysql.database.clone())
             .connect_attribute("program_name", mysql.application_name.clone())
-            .connect_attribute(LABELS_ATTRIBUTE, self.environment.get()?.labels())
+            .connect_attribute(LABELS_ATTRIBUTE, self.environment.get()?.labels.as_str())
             .prefer_socket(false)
             .stmt_cache_size(0)
             .tcp_keepalive(Some(keepalive))

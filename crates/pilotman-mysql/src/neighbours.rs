@@ -8,7 +8,7 @@ use mysql_async::Row;
 use pilotman_core::Result;
 use pilotman_core::backend::BoxFuture;
 use pilotman_session::sql::Rows;
-use pilotman_session::table::{BesideTable, Dialect, MYSQL, TableCheck};
+use pilotman_session::unstable::table::{BesideTable, Dialect, MYSQL, TableCheck};
 
 use crate::connect::Connector;
 use crate::failure;

@@ -8,7 +8,7 @@ use pilotman_session::{ObjectNames, SessionOptions, option_setters};
 
 /// The default port of MySQL and MariaDB.
 const DEFAULT_PORT: u16 = 3306;
-const OBJECT_NAMES: ObjectNames = pilotman_session::table::MYSQL.names;
+const OBJECT_NAMES: ObjectNames = pilotman_session::unstable::table::MYSQL.names;
 
 /// How connections are encrypted, and what is checked. Unix sockets are never encrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

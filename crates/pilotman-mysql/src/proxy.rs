@@ -3,6 +3,7 @@
 //! A proxy that shares sessions has two symptoms: the connection id changes, or the session holds a lock that this
 //! client didn't acquire.
 
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, Result};
 
 use crate::failure;
@@ -30,6 +31,6 @@ impl MySqlSession {
             .with_advice(
                 "turn off multiplexing and read-write splitting for this user, or connect to the server itself",
             )
-            .may_have_taken_effect()
+            .with_effect(Effect::Unknown)
     }
 }

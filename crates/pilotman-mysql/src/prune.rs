@@ -10,7 +10,7 @@ use mysql_async::Row;
 use pilotman_core::backend::Leftover;
 use pilotman_core::unstable::logs;
 use pilotman_core::{NameRule, Result};
-use pilotman_session::{Sessions, from_hex, hex};
+use pilotman_session::Sessions;
 
 use crate::locking::MySqlDriver;
 use crate::names::LockName;
@@ -93,7 +93,7 @@ async fn prune_page(
 
 /// Returns `None` for an invalid row, and unless the token is behind the clock: the next token would then need the row.
 fn read_row(row: &Row) -> Option<OldToken> {
-    let name = String::from_utf8(from_hex(&text(row, 0)?)?).ok()?;
+    let name = String::from_utf8(hex::decode(text(row, 0)?).ok()?).ok()?;
     let token = number(row, 1)?;
     let now = number(row, 2)?;
     (token < now).then(|| OldToken { name, token, age: Duration::from_micros(now.abs_diff(token)) })
@@ -125,7 +125,7 @@ async fn delete(session: &mut MySqlSession, tokens: &mut Vec<OldToken>, is_dry_r
         return Ok(());
     }
     let table = session.mysql().quoted_token_table();
-    let key = |old: &OldToken| format!("X'{}'", hex(old.name.as_bytes()));
+    let key = |old: &OldToken| format!("X'{}'", hex::encode(old.name.as_bytes()));
     // Replicas know no locks and have their own clocks, so this statement must not ask for either.
     let versions: Vec<_> = tokens.iter().map(|old| format!("(name={} AND token={})", key(old), old.token)).collect();
     let sql = format!("DELETE FROM {table} WHERE {}", versions.join(" OR "));
@@ -137,7 +137,7 @@ async fn delete(session: &mut MySqlSession, tokens: &mut Vec<OldToken>, is_dry_r
 
     let keys: Vec<_> = tokens.iter().map(key).collect();
     let kept = session.rows(&format!("SELECT HEX(name) FROM {table} WHERE name IN ({})", keys.join(","))).await?;
-    let kept: Vec<_> = kept.iter().filter_map(|row| from_hex(&text(row, 0)?)).collect();
+    let kept: Vec<_> = kept.iter().filter_map(|row| hex::decode(text(row, 0)?).ok()).collect();
     tokens.retain(|old| !kept.iter().any(|name| name == old.name.as_bytes()));
     Ok(())
 }

@@ -1,10 +1,9 @@
 //! The statements for the table with the records of elections and jobs.
 
 use mysql_async::Row;
-use pilotman_core::backend::{NewRecord, RecordVersion};
-use pilotman_core::{Error, NameRule, Result};
+use pilotman_core::backend::{BackendError, Effect, NewRecord, RecordVersion};
+use pilotman_core::{NameRule, Result};
 use pilotman_session::record_table::{self, OldRecord, RecordTable, Selection, Upserted, blocked_error, only_row};
-use pilotman_session::{from_hex, hex};
 
 use crate::failure;
 use crate::names::LockName;
@@ -34,7 +33,7 @@ pub(crate) async fn are_held(session: &mut MySqlSession, names: &[LockName], is_
 }
 
 fn parse_row(row: &Row) -> record_table::Row {
-    let bytes = |index: usize| from_hex(&text(row, index)?);
+    let bytes = |index: usize| hex::decode(text(row, index)?).ok();
     record_table::Row {
         id: text(row, 5).unwrap_or_default(),
         name: String::from_utf8_lossy(&bytes(6).unwrap_or_default()).into_owned(),
@@ -74,7 +73,7 @@ impl RecordTable for MySqlSession {
         let condition = match selection {
             Selection::Id(id) => format!("id='{id}'"),
             Selection::After(id) => {
-                format!("id>_ascii X'{}' ORDER BY id LIMIT {}", hex(id.as_bytes()), Self::PAGE_ROWS)
+                format!("id>_ascii X'{}' ORDER BY id LIMIT {}", hex::encode(id.as_bytes()), Self::PAGE_ROWS)
             }
         };
         select_where(self, &condition, is_checked).await
@@ -96,8 +95,8 @@ impl RecordTable for MySqlSession {
              ON DUPLICATE KEY UPDATE value=IF({is_not_older},VALUES(value),value),\
              since=IF(token<{token},VALUES(since),since),\
              revision=IF({is_not_older},{revision},revision),token=GREATEST(token,{token})",
-            hex(name.as_bytes()),
-            hex(value.as_bytes())
+            hex::encode(name.as_bytes()),
+            hex::encode(value.as_bytes())
         );
         // An insert can't wait for less than a second, so look for a lock first. Old servers skip both comments.
         let probe = format!(
@@ -106,7 +105,7 @@ impl RecordTable for MySqlSession {
         let read_back = format!("SELECT token,revision FROM {table} WHERE id='{id}'");
         match run(self, is_checked, &[&probe, &sql, &read_back]).await {
             Ok(found) => {
-                let found = only_row(&found).map_err(Error::may_have_taken_effect)?;
+                let found = only_row(&found).map_err(|error| error.with_effect(Effect::Unknown))?;
                 let version = found.and_then(|row| number(row, 0).zip(number(row, 1)));
                 Ok(Upserted::Done(version == Some((*token, u64::from(*revision)))))
             }
@@ -117,7 +116,7 @@ impl RecordTable for MySqlSession {
                 Err(blocked_error(&table, failure::sanitize(&error.to_string())))
             }
             Err((0 | 1, error)) => Err(failure::statement_error(error)),
-            Err((_, error)) => Err(failure::statement_error(error).may_have_taken_effect()),
+            Err((_, error)) => Err(failure::statement_error(error).with_effect(Effect::Unknown)),
         }
     }
 

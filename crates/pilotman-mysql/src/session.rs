@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Row, Statement};
+use pilotman_core::backend::BackendError;
 use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
-use pilotman_session::{CachedStatement, ConnectionLimit, Stop, SuccessorWatch, hex};
+use pilotman_session::unstable::SuccessorWatch;
+use pilotman_session::{CachedStatement, ConnectionLimit, Stop};
 
 use crate::connect::failover::MySqlLogin;
 use crate::connect::{Connector, Identity, Server, TokenHistory};
@@ -180,7 +182,7 @@ impl MySqlSession {
         let Some(statement) = self.statements[kind as usize].get() else {
             return self.query_value(&sql(&statements::literal(name))).await;
         };
-        let names = vec![hex(name.as_bytes()); statement.num_params().into()];
+        let names = vec![hex::encode(name.as_bytes()); statement.num_params().into()];
         let row = catch_panic(self.conn.exec_first::<Row, _, _>(statement, names)).await;
         Ok(self.mark_lost_if_fatal(row)?.and_then(|row| text(&row, 0)))
     }
@@ -278,13 +280,13 @@ impl MySqlSession {
     }
 
     pub(crate) fn old_primary_error(&self) -> Error {
-        Error::unavailable(format!("{} has become read-only", self.server.host)).no_effect(true)
+        Error::rejected(format!("{} has become read-only", self.server.host))
     }
 
     /// Marks the session as lost after somebody else has killed its wait, and returns the error to report. The wait
     /// continues in another session.
     fn give_up_after_kill(&mut self) -> Error {
         self.is_lost = true;
-        Error::unavailable("the wait for the lock was cancelled on the server").no_effect(true)
+        Error::rejected("the wait for the lock was cancelled on the server")
     }
 }

@@ -6,7 +6,6 @@
 //! [MariaDB's manual]: https://mariadb.com/kb/en/get_lock
 
 use mysql_async::{Row, Value};
-use pilotman_session::hex;
 
 /// The connection attribute with a program's labels.
 pub(crate) const LABELS_ATTRIBUTE: &str = "pilotman_labels";
@@ -38,7 +37,7 @@ pub(crate) fn fits_mysql(name: &str) -> bool {
 
 /// Returns a name as a literal that doesn't depend on the server's settings.
 pub(crate) fn literal(name: &str) -> String {
-    format!("_utf8mb4 0x{}", hex(name.as_bytes()))
+    format!("_utf8mb4 0x{}", hex::encode(name.as_bytes()))
 }
 
 /// Returns the SQL for an attempt that doesn't wait. MySQL treats some distinct names as equal, so the session might

@@ -10,7 +10,7 @@ use pilotman_connect::{ConnectTimeout, Host};
 use pilotman_core::backend::{Backend, Environment};
 use pilotman_core::{Error, NameRule, Result};
 use pilotman_session::sql::{Client, Database, Failure, Rows};
-use pilotman_session::table::{Connect, MYSQL, driver_backend};
+use pilotman_session::unstable::table::{Connect, MYSQL, driver_backend};
 
 use crate::connect::{Connector, Server};
 use crate::failure::{self, catch_panic};

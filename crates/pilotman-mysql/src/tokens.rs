@@ -6,9 +6,9 @@
 use std::collections::HashMap;
 
 use mysql_async::Row;
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::{from_hex, hex};
 
 use crate::failure;
 use crate::request::MySqlRequest;
@@ -48,7 +48,7 @@ pub(crate) async fn next(session: &mut MySqlSession, name: &str) -> Result<u64> 
             Ok(Some(number)) if number / 1_000_000 < session.identity.began_seconds / 2 => {
                 return Err(Error::misconfigured("the token table needs a unique key on name")
                     .with_advice("compare the table's definition with the backend's documentation")
-                    .may_have_taken_effect());
+                    .with_effect(Effect::Unknown));
             }
             token => token,
         },
@@ -60,7 +60,7 @@ pub(crate) async fn next(session: &mut MySqlSession, name: &str) -> Result<u64> 
             Ok(token)
         }
         _ => Err(Error::new(ErrorKind::Internal, "the server returned no number for a fencing token")
-            .may_have_taken_effect()),
+            .with_effect(Effect::Unknown)),
     }
 }
 
@@ -75,7 +75,7 @@ pub(crate) async fn batch_statements(session: &mut MySqlSession, requests: &[&My
     }
     let table = session.mysql().quoted_token_table();
     let floor = floor_sql(session.tokens().last());
-    let row_name = |request: &&MySqlRequest| format!("X'{}'", hex(request.name.as_str().as_bytes()));
+    let row_name = |request: &&MySqlRequest| format!("X'{}'", hex::encode(request.name.as_str().as_bytes()));
     // The write reads the grants from variables. A replica that replays it gets their values, but has no locks.
     let mut variables = Vec::new();
     let mut held = Vec::new();
@@ -127,7 +127,10 @@ fn read_batch(mut results: Vec<mysql_async::Result<Vec<Row>>>) -> Result<HashMap
     let floor = results.first().and_then(|rows| number(rows.as_ref().ok()?.first()?, 0)).unwrap_or(u64::MAX);
     // A smaller number is not the new token, for example because the column is too small for it.
     let read = |row: &Row| {
-        Some((String::from_utf8(from_hex(&text(row, 0)?)?).ok()?, number(row, 1).filter(|token| *token >= floor)?))
+        Some((
+            String::from_utf8(hex::decode(text(row, 0)?).ok()?).ok()?,
+            number(row, 1).filter(|token| *token >= floor)?,
+        ))
     };
     Ok(rows.iter().filter_map(read).collect())
 }

@@ -63,7 +63,7 @@ async fn start_relay(
 ) -> Result<()> {
     let mut server = TcpStream::connect(address).await?;
     pilotman_connect::optional_setting(server.set_nodelay(true));
-    pilotman_connect::keep_alive(&server, pilotman_session::SilenceTimes::KEEPALIVE, tcp_timeout)?;
+    pilotman_connect::keep_alive(&server, pilotman_session::unstable::SilenceTimes::KEEPALIVE, tcp_timeout)?;
     let greeting = forward(&mut server, &mut driver, 0).await?;
     let (_, mut login) = read_packet(&mut driver).await?;
     if !offers_tls(&greeting) || login.len() < TLS_REQUEST_LENGTH {

@@ -2,7 +2,7 @@
 
 use mysql_async::Row;
 use pilotman_core::unstable::logs;
-use pilotman_session::cluster;
+use pilotman_session::unstable::cluster;
 
 use crate::statements::text;
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Prepared, RecordStore,
+    Backend, BoxFuture, Describe, Diagnose, Environment, Extensions, Finding, ForceRelease, Holder, Inspect,
+    Inspection, Leftover, List, ListFilter, Page, Prepared, Prune, Tuning,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Primitive, Result, Target, Waiting};
 use pilotman_session::{Sessions, VisitKind, delegate_records, delegate_to_sessions};
@@ -47,8 +48,7 @@ impl OracleBackend {
     /// # Errors
     ///
     /// Returns the same errors as [`Self::new`].
-    #[doc(hidden)]
-    pub fn with_driver(oracle: Oracle, driver: Arc<dyn Driver>) -> Result<Self> {
+    pub(crate) fn with_driver(oracle: Oracle, driver: Arc<dyn Driver>) -> Result<Self> {
         if oracle.sessions.heartbeat < MIN_HEARTBEAT {
             return Err(Error::misconfigured(format!(
                 "the heartbeat is shorter than {MIN_HEARTBEAT:?}, the minimum for checks during a wait"
@@ -144,13 +144,10 @@ impl Backend for OracleBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         capabilities.mutex = true;
         capabilities.rw_lock = true;
-        capabilities.upgradeable = true;
         capabilities.semaphore = true;
-        capabilities.records = true;
-        capabilities.prune = true;
         capabilities.fencing = Fencing::OnRequest;
         capabilities.fencing_scope = "Tokens keep increasing across restarts and crashes, among clients that use the \
                                       same sequence. By default each user has a separate sequence; to share one, \
@@ -161,22 +158,38 @@ impl Backend for OracleBackend {
                                       one.";
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
-        capabilities.bounds_attempts = true;
-        capabilities.queues_single_attempts = true;
         capabilities.cross_process = true;
         capabilities.mutex_is_writer = true;
         // The database normally notices a lost client at once. If the session is waiting for a lock, the database
         // notices when the current request ends, after one second at most.
         capabilities.frees_dead_holder_within = Duration::from_millis(1100);
-        capabilities.inspect = true;
-        capabilities.list = true;
-        capabilities.force_release = true;
         capabilities.force_release_ends_session = true;
         capabilities.physical_names = true;
         capabilities.unverified = Some(
             "This is unverified against a real server. Tested on a stand-in that behaves as DBMS_LOCK is documented.",
         );
         capabilities
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = Some(self);
+        extensions.force_release = Some(self);
+        extensions.prune = Some(self);
+        extensions.diagnose = Some(self);
+        extensions.describe = Some(self);
+        extensions.records = Some(self);
+        extensions.upgrade = Some(&self.sessions);
+        extensions.shared_reads = Some(&self.sessions);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.bounds_attempts = true;
+        tuning.queues_single_attempts = true;
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -186,10 +199,6 @@ impl Backend for OracleBackend {
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
         Ok(Arc::new(self.request(target, options.token)?))
-    }
-
-    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
-        crate::url::identity(url)
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {
@@ -206,6 +215,12 @@ impl Backend for OracleBackend {
             })
         }))
     }
+}
+
+impl Inspect for OracleBackend {
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        Box::pin(self.find_holders(target, VisitKind::Lookup))
+    }
 
     fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
         Box::pin(async move {
@@ -218,35 +233,46 @@ impl Backend for OracleBackend {
             query.await
         })
     }
+}
 
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(self.find_holders(target, VisitKind::Lookup))
+impl List for OracleBackend {
+    fn list(&self, _: ListFilter, _: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(Page::whole(self.sessions.visit(|session| Box::pin(async move { inspect::list(session).await }))))
     }
+}
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(self.sessions.visit(|session| Box::pin(async move { inspect::list(session).await })))
+impl ForceRelease for OracleBackend {
+    fn force_release<'a>(
+        &'a self,
+        target: &'a Target,
+        only: Option<&'a [Holder]>,
+    ) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(self.end_holders(target, only.map(<[_]>::to_vec)))
     }
+}
 
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
+impl Prune for OracleBackend {
+    fn prune(
+        &self,
+        older_than: Duration,
+        is_dry_run: bool,
+        _: Option<String>,
+    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(Page::whole(self.sessions.prune_records(older_than, is_dry_run)))
     }
+}
 
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(self.sessions.prune_records(older_than, is_dry_run))
-    }
-
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(self.end_holders(target, None))
-    }
-
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(self.end_holders(target, Some(holders.to_vec())))
-    }
-
+impl Diagnose for OracleBackend {
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         let max_sessions = self.connector.oracle.sessions.max_sessions;
         Box::pin(
             self.sessions.visit(move |session| Box::pin(async move { doctor::diagnose(session, max_sessions).await })),
         )
+    }
+}
+
+impl Describe for OracleBackend {
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::identity(url)
     }
 }

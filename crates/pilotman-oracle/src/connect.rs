@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use pilotman_core::backend::printable;
+use pilotman_core::backend::{BackendError, Cause, printable};
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::{EnvironmentCell, Tokens};
 
@@ -70,9 +70,8 @@ impl Connector {
     pub(crate) async fn connect(self: &Arc<Self>) -> Result<(Worker, Option<SessionId>)> {
         let limit = self.oracle.connect_timeout;
         let timeout_error = || {
-            Error::unavailable(format!("the database did not open a session within {limit:?}"))
+            Error::unsent(format!("the database did not open a session within {limit:?}"))
                 .with_advice("check that the host is reachable, and that its listener and database respond")
-                .no_effect(true)
         };
         self.environment.within(limit, self.open_session(limit), timeout_error).await
     }
@@ -112,8 +111,7 @@ impl Connector {
                 printable(&role.unwrap_or_default(), 30)
             ))
             .with_advice("connect to the primary through a service that runs only there")
-            .read_only()
-            .no_effect(true));
+            .with_cause(Cause::ReadOnly));
         }
         let id = worker
             .serial

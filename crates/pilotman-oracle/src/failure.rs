@@ -1,5 +1,6 @@
 //! Converts database and network failures to pilotman errors.
 
+use pilotman_core::backend::{BackendError, Cause, Effect};
 use pilotman_core::{Error, ErrorKind, Result};
 use pilotman_session::ConnectionLimit;
 
@@ -32,9 +33,8 @@ pub(crate) fn parse_answer(number: Option<i64>) -> Result<Answer> {
         Some(2) => Err(Error::new(ErrorKind::Deadlock, "the database found a deadlock (DBMS_LOCK: 2)").with_advice(
             "acquire locks in the same order everywhere, and don't upgrade while others wait for a lock that you hold",
         )),
-        Some(3) => {
-            Err(Error::new(ErrorKind::Internal, "the database rejected a parameter (DBMS_LOCK: 3)").no_effect(true))
-        }
+        Some(3) => Err(Error::new(ErrorKind::Internal, "the database rejected a parameter (DBMS_LOCK: 3)")
+            .with_effect(Effect::None)),
         Some(4) => Ok(Answer::OwnershipMismatch),
         Some(5) => Ok(Answer::IllegalHandle),
         other => {
@@ -90,11 +90,11 @@ pub(crate) fn map_statement_error(oracle: &Oracle, failure: Failure) -> Error {
 pub(crate) fn map_database_error(failure: Failure) -> Error {
     match (failure.after, failure.code) {
         (SessionState::TimedOut, _) => {
-            Error::unavailable("the database did not respond in time").may_have_taken_effect()
+            Error::unavailable("the database did not respond in time").with_effect(Effect::Unknown)
         }
-        (SessionState::Lost, _) => {
-            Error::unavailable("the connection to the database failed").with_source(failure).may_have_taken_effect()
-        }
+        (SessionState::Lost, _) => Error::unavailable("the connection to the database failed")
+            .with_source(failure)
+            .with_effect(Effect::Unknown),
         (SessionState::Usable, Some(60 | 4020)) => Error::new(ErrorKind::Deadlock, "the database found a deadlock")
             .with_source(failure)
             .with_advice("acquire locks in the same order everywhere"),
@@ -114,10 +114,8 @@ pub(crate) fn map_database_error(failure: Failure) -> Error {
         (SessionState::Usable, Some(16_000)) => Error::misconfigured("the database is read-only, like a standby")
             .with_source(failure)
             .with_advice("connect to the primary")
-            .read_only(),
-        (SessionState::Usable, _) => {
-            Error::unavailable("the database rejected the statement").with_source(failure).no_effect(true)
-        }
+            .with_cause(Cause::ReadOnly),
+        (SessionState::Usable, _) => Error::rejected("the database rejected the statement").with_source(failure),
     }
 }
 
@@ -134,10 +132,9 @@ pub(crate) fn map_connect_error(oracle: &Oracle, failure: Failure) -> Error {
             .with_advice(format!("ask an administrator to run: GRANT CREATE SESSION TO {user}")),
         // The last three come from a listener that knows that the database is full.
         Some(18 | 20 | 2391 | 12_516 | 12_519 | 12_520) => {
-            return Error::unavailable("the database has no session left for this user")
+            return Error::unsent("the database has no session left for this user")
                 .with_source(ConnectionLimit(failure.to_string()))
-                .with_advice("raise SESSIONS, PROCESSES or SESSIONS_PER_USER at the database, or lower max-sessions")
-                .no_effect(true);
+                .with_advice("raise SESSIONS, PROCESSES or SESSIONS_PER_USER at the database, or lower max-sessions");
         }
         Some(12_599 | 12_650 | 12_660 | 28_040) => {
             Error::misconfigured("the driver and the database support no common encryption or login method")
@@ -157,7 +154,7 @@ pub(crate) fn map_connect_error(oracle: &Oracle, failure: Failure) -> Error {
             failure.advice.unwrap_or("check that the host is reachable, and that the listener knows the service"),
         ),
     };
-    error.with_source(failure).no_effect(true)
+    error.with_source(failure).with_effect(Effect::None)
 }
 
 /// Returns the error for a session that unexpectedly has the lock already.

@@ -45,6 +45,7 @@
 //! # drop(sql);
 //! ```
 
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, Fence, Result};
 use pilotman_session::fence::{check_length, missing_table, signed_token};
 
@@ -171,7 +172,7 @@ pub fn admit(connection: &impl Connection, fence: &Fence) -> Result<()> {
     };
     let [Value::Number(epoch), Value::Number(token)] = newest[..] else {
         return Err(add_lock_name(
-            Error::unavailable("the database did not return the newest fence").may_have_taken_effect(),
+            Error::unavailable("the database did not return the newest fence").with_effect(Effect::Unknown),
         ));
     };
     fence.ensure_current(u32::try_from(epoch).unwrap_or(u32::MAX), token.cast_unsigned())

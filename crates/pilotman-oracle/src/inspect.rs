@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, SystemTime};
 
-use pilotman_core::backend::{Holder, Inspection};
+use pilotman_core::backend::{BackendError, Effect, Holder, Inspection};
 use pilotman_core::{Error, Primitive, Result, Target};
 
 use crate::driver::{Failure, Value};
@@ -188,7 +188,7 @@ pub(crate) async fn end_holders(
                 } else {
                     session.error(failure)
                 };
-                return Err(if ended.is_empty() { error } else { error.may_have_taken_effect() });
+                return Err(if ended.is_empty() { error } else { error.with_effect(Effect::Unknown) });
             }
         }
         killed.push(id);
@@ -203,6 +203,6 @@ pub(crate) async fn check(session: &mut OracleSession) -> Result<()> {
     let outputs = outputs.map_err(|failure| session.error(failure))?;
     match failure::parse_answer(number(&outputs, 0))? {
         Answer::OwnershipMismatch | Answer::Done => Ok(()),
-        _ => Err(Error::unavailable("DBMS_LOCK returned an unexpected result").no_effect(true)),
+        _ => Err(Error::rejected("DBMS_LOCK returned an unexpected result")),
     }
 }

@@ -72,8 +72,7 @@ mod backend;
 mod connect;
 mod control;
 mod doctor;
-#[doc(hidden)]
-pub mod driver;
+mod driver;
 #[cfg(all(test, feature = "thin"))]
 mod failover_tests;
 mod failure;

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, LossReason, Result};
-use pilotman_session::{Attempted, Granted, Session, Stop};
+use pilotman_session::{Attempted, Granted, QueueTimer, Session, Stop};
 
 use crate::connect::Connector;
 use crate::failure::{self, Answer};
@@ -53,7 +53,7 @@ impl fmt::Debug for OracleDriver {
 impl pilotman_session::Driver for OracleDriver {
     type Session = OracleSession;
 
-    fn connect(&self) -> BoxFuture<'_, Result<OracleSession>> {
+    fn connect(&self, _: QueueTimer) -> BoxFuture<'_, Result<OracleSession>> {
         Box::pin(OracleSession::open(&self.0))
     }
 

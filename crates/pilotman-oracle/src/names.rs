@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use pilotman_core::{Error, NameRule, Primitive, Result};
-use pilotman_session::hex;
 use sha2::{Digest, Sha256, Sha512};
 
 use crate::options::Oracle;
@@ -117,7 +116,7 @@ fn dotnet(name: &str) -> String {
 fn strict(name: &str, kind: &str) -> String {
     let sanitize = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' };
     let readable: String = name.chars().take(READABLE_CHARS).map(sanitize).collect();
-    format!("{readable}{kind}.{}", hex(&Sha256::digest(name.as_bytes())))
+    format!("{readable}{kind}.{}", hex::encode(Sha256::digest(name.as_bytes())))
 }
 
 /// Returns the name unchanged, or an error if the server doesn't support it.

@@ -1,7 +1,7 @@
 //! Keeps the records of elections and jobs in a table.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use pilotman_core::backend::{NewRecord, RecordVersion};
+use pilotman_core::backend::{BackendError, Effect, NewRecord, RecordVersion};
 use pilotman_core::{Error, Result};
 use pilotman_session::record_table::{OldRecord, RecordTable, Row, Selection, Upserted, blocked_error};
 
@@ -49,7 +49,7 @@ fn parse_row(row: &[Value]) -> Row {
 
 /// Returns a version's token and revision as the drivers bind them.
 fn numbers(version: RecordVersion) -> Result<[i64; 2]> {
-    let too_large = |_| Error::misconfigured("the fencing token is too large for a record").no_effect(true);
+    let too_large = |_| Error::misconfigured("the fencing token is too large for a record");
     Ok([version.token.try_into().map_err(too_large)?, version.revision.into()])
 }
 
@@ -125,7 +125,7 @@ impl RecordTable for OracleSession {
             Err(failure) if failure.code == ALREADY_EXISTS => Ok(()),
             Err(failure) if failure::is_ddl_refused(&failure) => {
                 let error = Error::misconfigured("the user can't see or create the table for elections and jobs");
-                Err(error.with_source(failure).no_effect(true).with_advice(format!(
+                Err(error.with_source(failure).with_effect(Effect::None).with_advice(format!(
                     "ask an administrator to create it ({ddl}), and to grant SELECT, INSERT and UPDATE on it to {}",
                     self.user()
                 )))
@@ -155,6 +155,6 @@ impl RecordTable for OracleSession {
 
 /// Reads the row count in an output.
 fn has_changed(outputs: &[Value], index: usize) -> Result<bool> {
-    let missing = || Error::unavailable("the database returned no row count").may_have_taken_effect();
+    let missing = || Error::unavailable("the database returned no row count").with_effect(Effect::Unknown);
     Ok(unsigned(outputs, index).ok_or_else(missing)? > 0)
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
@@ -87,7 +88,7 @@ impl OracleSession {
             session.audit_id = Some(id.map_err(|failure| failure::map_connect_error(&connector.oracle, failure))?);
         }
         if !connector.is_server_checked.load(Ordering::Relaxed) {
-            session.is_pooled = session.is_on_pooled_server().await.map_err(|error| error.no_effect(true))?;
+            session.is_pooled = session.is_on_pooled_server().await.map_err(|error| error.with_effect(Effect::None))?;
             connector.is_server_checked.store(!session.is_pooled, Ordering::Relaxed);
         }
         Ok(session)
@@ -274,7 +275,7 @@ impl OracleSession {
     pub(crate) fn illegal_handle_error(&mut self) -> Error {
         self.is_lost = true;
         Error::new(ErrorKind::Internal, "the database rejected a handle that it had issued (DBMS_LOCK: 5)")
-            .no_effect(true)
+            .with_effect(Effect::None)
     }
 
     /// Releases a lock that is no longer wanted. If that fails, marks the session as unusable.
@@ -317,7 +318,9 @@ impl OracleSession {
         let handle = self.add_handle(&name, text(&outputs, 0))?;
         if handle.text != old {
             self.is_lost = true;
-            return Err(Error::unavailable("the name of a held lock expired in the database").may_have_taken_effect());
+            return Err(
+                Error::unavailable("the name of a held lock expired in the database").with_effect(Effect::Unknown)
+            );
         }
         self.held.insert(name, handle);
         Ok(())

@@ -4,6 +4,7 @@
 //! current time, by briefly changing its increment. A client that draws a token at that moment moves the sequence ahead
 //! of the clock; until the clock catches up, another restore could repeat tokens.
 
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Primitive, Result};
 
@@ -39,7 +40,7 @@ pub(crate) struct Settings {
 pub(crate) async fn settings(session: &mut OracleSession) -> Result<Option<Settings>> {
     let call = statements::sequence(&session.oracle().token_sequence);
     let outputs = session.run(call).await.map_err(|failure| session.error(failure))?;
-    let invalid = || Error::unavailable("the database returned invalid sequence settings").no_effect(true);
+    let invalid = || Error::rejected("the database returned invalid sequence settings");
     text(&outputs, 0).map(|text| parse_settings(&text).ok_or_else(invalid)).transpose()
 }
 
@@ -108,7 +109,7 @@ async fn next_with_repairs(session: &mut OracleSession) -> Result<u64> {
             Ok(outputs) => {
                 let number = unsigned(&outputs, 0).filter(|number| *number > 0).ok_or_else(|| {
                     Error::new(ErrorKind::Internal, "the sequence returned no number for a fencing token")
-                        .may_have_taken_effect()
+                        .with_effect(Effect::Unknown)
                 })?;
                 if let Some(token) = session.tokens().accept(number, floor) {
                     return Ok(token);
@@ -167,7 +168,7 @@ async fn database_time(session: &mut OracleSession) -> Result<u64> {
     let outputs = session.run(statements::time()).await;
     let outputs = outputs.map_err(|failure| session.error(failure))?;
     let time = text(&outputs, 0).as_deref().and_then(parse_time);
-    time.ok_or_else(|| Error::unavailable("the database didn't return its time").no_effect(true))
+    time.ok_or_else(|| Error::rejected("the database didn't return its time"))
 }
 
 /// Converts a Julian day, seconds since midnight and microseconds to microseconds since 1970.

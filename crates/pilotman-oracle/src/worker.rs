@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use pilotman_core::backend::BackendError;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use tokio::sync::oneshot;
@@ -151,7 +152,6 @@ pub(crate) fn catch_panic<T>(work: impl FnOnce() -> Result<T, Failure>) -> Resul
 
 /// Returns the error for a connection attempt that timed out waiting for a login slot.
 pub(crate) fn login_backlog_error(limit: Duration) -> Error {
-    Error::unavailable(format!("too many earlier logins or calls are still hanging after {limit:?}"))
+    Error::unsent(format!("too many earlier logins or calls are still hanging after {limit:?}"))
         .with_advice("check that the database responds")
-        .no_effect(true)
 }

@@ -46,8 +46,6 @@ mod names;
 mod options;
 #[cfg(any(all(target_os = "linux", not(pilotman_portable)), windows))]
 mod panics;
-#[cfg(any(all(target_os = "linux", not(pilotman_portable)), windows))]
-mod sync;
 #[cfg(feature = "url")]
 mod url;
 

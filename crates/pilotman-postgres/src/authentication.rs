@@ -8,7 +8,9 @@ use std::future::{Ready, ready};
 use std::net::SocketAddr;
 use std::{fmt, io};
 
-use pilotman_connect::{Host, SignatureHash};
+use pilotman_connect::Host;
+use pilotman_connect::unstable::SignatureHash;
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, Result};
 use rustls::ClientConnection;
 use sha2::{Digest, Sha256, Sha384, Sha512};
@@ -52,8 +54,7 @@ pub(crate) fn end_point(host: &Host, connection: &ClientConnection) -> Result<Ve
         Some(SignatureHash::Sha512) => Ok(Sha512::digest(certificate).to_vec()),
         None => {
             Err(Error::misconfigured(format!("the signature of the certificate of {host} allows no channel binding"))
-                .with_advice("replace channel_binding=require with sslmode=verify-full")
-                .no_effect(true))
+                .with_advice("replace channel_binding=require with sslmode=verify-full"))
         }
     }
 }
@@ -114,7 +115,7 @@ pub(crate) fn refusal(host: &str, error: &tokio_postgres::Error) -> Option<Error
     } else {
         return None;
     };
-    Some(refusal.no_effect(true))
+    Some(refusal.with_effect(Effect::None))
 }
 
 #[cfg(test)]

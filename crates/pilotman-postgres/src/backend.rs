@@ -9,11 +9,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Backend, BoxFuture, Environment, Finding, Holder, Inspection, Leftover, Neighbours, Prepared, RecordStore,
+    Backend, BoxFuture, Describe, Diagnose, Environment, Extensions, Finding, ForceRelease, Holder, Inspect,
+    Inspection, Leftover, List, ListFilter, Page, Prepared, Prune, Stage, Tuning,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Name, NameRule, Primitive, Result, Target, Waiting};
-use pilotman_session::names::postgres::for_lock;
-use pilotman_session::table::compare_hosts;
+use pilotman_session::unstable::names::postgres::for_lock;
+use pilotman_session::unstable::table::compare_hosts;
 use pilotman_session::{Lookups, Sessions, VisitKind, delegate_records, delegate_to_sessions};
 
 use crate::connect::Connector;
@@ -148,7 +149,7 @@ impl Backend for PostgresBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         capabilities.mutex = true;
         capabilities.rw_lock = true;
         capabilities.semaphore = true;
@@ -156,28 +157,41 @@ impl Backend for PostgresBackend {
         let is_queued = self.connector.postgres.scope == Scope::Session;
         capabilities.writer_preference = is_queued;
         capabilities.fifo = is_queued;
-        capabilities.pipelines_attempts = is_queued;
         capabilities.fencing = Fencing::OnRequest;
         capabilities.fencing_scope = "Tokens keep increasing across restarts, crashes, failovers and restores from a \
                                       backup, unless the server's clock goes back.";
         capabilities.waiting = Waiting::Queue;
         capabilities.loss = true;
-        capabilities.bounds_attempts = true;
-        capabilities.queues_single_attempts = true;
         capabilities.cross_process = true;
         capabilities.mutex_is_writer = true;
         // The slowest case is a dead holder's permit, which a waiter finds by polling.
         capabilities.frees_dead_holder_within = Duration::from_millis(1100);
-        capabilities.inspect = true;
-        capabilities.inspects_all_kinds = true;
-        capabilities.list = true;
-        capabilities.force_release = true;
         capabilities.force_release_ends_session = true;
-        capabilities.records = true;
-        capabilities.way_out = Some("use `run`, or add scope=lease to the URL, on all clients");
-        capabilities.prune = true;
         capabilities.physical_names = true;
         capabilities
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = Some(self);
+        extensions.force_release = Some(self);
+        extensions.prune = Some(self);
+        extensions.diagnose = Some(self);
+        extensions.describe = Some(self);
+        extensions.records = Some(self);
+        extensions.shared_reads = Some(&self.sessions);
+        extensions.neighbours = Some(self);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.pipelines_attempts = self.connector.postgres.scope == Scope::Session;
+        tuning.bounds_attempts = true;
+        tuning.queues_single_attempts = true;
+        tuning.way_out = Some("use `run`, or add scope=lease to the URL, on all clients");
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -195,30 +209,20 @@ impl Backend for PostgresBackend {
         Ok(Arc::new(PostgresRequest::new(target, self.key(target)?, options.token, scope)))
     }
 
-    fn warnings(&self) -> Vec<Finding> {
-        Vec::from_iter(self.connector.postgres.database_problem())
-    }
-
-    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
-        crate::url::identity(url)
-    }
-
     fn physical_name(&self, target: &Target) -> Result<String> {
         self.key(target).map(PostgresKey::decimal)
     }
 
     delegate_to_sessions!(PostgresRequest, beside_table);
 
-    fn neighbours(&self) -> Option<&dyn Neighbours> {
-        Some(self)
-    }
-
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.sessions.visit(|session| Box::pin(async move { inspect::check(session).await })))
     }
+}
 
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
+impl Inspect for PostgresBackend {
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        Box::pin(self.find_holders(target, VisitKind::Lookup))
     }
 
     fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
@@ -237,26 +241,39 @@ impl Backend for PostgresBackend {
         })
     }
 
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(self.find_holders(target, VisitKind::Lookup))
+    fn shows_all_kinds(&self) -> bool {
+        true
     }
+}
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(self.sessions.visit(|session| Box::pin(async move { inspect::list(session).await })))
+impl List for PostgresBackend {
+    fn list(&self, _: ListFilter, _: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(Page::whole(self.sessions.visit(|session| Box::pin(async move { inspect::list(session).await }))))
     }
+}
 
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(self.sessions.prune_records(older_than, is_dry_run))
+impl ForceRelease for PostgresBackend {
+    fn force_release<'a>(
+        &'a self,
+        target: &'a Target,
+        only: Option<&'a [Holder]>,
+    ) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(self.end_holders(target, only.map(<[_]>::to_vec)))
     }
+}
 
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(self.end_holders(target, None))
+impl Prune for PostgresBackend {
+    fn prune(
+        &self,
+        older_than: Duration,
+        is_dry_run: bool,
+        _: Option<String>,
+    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(Page::whole(self.sessions.prune_records(older_than, is_dry_run)))
     }
+}
 
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(self.end_holders(target, Some(holders.to_vec())))
-    }
-
+impl Diagnose for PostgresBackend {
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         Box::pin(async {
             let mut findings = self.sessions.visit(|session| Box::pin(doctor::diagnose(session))).await?;
@@ -264,5 +281,18 @@ impl Backend for PostgresBackend {
             findings.extend(compare_hosts(&TableConnector(self.connector.clone()), clock).await);
             Ok(findings)
         })
+    }
+
+    fn warnings(&self, stage: Stage) -> Vec<Finding> {
+        if stage != Stage::Running {
+            return Vec::new();
+        }
+        Vec::from_iter(self.connector.postgres.database_problem())
+    }
+}
+
+impl Describe for PostgresBackend {
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::identity(url)
     }
 }

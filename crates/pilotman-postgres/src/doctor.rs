@@ -5,8 +5,9 @@ use std::time::Duration;
 use pilotman_connect::Host;
 use pilotman_core::backend::Finding;
 use pilotman_core::{ErrorKind, Result};
-use pilotman_session::sql::server_state::STUCK_COMMIT;
-use pilotman_session::table::{LACKS_STANDBY_QUERY, MISSING_STANDBY_ADVICE};
+use pilotman_session::unstable::SessionOptionsExt;
+use pilotman_session::unstable::server_state::STUCK_COMMIT;
+use pilotman_session::unstable::table::{LACKS_STANDBY_QUERY, MISSING_STANDBY_ADVICE};
 use pilotman_session::{Attempted, Session};
 use tokio_postgres::error::SqlState;
 

@@ -4,9 +4,10 @@ use std::error::Error as _;
 use std::fmt::Display;
 
 use pilotman_connect::{tls_cause, tls_error};
+use pilotman_core::backend::{BackendError, Cause, Effect};
 use pilotman_core::{Error, ErrorKind};
 use pilotman_session::ConnectionLimit;
-use pilotman_session::sql::server_state::{is_stuck_commit, stuck_commit_error};
+use pilotman_session::unstable::server_state::{is_stuck_commit, stuck_commit_error};
 use tokio_postgres::error::SqlState;
 
 /// The text that identifies a failure of the check in `pooler.rs`. The server quotes it in its error message.
@@ -27,7 +28,7 @@ pub(crate) fn is_cancelled(error: &tokio_postgres::Error) -> bool {
 /// Returns the error for a statement that somebody else has cancelled. `message` is the server's.
 pub(crate) fn cancelled(message: &str) -> Error {
     let code = SqlState::QUERY_CANCELED;
-    Error::unavailable(format!("somebody cancelled the statement: {message} ({})", code.code())).no_effect(true)
+    Error::rejected(format!("somebody cancelled the statement: {message} ({})", code.code()))
 }
 
 /// Returns whether a `create .. if not exists` lost the race against another client.
@@ -64,14 +65,14 @@ pub(crate) fn statement_error(error: tokio_postgres::Error) -> Error {
         read_only("the server")
     } else if is_in_class(&code, &["08", "57"]) {
         // A pooler sends such an error when it gives up on a statement, which the server can still commit.
-        return Error::unavailable(with_cause("the server ended the session")).may_have_taken_effect();
+        return Error::unavailable(with_cause("the server ended the session")).with_effect(Effect::Unknown);
     } else if is_permanent(&code) {
         Error::misconfigured(with_cause("the server can't run the statement"))
             .with_advice("check token-sequence, record-table, and that the server is PostgreSQL 12 or newer")
     } else {
         Error::unavailable(with_cause("the server refused the statement"))
     };
-    error.no_effect(true)
+    error.with_effect(Effect::None)
 }
 
 /// Converts the error of a statement, and attaches `advice` if the result is `Misconfigured`.
@@ -114,21 +115,21 @@ pub(crate) fn describe_read_only(server: impl Display) -> String {
 
 /// Returns the error for a read-only primary. It may become writable again, or the address may move.
 pub(crate) fn read_only(server: impl Display) -> Error {
-    Error::unavailable(describe_read_only(server)).with_advice(READ_ONLY_ADVICE).read_only().no_effect(true)
+    Error::rejected(describe_read_only(server)).with_advice(READ_ONLY_ADVICE).with_cause(Cause::ReadOnly)
 }
 
-/// Fails if the value of [`SERVER_KIND`](pilotman_session::sql::SERVER_KIND) names a server that can't keep locks.
+/// Fails if the value of [`SERVER_KIND`](pilotman_session::unstable::SERVER_KIND) names a server that can't keep locks.
 pub(crate) fn check_server_kind(kind: &str, server: impl Display) -> Result<(), Error> {
     match kind {
         "standby" => Err(standby(server)),
-        "cockroach" => Err(pilotman_session::sql::cockroach_error()),
+        "cockroach" => Err(pilotman_session::unstable::cockroach_error()),
         _ => Ok(()),
     }
 }
 
 /// Returns the error for a standby or read-only server. The server may become the primary soon, so a retry can help.
 pub(crate) fn not_primary(message: String) -> Error {
-    Error::unavailable(message).with_advice(pilotman_connect::STANDBY_ADVICE).no_effect(true)
+    Error::rejected(message).with_advice(pilotman_connect::STANDBY_ADVICE)
 }
 
 /// Returns the error for a session that other clients use too.
@@ -167,20 +168,19 @@ pub(crate) fn is_tls_alert(error: &tokio_postgres::Error) -> bool {
 
 /// Returns the error for a waiting session that is still connected but has stopped responding.
 pub(crate) fn silent_wait() -> Error {
-    Error::unavailable("a waiting session doesn't respond").may_have_taken_effect()
+    Error::unavailable("a waiting session doesn't respond").with_effect(Effect::Unknown)
 }
 
 /// Returns the error for a failed connection.
 pub(crate) fn connection_error(error: tokio_postgres::Error) -> Error {
-    Error::unavailable("the connection to the server has failed").with_source(error).may_have_taken_effect()
+    Error::unavailable("the connection to the server has failed").with_source(error).with_effect(Effect::Unknown)
 }
 
 /// Returns the error for a new session that waits for one of a pooler's server connections.
 pub(crate) fn queued_login(host: impl Display) -> Error {
-    Error::unavailable(format!("the pooler at {host} has no connection left"))
+    Error::unsent(format!("the pooler at {host} has no connection left"))
         .with_source(ConnectionLimit("it answers an open session, but not a new one".to_owned()))
         .with_advice("raise the pooler's pool_size, or give the locks a user of their own")
-        .no_effect(true)
 }
 
 /// Converts an error that occurred while connecting to this host.
@@ -210,7 +210,7 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
             () if inner.contains("embedded null") => {
                 Error::misconfigured("the user, password, database, application-name or options contain a NUL byte")
             }
-            () => Error::unavailable(format!("can't open a session on {host}")).with_source(error).no_effect(true),
+            () => Error::unsent(format!("can't open a session on {host}")).with_source(error),
         };
     };
     let code = db.code().clone();
@@ -271,5 +271,5 @@ pub(crate) fn connect_error(host: &str, user: &str, error: tokio_postgres::Error
     } else {
         Error::misconfigured(with_cause(format!("{host} refuses the session")))
     };
-    error.no_effect(true)
+    error.with_effect(Effect::None)
 }

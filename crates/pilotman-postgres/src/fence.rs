@@ -50,7 +50,7 @@
 //! ```
 
 use pilotman_core::{Error, Fence, Result};
-use pilotman_session::fence::postgres as shared;
+use pilotman_session::unstable::postgres_fence as shared;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Transaction};

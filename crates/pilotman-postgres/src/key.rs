@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use pilotman_core::{Error, Result, Target};
-use pilotman_session::names::postgres::{Key, PERMIT_BITS};
+use pilotman_session::unstable::names::postgres::{Key, PERMIT_BITS};
 
 /// A `pg_locks` condition that matches this database's advisory locks.
 pub(crate) const THIS_DATABASE: &str = "locktype='advisory' and database=(select oid from pg_catalog.pg_database \

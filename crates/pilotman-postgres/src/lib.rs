@@ -111,10 +111,12 @@ pub use backend::PostgresBackend;
 pub use key::PostgresKey;
 pub use options::{Postgres, Scope, TlsMode};
 pub use pilotman_session::SessionOptions;
+#[doc(inline)]
+pub use pilotman_session::Wait;
 pub use table::CREATE_LOCK_TABLE;
 pub use tokio_postgres;
 pub use url::URL_FORMAT;
-pub use user_connection::{Wait, lock_in, lock_on, unlock_on};
+pub use user_connection::{lock_in, lock_on, unlock_on};
 
 #[cfg(doctest)]
 #[doc = include_str!("../postgres.md")]

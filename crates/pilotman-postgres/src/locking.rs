@@ -6,11 +6,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join, join3};
-use pilotman_core::backend::BoxFuture;
+use pilotman_core::backend::{BackendError, BoxFuture, Cause, Effect};
 use pilotman_core::clock::Sleep;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, LossReason, Result};
-use pilotman_session::sql::server_state::CHECK_INTERVAL;
+use pilotman_session::unstable::server_state::CHECK_INTERVAL;
 use pilotman_session::{Attempted, Driver, Granted, QueueTimer, Round, RoundResults, Session, Stop, UnlockReply};
 
 use crate::connect::{Connector, Identity, Purpose};
@@ -39,16 +39,12 @@ impl fmt::Debug for PostgresDriver {
 impl Driver for PostgresDriver {
     type Session = PostgresSession;
 
-    fn connect(&self) -> BoxFuture<'_, Result<PostgresSession>> {
-        Box::pin(PostgresSession::open(&self.0, Purpose::Locks, None))
-    }
-
     fn current_password(&self) -> BoxFuture<'static, Option<Vec<u8>>> {
         let source = self.0.postgres.password.clone();
         Box::pin(async move { source?.read().ok() })
     }
 
-    fn connect_unless_queued(&self, timer: QueueTimer) -> BoxFuture<'_, Result<PostgresSession>> {
+    fn connect(&self, timer: QueueTimer) -> BoxFuture<'_, Result<PostgresSession>> {
         // A hold that needs its own session can't do with the open ones, so it keeps its place in the pooler's queue.
         let leaves_queue = self.0.postgres.trusts_pooler && self.shares_sessions();
         Box::pin(PostgresSession::open(&self.0, Purpose::Locks, leaves_queue.then_some(timer)))
@@ -172,7 +168,8 @@ impl PostgresSession {
             Mode::Permit(permits) => permits::attempt(self, request.key, permits, count, held).await,
             Mode::Shared => reads::attempt(self, request.key, count, !held.is_empty()).await,
             Mode::Exclusive | Mode::Write => {
-                Err(Error::new(ErrorKind::Internal, "a session can't hold an exclusive lock twice").no_effect(true))
+                Err(Error::new(ErrorKind::Internal, "a session can't hold an exclusive lock twice")
+                    .with_effect(Effect::None))
             }
         }
     }
@@ -395,7 +392,7 @@ impl Session for PostgresSession {
             return granted;
         }
         // A new primary may have given the lock to somebody else.
-        let error = failure::read_only(&self.host).demoted();
+        let error = failure::read_only(&self.host).with_cause(Cause::Demoted);
         Err(match granted {
             Ok(granted) => self.undo(request, granted.cookie, error).await,
             Err(_) => error,

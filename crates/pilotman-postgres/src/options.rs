@@ -10,7 +10,7 @@ use crate::tls::TlsOrigin;
 
 /// The default port of PostgreSQL.
 pub(crate) const DEFAULT_PORT: u16 = 5432;
-const OBJECT_NAMES: ObjectNames = pilotman_session::table::POSTGRES.names;
+const OBJECT_NAMES: ObjectNames = pilotman_session::unstable::table::POSTGRES.names;
 
 /// How connections are encrypted, and how the server's certificate is checked. The values are those of `sslmode`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use pilotman_core::backend::{NewRecord, RecordVersion};
+use pilotman_core::backend::{BackendError, Effect, NewRecord, RecordVersion};
 use pilotman_core::{Name, Primitive, Result, Target};
+use pilotman_session::Session;
 use pilotman_session::record_table::{
     OldRecord, ROW_LOCK_MILLIS, RecordTable, Row, Selection, Upserted, blocked_error,
 };
-use pilotman_session::{Session, from_hex, hex};
 use tokio_postgres::SimpleQueryRow;
 use tokio_postgres::error::SqlState;
 
@@ -24,7 +24,7 @@ fn parse_row(row: &SimpleQueryRow) -> Row {
         id: row.get(5).unwrap_or_default().to_owned(),
         name: row.get(6).unwrap_or_default().to_owned(),
         numbers: [0, 1, 2, 3].map(|index| row.get(index)?.parse().ok()),
-        value: row.get(4).and_then(|digits| String::from_utf8(from_hex(digits)?).ok()),
+        value: row.get(4).and_then(|digits| String::from_utf8(hex::decode(digits).ok()?).ok()),
     }
 }
 
@@ -96,13 +96,13 @@ impl RecordTable for PostgresSession {
              on conflict (id) do update set token=excluded.token,revision=excluded.revision,value=excluded.value,\
              since=case when old.token=excluded.token then old.since else excluded.since end \
              where (old.token,old.revision)<=(excluded.token,excluded.revision) returning 1",
-            hex(value.as_bytes())
+            hex::encode(value.as_bytes())
         );
         match self.write(&sql).await {
             Ok(messages) => Ok(Upserted::Done(statements::rows(&messages).any(|row| row.get(0) == Some("1")))),
             // The error may have come after the commit.
             Err(error) if self.transaction_hold().is_some() && !self.is_usable() => {
-                Err(failure::statement_error(error).may_have_taken_effect())
+                Err(failure::statement_error(error).with_effect(Effect::Unknown))
             }
             Err(error) if is_missing_table(&error) => Ok(Upserted::NoTable(failure::statement_error(error))),
             Err(error) => match error.as_db_error() {

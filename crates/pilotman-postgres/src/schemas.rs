@@ -3,8 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use pilotman_core::Result;
-use pilotman_core::backend::Finding;
-use pilotman_session::search_path;
+use pilotman_core::backend::{BackendError, Effect, Finding};
+use pilotman_session::unstable::search_path;
 use tokio_postgres::error::SqlState;
 
 use crate::options::Postgres;
@@ -42,7 +42,7 @@ impl PostgresSession {
         if is_checked.load(Ordering::Acquire) {
             return Ok(());
         }
-        if let Some(problem) = self.record_table_problem().await.map_err(|error| error.no_effect(true))? {
+        if let Some(problem) = self.record_table_problem().await.map_err(|error| error.with_effect(Effect::None))? {
             return Err(problem.into_refusal());
         }
         is_checked.store(true, Ordering::Release);

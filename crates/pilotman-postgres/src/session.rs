@@ -8,9 +8,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use pilotman_connect::Host;
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::clock::Sleep;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
+use pilotman_session::unstable::SessionOptionsExt;
 use pilotman_session::{QueueTimer, Stop};
 use tokio::sync::Notify;
 use tokio_postgres::SimpleQueryMessage;
@@ -363,7 +365,7 @@ impl PostgresSession {
 
     fn unexpected_reply(&self) -> Error {
         self.mark_lost();
-        Error::unavailable("the server returned no result for a lock").may_have_taken_effect()
+        Error::unavailable("the server returned no result for a lock").with_effect(Effect::Unknown)
     }
 
     /// Logs out and closes the connection.

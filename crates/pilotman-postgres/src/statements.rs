@@ -7,8 +7,9 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use pilotman_session::sql::ON_PRIMARY;
-use pilotman_session::{SessionOptions, SilenceTimes};
+use pilotman_session::SessionOptions;
+use pilotman_session::unstable::SilenceTimes;
+use pilotman_session::unstable::{ON_PRIMARY, SessionOptionsExt};
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
 use crate::key::{PERMIT_KEYS, PostgresKey};

@@ -8,7 +8,7 @@ use pilotman_connect::{ConnectTimeout, Host, catch_panic};
 use pilotman_core::backend::{Backend, Environment, Finding};
 use pilotman_core::{Error, NameRule, Result};
 use pilotman_session::sql::{Client, Database, Failure, Rows};
-use pilotman_session::table::{Connect, POSTGRES, driver_backend};
+use pilotman_session::unstable::table::{Connect, POSTGRES, driver_backend};
 
 use crate::connect::{Connection, Connector};
 use crate::{Postgres, PostgresBackend, Scope, failure, statements};

@@ -2,10 +2,11 @@
 
 use std::sync::atomic::Ordering;
 
-use pilotman_core::backend::Finding;
+use pilotman_core::backend::{BackendError, Effect, Finding};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::{TokenFloor, search_path};
+use pilotman_session::TokenFloor;
+use pilotman_session::unstable::search_path;
 use tokio_postgres::SimpleQueryMessage;
 
 use crate::connect::{Connector, Purpose, Sequence};
@@ -242,7 +243,8 @@ impl PostgresSession {
     pub(crate) fn check_number(&self, drawn: Option<&str>, floor: TokenFloor) -> Result<Drawn> {
         let parse = |(number, now): (&str, &str)| number.parse::<i64>().ok().zip(now.parse::<i64>().ok());
         let (number, now) = drawn.and_then(|drawn| parse(drawn.split_once(' ')?)).ok_or_else(|| {
-            Error::new(ErrorKind::Internal, "the server returned no number for a fencing token").may_have_taken_effect()
+            Error::new(ErrorKind::Internal, "the server returned no number for a fencing token")
+                .with_effect(Effect::Unknown)
         })?;
         let is_recent = now.saturating_sub(number) <= MAX_LAG_MICROS;
         let raise = Raise { floor, held_at: now };

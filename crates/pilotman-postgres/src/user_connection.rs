@@ -1,10 +1,10 @@
 //! Locking on caller-supplied connections and transactions. These locks have no guard: the caller releases them.
 
-use std::time::Duration;
-
+use pilotman_core::backend::{BackendError, Cause};
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::sql::server_state::{Sight, is_read_only};
-use pilotman_session::sql::{connection_refusal, read_only_error, repeatable_read_error};
+use pilotman_session::Wait;
+use pilotman_session::unstable::server_state::{Sight, is_read_only};
+use pilotman_session::unstable::{connection_refusal, read_only_error, repeatable_read_error};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Transaction};
 
@@ -16,31 +16,18 @@ use crate::statements;
 
 const SAVEPOINT: &str = "pilotman_lock";
 
-/// How long to wait for a lock on a caller-supplied connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wait {
-    /// Don't wait.
-    No,
-    /// Wait at most this long, rounded down to milliseconds; up to 24 days.
-    For(Duration),
-    /// Wait without a limit.
-    Forever,
-}
-
-impl Wait {
-    /// Returns the value for `lock_timeout`, or `None` for an attempt that doesn't wait.
-    fn millis(self) -> Result<Option<u32>> {
-        match self {
-            Self::No => Ok(None),
-            Self::Forever => Ok(Some(0)),
-            Self::For(limit) => match u32::try_from(limit.as_millis()) {
-                Ok(0) => Ok(None),
-                Ok(millis) if i32::try_from(millis).is_ok() => Ok(Some(millis)),
-                _ => Err(Error::misconfigured(format!("{limit:?} is longer than PostgreSQL can wait"))
-                    .with_advice("use Wait::Forever")
-                    .with_backend("postgres")),
-            },
-        }
+/// Returns the value for `lock_timeout`, or `None` for an attempt that doesn't wait.
+fn timeout_millis(wait: Wait) -> Result<Option<u32>> {
+    match wait {
+        Wait::No => Ok(None),
+        Wait::Forever => Ok(Some(0)),
+        Wait::For(limit) => match u32::try_from(limit.as_millis()) {
+            Ok(0) => Ok(None),
+            Ok(millis) if i32::try_from(millis).is_ok() => Ok(Some(millis)),
+            _ => Err(Error::misconfigured(format!("{limit:?} is longer than PostgreSQL can wait"))
+                .with_advice("use Wait::Forever")
+                .with_backend("postgres")),
+        },
     }
 }
 
@@ -70,7 +57,7 @@ impl Wait {
 pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait) -> Result<bool> {
     let with_context = |error: Error| error.with_lock(&key.to_string()).with_backend("postgres");
     let client = transaction.client();
-    let limit = wait.millis()?;
+    let limit = timeout_millis(wait)?;
     if check_connection(client, key, Scope::Transaction).await.map_err(with_context)? {
         return refuse_reentry(limit).map_err(with_context);
     }
@@ -100,7 +87,7 @@ pub async fn lock_in(transaction: &Transaction<'_>, key: PostgresKey, wait: Wait
 /// Two round trips with [`Wait::No`], up to seven with a wait. No durable write.
 pub async fn lock_on(client: &Client, key: PostgresKey, wait: Wait) -> Result<bool> {
     let with_context = |error: Error| error.with_lock(&key.to_string()).with_backend("postgres");
-    let limit = wait.millis()?;
+    let limit = timeout_millis(wait)?;
     if check_connection(client, key, Scope::Session).await.map_err(with_context)? {
         return refuse_reentry(limit).map_err(with_context);
     }
@@ -138,21 +125,20 @@ pub async fn unlock_on(client: &Client, key: PostgresKey) -> Result<bool> {
 
 pub(crate) fn convert_error(error: tokio_postgres::Error) -> Error {
     if error.code() == Some(&SqlState::IN_FAILED_SQL_TRANSACTION) {
-        return Error::unavailable("the transaction is aborted, so it can't acquire locks")
+        return Error::rejected("the transaction is aborted, so it can't acquire locks")
             .with_advice("roll it back and begin a new one")
-            .retryable(false)
-            .no_effect(true);
+            .retryable(false);
     }
     if let Some(db) = error.as_db_error() {
         // The caller may have begun a read-only transaction, which no retry changes.
         if *db.code() == SqlState::READ_ONLY_SQL_TRANSACTION {
             let what = format!("the server is read-only: {} ({})", db.message(), db.code().code());
-            return Error::misconfigured(what).with_advice("connect to the primary").read_only().no_effect(true);
+            return Error::misconfigured(what).with_advice("connect to the primary").with_cause(Cause::ReadOnly);
         }
         return failure::statement_error(error);
     }
     if error.is_closed() {
-        Error::unavailable("the connection is closed").with_source(error).retryable(false).no_effect(true)
+        Error::unsent("the connection is closed").with_source(error).retryable(false)
     } else {
         failure::connection_error(error)
     }

@@ -13,9 +13,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use pilotman_connect::{Host, connect_tcp, keep_alive, tls_cause, tls_error};
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
-use pilotman_session::SilenceTimes;
+use pilotman_session::unstable::{SessionOptionsExt, SilenceTimes};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
@@ -110,7 +111,7 @@ async fn open_stream(
     let failed = |error: io::Error| {
         let refused = error.kind() == io::ErrorKind::ConnectionRefused;
         let advice = if refused { "check that the server is running" } else { "check that the host is reachable" };
-        Error::unavailable(format!("can't connect to {host}")).with_source(error).with_advice(advice).no_effect(true)
+        Error::unsent(format!("can't connect to {host}")).with_source(error).with_advice(advice)
     };
     let (name, mut stream) = match host {
         Host::Tcp(name, port) => {
@@ -160,14 +161,14 @@ async fn open_stream(
             };
             let error = Error::misconfigured(format!("{host} has no TLS, but {origin} requires it"))
                 .with_advice(format!("enable it on the server (ssl = on), or {way_out}"));
-            return Err(error.no_effect(true).into());
+            return Err(error.with_effect(Effect::None).into());
         }
         // Don't show the text of the server's error: before TLS, its sender is not authenticated.
         b'E' => {
             if continues_with(&mut stream, FORK_FAILURE).await {
                 let error = Error::unavailable(format!("{host} can't start a process for the session"))
                     .with_advice("check the server's memory and its limit on processes");
-                return Err(error.no_effect(true).into());
+                return Err(error.with_effect(Effect::None).into());
             }
             let error = Error::misconfigured(format!("{host} answers the request for TLS with an error"))
                 .with_advice("check the server's log, or connect without TLS (sslmode=disable)");

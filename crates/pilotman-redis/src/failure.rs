@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_connect::{tls_cause, tls_error};
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind};
 use redis::RedisError;
@@ -226,7 +227,7 @@ pub(crate) fn failed(error: RedisError) -> Error {
         _ => return from_error_kind(error),
     };
     let has_no_effect = NO_EFFECT_CODES.contains(&error_code);
-    with_source(Error::new(kind, message).with_advice(advice), error).no_effect(has_no_effect)
+    with_source(Error::new(kind, message).with_advice(advice), error).with_effect(Effect::none_if(has_no_effect))
 }
 
 /// Has no cause, because the server's message may echo the password.
@@ -259,7 +260,7 @@ fn from_error_kind(error: RedisError) -> Error {
         }
         _ => (ErrorKind::Unavailable, "the request to Redis failed", "check that the server runs"),
     };
-    with_source(Error::new(kind, message).with_advice(advice), error).may_have_taken_effect()
+    with_source(Error::new(kind, message).with_advice(advice), error).with_effect(Effect::Unknown)
 }
 
 /// Converts the error of a failed connect. No request has been sent yet.
@@ -278,7 +279,7 @@ pub(crate) fn connect_error(error: RedisError, server: &str, tls: bool) -> Error
     }
     let has_code = code(&error).is_some();
     if !is_network_error || has_code || error.kind() == redis::ErrorKind::Parse {
-        return failed(error).no_effect(true);
+        return failed(error).with_effect(Effect::None);
     }
     let was_closed = error.is_connection_dropped() && !error.is_connection_refusal();
     let advice = if tls && was_closed {
@@ -290,7 +291,7 @@ pub(crate) fn connect_error(error: RedisError, server: &str, tls: bool) -> Error
         "check that the server runs and can be reached from here"
     };
     let refused = Error::unavailable(format!("can't connect to Redis at {server}")).with_advice(advice);
-    with_source(refused, error).no_effect(true)
+    with_source(refused, error).with_effect(Effect::None)
 }
 
 /// Replaces the error of a failed connect if the host may be the end of a password, as in
@@ -299,9 +300,8 @@ pub(crate) fn hide_doubtful_host(spec: &RedisNode, error: Error) -> Error {
     if !spec.resembles_connection_string || error.kind() != ErrorKind::Unavailable {
         return error;
     }
-    Error::unavailable("can't connect to Redis at the host after the URL's @, which may be part of a password")
+    Error::unsent("can't connect to Redis at the host after the URL's @, which may be part of a password")
         .with_advice("write a connection string without a scheme; in a URL, write each comma before the @ as %2C")
-        .no_effect(true)
 }
 
 pub(crate) fn unknown_service(service: &str) -> Error {

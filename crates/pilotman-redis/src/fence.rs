@@ -25,6 +25,7 @@
 
 use std::sync::LazyLock;
 
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, Fence, Result};
 use redis::aio::ConnectionLike;
 use redis::{Arg, Cmd, FromRedisValue, RedisError, Script, ToSingleRedisArg, Value};
@@ -132,7 +133,7 @@ pub async fn query<T: FromRedisValue>(
             with_lock_name(
                 Error::misconfigured(format!("the reply to {command} has a different type than the program expects"))
                     .with_source(RedisError::from(error))
-                    .may_have_taken_effect(),
+                    .with_effect(Effect::Unknown),
             )
         }),
         (Some("stale"), _) => {

@@ -56,7 +56,7 @@
 // - `dotnet`, `scripts`: the atomic server-side scripts, whose sources are `scripts/*.lua`
 // - `options`, `forwarder`, `incident`: connection options, and a connection of the program
 // - `keys`, `slots`: names, keys and cluster slots
-// - `lease`, `values`, `failure`, `sync`: lease limits, script values and errors
+// - `lease`, `values`, `failure`: lease limits, script values and errors
 mod common;
 mod doctor;
 mod dotnet;
@@ -75,7 +75,6 @@ pub mod redlock;
 mod scripts;
 mod single;
 mod slots;
-mod sync;
 mod url;
 mod values;
 

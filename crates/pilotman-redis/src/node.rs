@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use pilotman_connect::Resolver;
-use pilotman_core::backend::{Attempt, AttemptId, Environment, OPERATION_LIMIT};
+use pilotman_core::backend::{Attempt, AttemptId, BackendError, Effect, Environment, OPERATION_LIMIT};
 use pilotman_core::clock::Time;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{Error, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, Pipeline, RedisError, RedisResult, Value};
@@ -23,7 +23,6 @@ use crate::incident::IncidentKind;
 use crate::options::RedisNode;
 use crate::push::Pushes;
 use crate::scripts::Script;
-use crate::sync::lock;
 
 mod batch;
 mod batcher;
@@ -323,7 +322,7 @@ impl Node {
 
     /// Returns the time limit for a request that belongs to no particular lock.
     pub(crate) fn operation_timeout(&self) -> Duration {
-        self.environment.get().map_or(OPERATION_LIMIT, Environment::operation_timeout)
+        self.environment.get().map_or(OPERATION_LIMIT, |environment| environment.operation_timeout)
     }
 
     pub(crate) fn now(&self) -> Time {
@@ -561,11 +560,11 @@ impl Node {
             // Discard the main connection too, so that it is reopened together with the confirmer's.
             self.invalidate(live.generation);
         }
-        confirmed.map_err(|error| error.may_have_taken_effect())?;
+        confirmed.map_err(|error| error.with_effect(Effect::Unknown))?;
         match self.current() {
             Some(current) if current.generation == live.generation => Ok(()),
             _ => Err(Error::unavailable("the connection changed before the replicas confirmed the write")
-                .may_have_taken_effect()),
+                .with_effect(Effect::Unknown)),
         }
     }
 

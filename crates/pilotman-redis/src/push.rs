@@ -5,10 +5,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use arrayvec::ArrayString;
 use pilotman_core::backend::AttemptId;
+use pilotman_core::unstable::lock;
 use redis::{PushInfo, PushKind, Value};
 use tokio::sync::Notify;
-
-use crate::sync::lock;
 
 /// Routes notifications to waiters by attempt.
 #[derive(Default)]

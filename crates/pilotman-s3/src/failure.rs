@@ -6,7 +6,7 @@ use std::time::Duration;
 use object_store::Error as Cause;
 use object_store::client::{HttpError, HttpErrorKind};
 use pilotman_core::Error;
-use pilotman_core::backend::printable;
+use pilotman_core::backend::{BackendError, Effect, printable};
 use pilotman_core::unstable::retry;
 
 use crate::client::Reply;
@@ -85,7 +85,9 @@ pub(crate) fn failure(cause: Cause, reply: &Reply) -> Error {
     if let Some(tls) = pilotman_connect::tls_cause(&cause) {
         let error = pilotman_connect::tls_error(&"the object store", tls);
         // The error can also end a connection that has carried the request.
-        return error.with_advice("check the endpoint; SSL_CERT_FILE names other authorities").may_have_taken_effect();
+        return error
+            .with_advice("check the endpoint; SSL_CERT_FILE names other authorities")
+            .with_effect(Effect::Unknown);
     }
     let text = cause.to_string();
     if let Some(kind) = transport_failure(&cause) {
@@ -96,7 +98,7 @@ pub(crate) fn failure(cause: Cause, reply: &Reply) -> Error {
         } else {
             Error::unavailable(format!("can't reach the object store ({reason})"))
         };
-        return error.with_source(cause).no_effect(kind == HttpErrorKind::Connect);
+        return error.with_source(cause).with_effect(Effect::none_if(kind == HttpErrorKind::Connect));
     }
     // The rest of an error document can quote the request, with its session token.
     let element = |name: &str| text.split_once(&format!("<{name}>"))?.1.split('<').next();
@@ -112,7 +114,7 @@ pub(crate) fn failure(cause: Cause, reply: &Reply) -> Error {
     match (&cause, reply.status()) {
         _ if code == "NoSuchBucket" => refused("create the bucket"),
         _ if TRANSIENT_CODES.contains(&code) || status.is_some_and(retry::is_transient) => Error::unavailable(message)
-            .no_effect(reply.status() == Some(429))
+            .with_effect(Effect::none_if(reply.status() == Some(429)))
             .with_retry_after(Some(reply.requested_pause())),
         (Cause::PermissionDenied { .. } | Cause::Unauthenticated { .. }, _) => {
             refused("check the credentials, and allow s3:GetObject, s3:PutObject and s3:ListBucket")

@@ -48,7 +48,7 @@ impl Root {
             return Ok(format!("{root}/{family}/{text}.json"));
         }
         let readable: String = text.chars().take(MAX_READABLE).map(|c| if is_plain(c) { c } else { '_' }).collect();
-        let hash: String = Sha256::digest(text)[..HASH_BYTES].iter().map(|byte| format!("{byte:02x}")).collect();
+        let hash = hex::encode(&Sha256::digest(text)[..HASH_BYTES]);
         Ok(format!("{root}/{family}/{readable}={hash}.json"))
     }
 

@@ -15,10 +15,10 @@ use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::{GetOptions, ObjectMeta, ObjectStore, PutMode, PutOptions, UpdateVersion};
-use pilotman_core::backend::{BoxFuture, Environment, Finding, Page, within};
+use pilotman_core::backend::{BackendError, BoxFuture, Effect, Environment, Finding, Page, Purpose, within};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Name, Result};
-use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store};
+use pilotman_store::{Family, KeyPage, Object, Put, PutOutcome, Settings, Snapshot, Store, TextFilter};
 use tokio::sync::OnceCell;
 
 use crate::S3;
@@ -158,15 +158,36 @@ pub(crate) fn put_options(expected: Option<UpdateVersion>, reply: &Reply) -> Put
     PutOptions { mode, extensions: reply.extensions(), ..PutOptions::default() }
 }
 
+impl Objects {
+    /// Gets the credentials and a connection, which can take longer than a request may.
+    async fn set_up_reads(&self) -> Result<()> {
+        let reading = self.set_up(self.probe().await?.read()).await?;
+        self.first_reading.get_or_init(|| reading);
+        Ok(())
+    }
+
+    fn setup_for_writes(&self) -> Option<BoxFuture<'_, Result<()>>> {
+        if self.probed.initialized() {
+            return None;
+        }
+        let check =
+            || async { self.probe().await?.check_conditions(self.first_reading.get().cloned().flatten()).await };
+        Some(Box::pin(async move { self.set_up(self.probed.get_or_try_init(check)).await.copied() }))
+    }
+}
+
 impl Store for Objects {
     type Version = UpdateVersion;
 
-    const KIND: &'static str = "s3";
-    // Each request costs money.
-    const POLL: Option<(Duration, Duration)> = Some((Duration::from_millis(250), Duration::from_secs(1)));
-    const TURN: Duration = Duration::from_millis(400);
-    const PHYSICAL_NAMES: bool = true;
-    const UNVERIFIED: Option<&'static str> = Some("Tested on MinIO, but not on Amazon's S3.");
+    fn settings(&self) -> Settings {
+        let mut settings = Settings::new("s3");
+        // Each request costs money.
+        settings.poll = Some((Duration::from_millis(250), Duration::from_secs(1)));
+        settings.turn = Duration::from_millis(400);
+        settings.physical_names = true;
+        settings.unverified = Some("Tested on MinIO, but not on Amazon's S3.");
+        settings
+    }
 
     fn key(&self, name: &Name, family: Family) -> Result<String> {
         self.root.key(name, family)
@@ -181,7 +202,7 @@ impl Store for Objects {
     fn start(&self, environment: &Environment) {
         self.environment.get_or_init(|| environment.clone());
         for warning in &self.warnings() {
-            logs::warn!(lock.backend = Self::KIND, "{}", warning.what);
+            logs::warn!(lock.backend = "s3", "{}", warning.what);
         }
     }
 
@@ -193,20 +214,11 @@ impl Store for Objects {
         self.versioned_ceph.check()
     }
 
-    /// Gets the credentials and a connection, which can take longer than a request may.
-    async fn ready(&self) -> Result<()> {
-        let reading = self.set_up(self.probe().await?.read()).await?;
-        self.first_reading.get_or_init(|| reading);
-        Ok(())
-    }
-
-    fn ready_to_write(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        if self.probed.initialized() {
-            return None;
+    fn ready(&self, purpose: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
+        match purpose {
+            Purpose::Read => Some(Box::pin(self.set_up_reads())),
+            Purpose::Hold => self.setup_for_writes(),
         }
-        let check =
-            || async { self.probe().await?.check_conditions(self.first_reading.get().cloned().flatten()).await };
-        Some(Box::pin(async move { self.set_up(self.probed.get_or_try_init(check)).await.copied() }))
     }
 
     async fn get(&self, key: &str) -> Result<Snapshot<UpdateVersion>> {
@@ -215,8 +227,8 @@ impl Store for Objects {
 
     async fn put(&self, key: &str, put: Put<'_, UpdateVersion>) -> Result<PutOutcome<UpdateVersion>> {
         // A backend that wraps this one may not pass on the call for the setup.
-        if let Some(probe) = self.ready_to_write() {
-            probe.await.map_err(|error| error.no_effect(true))?;
+        if let Some(probe) = self.setup_for_writes() {
+            probe.await.map_err(|error| error.with_effect(Effect::None))?;
         }
         let store = self.store().await?;
         let path = names::path(key)?;
@@ -228,11 +240,7 @@ impl Store for Objects {
         }
     }
 
-    async fn list(&self) -> Result<Vec<(String, Snapshot<UpdateVersion>)>> {
-        Page::collect(|cursor| self.list_page(cursor)).await
-    }
-
-    async fn list_page(&self, cursor: Option<String>) -> Result<Page<(String, Snapshot<UpdateVersion>)>> {
+    async fn list(&self, cursor: Option<String>, _: Option<TextFilter>) -> Result<KeyPage<UpdateVersion>> {
         let store = self.store().await?;
         let page = on_live_connection(|| self.objects(store, cursor.clone())).await;
         let Page { items: mut objects, next, .. } = page.map_err(|cause| failure(cause, &Reply::default()))?;
@@ -249,7 +257,7 @@ impl Store for Objects {
         let missing_object = probe::check_missing_object(store, &path).await?;
         // Only the read of an object shows versioning, and a new bucket has none until the probe writes one. The
         // protocol's checks report a probe that fails.
-        if let Some(probe) = self.ready_to_write()
+        if let Some(probe) = self.setup_for_writes()
             && let Err(error) = probe.await
         {
             logs::debug!(%error, "can't tell whether the bucket has versioning");

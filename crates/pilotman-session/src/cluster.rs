@@ -43,6 +43,6 @@ impl Cluster {
 
     /// Returns the error for an attempt on a member.
     pub fn refusal(self, way_out: &'static str) -> Error {
-        Error::misconfigured(self.harm()).with_advice(way_out).no_effect(true)
+        Error::misconfigured(self.harm()).with_advice(way_out)
     }
 }

@@ -6,7 +6,6 @@ use std::fmt;
 use pilotman_core::Error;
 
 /// The source of such an error. Contains the server's message and error number.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct ConnectionLimit(pub String);
 

@@ -13,7 +13,6 @@ use crate::stop::Stop;
 
 /// Starts a timer for a new session's setup. The future completes once the setup is overdue, although another session
 /// of the pool gets answers.
-#[doc(hidden)]
 pub type QueueTimer = Arc<dyn Fn() -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// How long a hold may last, although its session goes on.
@@ -32,18 +31,13 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
 
     /// Opens a new session. The driver must enforce its own timeout.
     ///
+    /// `timer` is for a server that queues new sessions in silence when it is full. If it completes first, such a driver
+    /// fails with a [`ConnectionLimit`](crate::ConnectionLimit). Other drivers ignore it.
+    ///
     /// # Errors
     ///
     /// `Unavailable` or `Misconfigured`, with advice.
-    fn connect(&self) -> BoxFuture<'_, Result<Self::Session>>;
-
-    /// Like [`Self::connect`], for a server that queues new sessions in silence when it is full. If the timer completes
-    /// first, the driver fails with a [`ConnectionLimit`](crate::ConnectionLimit).
-    #[doc(hidden)]
-    fn connect_unless_queued(&self, timer: QueueTimer) -> BoxFuture<'_, Result<Self::Session>> {
-        let _ = timer;
-        self.connect()
-    }
+    fn connect(&self, timer: QueueTimer) -> BoxFuture<'_, Result<Self::Session>>;
 
     /// Returns whether one session can carry several holds that are released one by one. If not, each hold needs its
     /// own session. In that case waiters poll instead of occupying a session, their order is unspecified, and
@@ -53,26 +47,22 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Returns whether the sessions [run rounds](Session::runs_rounds) that create tokens for sharers.
-    #[doc(hidden)]
     fn can_mint_several(&self) -> bool {
         false
     }
 
     /// Returns the limit for a new hold, if the server frees old locks.
-    #[doc(hidden)]
     fn hold_limit(&self) -> Option<HoldLimit> {
         None
     }
 
     /// Closes the connections that the driver keeps besides its sessions. The pool calls it after ending those.
-    #[doc(hidden)]
     fn close_other_connections(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
 
     /// Reads the password or token that the next login would send. Returns `None` if there is none, or if it can't be
     /// read, which that login reports.
-    #[doc(hidden)]
     fn current_password(&self) -> BoxFuture<'static, Option<Vec<u8>>> {
         Box::pin(async { None })
     }
@@ -92,7 +82,6 @@ pub trait Request: Clone + Send + Sync + 'static {
 
     /// Returns whether this request may be in one call of [`Session::try_lock_each`] with `other`, which has the same key
     /// and which it [can join](Self::can_join). If not, it waits for the next call.
-    #[doc(hidden)]
     fn can_try_with(&self, other: &Self) -> bool {
         let _ = other;
         false
@@ -132,7 +121,6 @@ pub enum Attempted<C> {
 }
 
 /// What waits for a session, for [`Session::run_round`]. Any part may be empty.
-#[doc(hidden)]
 #[derive(Debug)]
 pub struct Round<R, C> {
     /// The argument of [`Session::unlock`].
@@ -156,15 +144,12 @@ impl<R, C> Round<R, C> {
 }
 
 /// Takes the result of a round's releases and check.
-#[doc(hidden)]
 pub type UnlockReply = oneshot::Sender<Result<Vec<bool>>>;
 
 /// The other results of a round. An error of the tokens concerns all of them.
-#[doc(hidden)]
 pub type RoundResults<C> = (Result<Minted>, Vec<Result<Attempted<C>>>);
 
 /// The tokens of a [`Round`].
-#[doc(hidden)]
 #[derive(Debug, Default)]
 pub struct Minted {
     /// One result for each hold.
@@ -343,7 +328,6 @@ pub trait Session: Send + 'static {
 
     /// Returns whether the session has [`Self::run_round`]. If not, each kind of request takes its own round trip, and so
     /// does each token.
-    #[doc(hidden)]
     fn runs_rounds(&self) -> bool {
         false
     }
@@ -352,7 +336,6 @@ pub trait Session: Send + 'static {
     ///
     /// The releases must run first. Their result goes to `unlocked` as soon as it is known, because tokens may wait for
     /// a commit. If the releases or the check fail, the session is closed.
-    #[doc(hidden)]
     fn run_round(
         &mut self,
         round: &Round<Self::Request, Self::Cookie>,
@@ -391,7 +374,6 @@ pub trait Session: Send + 'static {
 
     /// Returns why this session must grant no lock, if its login has found a reason that can pass. The pool then uses
     /// it only for queries, and soon replaces it.
-    #[doc(hidden)]
     fn refusal(&self) -> Option<&Error> {
         None
     }

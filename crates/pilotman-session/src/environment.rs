@@ -47,7 +47,7 @@ impl EnvironmentCell {
     /// Runs `work` within the operation timeout.
     pub async fn request<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         let environment = self.get()?;
-        environment.within(environment.operation_timeout(), work).await
+        environment.within(environment.operation_timeout, work).await
     }
 
     /// Runs `work` with a timeout. After `limit`, drops `work` and returns the error that `timeout_error` creates.

@@ -3,10 +3,8 @@
 use pilotman_core::{Error, Fence, Result};
 
 // Shared by the backends and the module `sql`, which use different drivers.
-#[doc(hidden)]
-pub mod mysql;
-#[doc(hidden)]
-pub mod postgres;
+pub(crate) mod mysql;
+pub(crate) mod postgres;
 
 /// Fails with `InvalidName` if a lock name is too long for `pilotman_fence`, the table that stores each lock's newest
 /// token. `length` and `max` are measured in `unit`.

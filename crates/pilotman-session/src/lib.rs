@@ -53,7 +53,7 @@
 //!
 //! [`pilotman-mysql`](https://docs.rs/pilotman-mysql) is a whole backend of this kind.
 //!
-//! The items for hosts, certificates and secrets are re-exported from [`pilotman_connect`].
+//! [`pilotman_connect`] has the items for hosts, certificates and secrets.
 
 #![forbid(unsafe_code)]
 
@@ -77,31 +77,27 @@
 // - `records`: the keys of election and job records in a table
 // - `names`, `object_name`: the names of advisory locks, and of tables and sequences
 // - `fence`: validation for fenced writes
+// - `wait`: how long to wait on the user's own connection
 mod backend;
 mod callers;
 #[cfg(feature = "table")]
 mod client;
 #[cfg(feature = "table")]
-#[doc(hidden)]
-pub mod cluster;
+mod cluster;
 mod connection_limit;
 mod driver;
 mod environment;
 pub mod fence;
 #[cfg(feature = "table")]
-#[doc(hidden)]
-pub mod names;
+mod names;
 mod object_name;
 mod options;
-#[doc(hidden)]
 pub mod permits;
 mod pool;
-#[doc(hidden)]
 pub mod record_table;
 mod records;
 mod row_lock;
-#[doc(hidden)]
-pub mod search_path;
+mod search_path;
 mod setters;
 mod silence;
 #[cfg(feature = "table")]
@@ -110,31 +106,24 @@ mod statement_cache;
 mod stop;
 mod successor;
 #[cfg(feature = "table")]
-#[doc(hidden)]
-pub mod table;
+mod table;
 mod tokens;
+#[doc(hidden)]
+pub mod unstable;
 mod url;
+mod wait;
 
 pub use connection_limit::ConnectionLimit;
-pub use driver::{Attempted, Driver, Granted, QueueTimer, Request, Session};
-#[doc(hidden)]
-pub use driver::{HoldLimit, Minted, Round, RoundResults, UnlockReply};
+pub use driver::{
+    Attempted, Driver, Granted, HoldLimit, Minted, QueueTimer, Request, Round, RoundResults, Session, UnlockReply,
+};
 pub use environment::EnvironmentCell;
 pub use object_name::ObjectNames;
 pub use options::SessionOptions;
-#[doc(hidden)]
-pub use pool::Lookups;
-pub use pool::{SessionHold, Sessions, VisitKind};
-pub use records::{RECORD_READ_LIMIT, from_hex, hex, listed_job, record_id};
-#[doc(hidden)]
-pub use silence::SilenceTimes;
+pub use pool::{Lookups, SessionHold, Sessions, VisitKind};
+pub use records::{RECORD_READ_LIMIT, listed_job, record_id};
 pub use statement_cache::CachedStatement;
 pub use stop::Stop;
-#[doc(hidden)]
-pub use successor::{PrimarySearch, SuccessorWatch};
 pub use tokens::{TokenFloor, Tokens};
 pub use url::{SESSION_OPTIONS, database_in_path, take_sessions};
-
-/// Used by [`delegate_to_sessions`].
-#[doc(hidden)]
-pub use pilotman_core as core;
+pub use wait::Wait;

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use crate::SilenceTimes;
-
 /// Limits and timeouts for the sessions of one backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -29,19 +27,6 @@ impl SessionOptions {
     /// is the heartbeat, rounded up and clamped to between 2 and 59 s.
     pub fn claim_seconds(&self) -> u64 {
         self.heartbeat.as_secs().saturating_add((self.heartbeat.subsec_nanos() > 0).into()).clamp(2, 59)
-    }
-
-    /// Returns how long a driver may try to connect in order to cancel a wait. It must give up within a heartbeat, or
-    /// the pool closes the waiting session.
-    #[doc(hidden)]
-    pub fn cancel_connect_timeout(&self) -> Duration {
-        self.heartbeat - self.heartbeat / 4
-    }
-
-    /// Returns the times after which each end of a silent session gives it up.
-    #[doc(hidden)]
-    pub fn silence_times(&self) -> SilenceTimes {
-        SilenceTimes::new(self.heartbeat)
     }
 }
 

@@ -7,7 +7,8 @@ use std::future::Future;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    BoxFuture, Budget, Leftover, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordVersion, next_pause,
+    BackendError, BoxFuture, Budget, Effect, Leftover, ListedJob, NewRecord, Record, RecordKey, RecordKind,
+    RecordVersion, next_pause,
 };
 use pilotman_core::unstable::is_job_record_needed;
 use pilotman_core::{Error, ErrorKind, Name, Primitive, Result, Target};
@@ -138,7 +139,9 @@ impl Row {
     fn record(&self) -> Result<Record> {
         let time = |index: usize| self.numbers[index].map(Duration::from_micros);
         let record = || Some(Record::on_server(self.version()?, self.value.clone()?, time(2)?, time(3)?));
-        record().ok_or_else(|| Error::new(ErrorKind::Internal, "the server returned an invalid record").no_effect(true))
+        record().ok_or_else(|| {
+            Error::new(ErrorKind::Internal, "the server returned an invalid record").with_effect(Effect::None)
+        })
     }
 
     /// Returns `None` also if the name was shortened or cleaned. The row's lock is then unknown, and may be held.
@@ -161,8 +164,7 @@ impl Row {
 pub fn only_row<T>(rows: &[T]) -> Result<Option<&T>> {
     if rows.len() > 1 {
         return Err(Error::misconfigured("the record table needs a unique key on id")
-            .with_advice("delete duplicate rows, and add the key")
-            .no_effect(true));
+            .with_advice("delete duplicate rows, and add the key"));
     }
     Ok(rows.first())
 }
@@ -240,7 +242,6 @@ fn mutex_of(key: &RecordKey) -> Target {
     Target { name: key.name.clone(), primitive: Primitive::Mutex }
 }
 
-#[doc(hidden)]
 impl<D: Driver<Session: RecordTable>> Sessions<D> {
     /// Reads a record. `lock_key` returns the key of a mutex, so that its holder's session can serve the record.
     pub async fn read_record(
@@ -317,7 +318,7 @@ impl<D: Driver<Session: RecordTable>> Sessions<D> {
             let now = environment.now();
             let since = *blocked_since.get_or_insert(now);
             if !is_blocked(&error) || now.since(since) >= self.0.options.heartbeat / 2 {
-                return Err(error.no_effect(has_no_effect));
+                return Err(error.with_effect(Effect::none_if(has_no_effect)));
             }
 
             pause = next_pause(environment.random(), pause, MIN_BLOCKED_PAUSE, MAX_BLOCKED_PAUSE);
@@ -368,16 +369,15 @@ impl<D: Driver<Session: RecordTable>> Sessions<D> {
 ///
 /// The backend has a method `lock_key(&self, &Target) -> Option<Key>`: see [`Sessions::read_record`]. Its method
 /// `find_holders(&self, &Target, VisitKind)` implements `RecordStore::inspect_mutex`.
-/// Its `Backend::records` returns `Some(self)`, and its `Backend::prune` calls [`Sessions::prune_records`].
-#[doc(hidden)]
+/// Its extension `records` is `Some(self)`, and its `Prune::prune` calls [`Sessions::prune_records`].
 #[macro_export]
 macro_rules! delegate_records {
     ($backend:ty) => {
         const _: () = {
-            use $crate::core::backend::{
+            use $crate::unstable::core::backend::{
                 BoxFuture, Inspection, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore,
             };
-            use $crate::core::{Result, Target};
+            use $crate::unstable::core::{Result, Target};
 
             impl RecordStore for $backend {
                 fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {

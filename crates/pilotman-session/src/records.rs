@@ -5,39 +5,23 @@ use pilotman_core::backend::{ListedJob, Record, RecordKey, RecordKind};
 use sha2::{Digest, Sha256};
 
 /// How many records are read at once. The reads share a few sessions, so more would only queue.
-#[doc(hidden)]
 pub const RECORD_READ_LIMIT: usize = 4;
 
 /// Returns the key of a record: its kind and the SHA-256 of its name. The name itself might be too long for a key
 /// column.
 pub fn record_id(key: &RecordKey) -> String {
     let mut id = format!("{}:", key.kind.as_str());
-    id.push_str(&hex(&Sha256::digest(key.name.as_str())));
+    id.push_str(&hex::encode(Sha256::digest(key.name.as_str())));
     id
 }
 
 /// Returns the job of a row. The row's `name` begins with `prefix`, and may have been shortened or cleaned.
-#[doc(hidden)]
 pub fn listed_job(id: &str, name: &str, prefix: &str, record: Record) -> ListedJob {
     let is_whole = Name::new(name).is_ok_and(|name| record_id(&RecordKey { name, kind: RecordKind::Job }) == id);
     match Name::new(name.strip_prefix(prefix).unwrap_or(name)) {
         Ok(name) if is_whole => ListedJob::WithRecord(name, record),
         name => ListedJob::Unnamed(name.map_or(id.to_owned(), |name| name.to_string()), record),
     }
-}
-
-/// Encodes bytes as hexadecimal digits, for SQL literals that don't depend on the server's settings.
-pub fn hex(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 16] = b"0123456789abcdef";
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    digits.map(|digit| char::from(DIGITS[usize::from(digit)])).collect()
-}
-
-/// Decodes hexadecimal digits. Returns `None` if the text is invalid.
-pub fn from_hex(digits: &str) -> Option<Vec<u8>> {
-    let digit = |at: usize| char::from(*digits.as_bytes().get(at)?).to_digit(16);
-    let byte = |at: usize| u8::try_from(digit(at)? << 4 | digit(at + 1)?).ok();
-    (0..digits.len()).step_by(2).map(byte).collect()
 }
 
 #[cfg(test)]
@@ -51,12 +35,5 @@ mod tests {
         assert_eq!(id(&long, RecordKind::Job).len(), 4 + 64);
         assert_ne!(id("a", RecordKind::Job), id("a", RecordKind::Election));
         assert_ne!(id("a", RecordKind::Job), id("A", RecordKind::Job));
-    }
-
-    #[test]
-    fn hex_digits_round_trip() {
-        assert_eq!(hex(b"\0\xffa"), "00ff61");
-        assert_eq!(from_hex("00ff61").unwrap(), b"\0\xffa");
-        assert!(from_hex("0").is_none() && from_hex("0g").is_none() && from_hex("é0").is_none());
     }
 }

@@ -4,6 +4,7 @@ use std::error::Error as _;
 use std::fmt;
 
 use pilotman_core::Error;
+use pilotman_core::backend::BackendError;
 
 /// The source of a [`blocked_error`]. Contains the server's message.
 #[derive(Debug)]
@@ -19,10 +20,9 @@ impl std::error::Error for Blocked {}
 
 /// Returns the error for a statement that had no effect, because another transaction has locked its row of `table`.
 pub fn blocked_error(table: &str, cause: impl fmt::Display) -> Error {
-    Error::unavailable("the record is locked")
+    Error::rejected("the record is locked")
         .with_source(Blocked(cause.to_string()))
         .with_advice(format!("end the transaction that has locked a row of {table}"))
-        .no_effect(true)
 }
 
 pub(crate) fn is_blocked(error: &Error) -> bool {

@@ -52,7 +52,7 @@ macro_rules! option_setters {
     };
     (@ca_from $(#[$doc:meta])*) => {
         $(#[$doc])*
-        pub fn ca_from(mut self, source: impl Fn() -> $crate::core::Result<Vec<u8>> + Send + Sync + 'static) -> Self {
+        pub fn ca_from(mut self, source: impl Fn() -> $crate::unstable::core::Result<Vec<u8>> + Send + Sync + 'static) -> Self {
             self.certificates.authorities = Some(::pilotman_connect::Source::asked(source));
             self
         }
@@ -68,7 +68,7 @@ macro_rules! option_setters {
         $(#[$doc])*
         pub fn client_certificate_from(
             mut self,
-            source: impl Fn() -> $crate::core::Result<(Vec<u8>, Vec<u8>)> + Send + Sync + 'static,
+            source: impl Fn() -> $crate::unstable::core::Result<(Vec<u8>, Vec<u8>)> + Send + Sync + 'static,
         ) -> Self {
             self.certificates.client = Some(::pilotman_connect::Source::asked(source));
             self
@@ -83,7 +83,7 @@ macro_rules! option_setters {
     };
     (@names $(#[$doc:meta])*) => {
         $(#[$doc])*
-        pub fn names(mut self, rule: $crate::core::NameRule) -> Self {
+        pub fn names(mut self, rule: $crate::unstable::core::NameRule) -> Self {
             self.names = rule;
             self
         }

@@ -34,7 +34,6 @@ impl Stop {
 
     /// Reports a sign that the server still keeps this session waiting, and when the next one is due. Without such
     /// signs, a wait with a timeout takes a second session near its end, to tell a holder from a silent server.
-    #[doc(hidden)]
     pub fn still_waiting(&self, next_within: Duration) {
         if let Some((events, id)) = &self.attempt {
             events.still_waiting(*id, next_within);
@@ -65,14 +64,12 @@ impl Stop {
     }
 
     /// Returns whether only the waiter's turn is over.
-    #[doc(hidden)]
     pub fn is_displacement(&self) -> bool {
         *self.reason.borrow() == Some(StopReason::Displaced)
     }
 
     /// Withdraws a displacement, for a driver that can't reach the server to cancel the wait. The pool asks again
     /// later. Returns `false` if the wait must end all the same, because nobody wants the lock.
-    #[doc(hidden)]
     pub fn decline(&self) -> bool {
         self.reason.send_if_modified(|reason| reason.take_if(|reason| *reason == StopReason::Displaced).is_some())
     }

@@ -9,7 +9,7 @@ use std::future::pending;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pilotman_core::backend::BoxFuture;
+use pilotman_core::backend::{BackendError, BoxFuture};
 use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::unstable::logs;
 use pilotman_core::{ErrorKind, Result};

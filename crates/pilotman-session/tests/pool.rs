@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use pilotman_core::backend::{Backend, BoxFuture, Environment, Prepared};
+use pilotman_core::backend::{Backend, BoxFuture, Environment, Extensions, Prepared};
 use pilotman_core::clock::{Alarm, Clock, ManualClock, Time};
 use pilotman_core::{
     Capabilities, Error, ErrorKind, Guard, HoldState, Lock, LockOptions, Locks, Result, Target, Waiting,
 };
-use pilotman_session::{Attempted, Driver, Granted, Request, Session, SessionOptions, Sessions, Stop};
+use pilotman_session::{Attempted, Driver, Granted, QueueTimer, Request, Session, SessionOptions, Sessions, Stop};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
@@ -64,7 +64,7 @@ struct Client(Arc<Database>);
 impl Driver for Client {
     type Session = Self;
 
-    fn connect(&self) -> BoxFuture<'_, Result<Self>> {
+    fn connect(&self, _: QueueTimer) -> BoxFuture<'_, Result<Self>> {
         self.0.logins.fetch_add(1, Ordering::SeqCst);
         Box::pin(async {
             self.0.login_answers.acquire().await.unwrap().forget();
@@ -151,10 +151,16 @@ impl Backend for Simulated {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         (capabilities.mutex, capabilities.rw_lock, capabilities.waiting) = (true, true, Waiting::Queue);
         capabilities.semaphore = true;
         capabilities
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.shared_reads = Some(&self.sessions);
+        extensions
     }
 
     fn start(&self, environment: Environment) {

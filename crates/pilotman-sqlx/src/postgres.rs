@@ -20,7 +20,8 @@ mod lock;
 
 use pilotman_core::backend::{Backend, BoxFuture};
 use pilotman_core::{Fence, Result};
-use pilotman_session::{sql, table};
+use pilotman_session::sql;
+use pilotman_session::unstable::table;
 use sqlx::pool::PoolConnection;
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor, PgConnection, PgPool, Postgres, Row, Transaction};

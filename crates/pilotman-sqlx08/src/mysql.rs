@@ -2,7 +2,8 @@
 
 use pilotman_core::backend::{Backend, BoxFuture};
 use pilotman_core::{Fence, Result};
-use pilotman_session::{sql, table};
+use pilotman_session::sql;
+use pilotman_session::unstable::table;
 use sqlx::error::DatabaseError;
 use sqlx::mysql::{MySqlDatabaseError, MySqlRow};
 use sqlx::pool::PoolConnection;

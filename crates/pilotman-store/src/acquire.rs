@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, Budget, Grant, Outcome, next_pause, within};
+use pilotman_core::backend::{Attempt, BackendError, Budget, Effect, Grant, Outcome, next_pause, within};
 use pilotman_core::clock::Sleep;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
@@ -40,7 +40,7 @@ impl<S: Store> Lock<S> {
                 PollOutcome::Deferred(until)
                     if until.since(locked(&contender).began) > attempt.spec.operation_timeout() * CONFLICT_TIMEOUTS =>
                 {
-                    return Err(Error::crowded().no_effect(locked(&contender).writes.is_empty()));
+                    return Err(Error::crowded().with_effect(Effect::none_if(locked(&contender).writes.is_empty())));
                 }
                 PollOutcome::Deferred(until) => {
                     Budget::current().allow_pause(until.since(self.requests.now()));
@@ -55,7 +55,7 @@ impl<S: Store> Lock<S> {
     pub(crate) async fn wait(self: &Arc<Self>, attempt: &Attempt) -> Result<Grant> {
         self.requests.store.check_exclusion()?;
         let environment = self.requests.environment();
-        let (shortest, longest) = S::POLL.unwrap_or(WATCH_RETRY);
+        let (shortest, longest) = self.requests.settings.poll.unwrap_or(WATCH_RETRY);
         let longest = attempt.spec.options.retry.unwrap_or(longest);
         let contender = Arc::new(Mutex::new(Contender::new(self, attempt, Role::waiter())));
         let mut pushed = None;
@@ -88,7 +88,7 @@ impl<S: Store> Lock<S> {
                 Sleep::until(environment.clock.clone(), until.min(resumes)).await;
                 continue;
             }
-            if let Some(version) = version.filter(|_| S::POLL.is_none()) {
+            if let Some(version) = version.filter(|_| self.requests.settings.poll.is_none()) {
                 let changed = self.requests.store.changed(&self.key, &version);
                 let now = self.requests.now();
                 match within(&environment.clock, until.since(now), changed).await {
@@ -129,7 +129,7 @@ impl<S: Store> Lock<S> {
         let expects_free_lock = !has_polled && !self.may_have_a_crowd();
         let start = match pushed {
             Some(object) => Start::Pushed(object),
-            None if expects_free_lock && self.requests.store.can_peek() => Start::Peek,
+            None if expects_free_lock && self.requests.settings.can_peek => Start::Peek,
             None => Start::LastSeen,
         };
         let contender = contender.clone();
@@ -137,7 +137,7 @@ impl<S: Store> Lock<S> {
         if let Ok(PollOutcome::Granted(_)) = outcome {
             self.own_attempts.note_grant(id);
         }
-        outcome.map_err(|error| if has_written { error.may_have_taken_effect() } else { error })
+        outcome.map_err(|error| if has_written { error.with_effect(Effect::Unknown) } else { error })
     }
 
     /// Reads the record that the attempt has written after the store's time `sent`.
@@ -145,7 +145,8 @@ impl<S: Store> Lock<S> {
         let Self { requests, key, .. } = self;
         allow_another_timeout();
         let snapshot = requests.get(key).await;
-        let snapshot = snapshot.map_err(|error| error.no_effect(locked(contender).writes.is_empty()))?;
+        let snapshot =
+            snapshot.map_err(|error| error.with_effect(Effect::none_if(locked(contender).writes.is_empty())))?;
         requests.store_clock.compare(sent, &snapshot, requests.now());
         locked(contender).has_compared_clocks = true;
         allow_another_timeout();

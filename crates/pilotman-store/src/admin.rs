@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use pilotman_core::backend::{Holder, Inspection, Leftover, ListedJob, Page};
 use pilotman_core::unstable::retry::repeat;
 use pilotman_core::unstable::{is_job_record_needed, logs};
@@ -34,7 +34,7 @@ impl<S: Store> StoreBackend<S> {
             // believe the one by which the holds last longer.
             view.store_time = own_time;
             for hold in &mut view.record.holds {
-                hold.expires = clock.now().after(hold.lasts(own_time, S::CLOCK_RESOLUTION));
+                hold.expires = clock.now().after(hold.lasts(own_time, self.requests.settings.clock_resolution));
             }
         }
         view.record.remove_expired(clock.now());
@@ -63,10 +63,7 @@ impl<S: Store> StoreBackend<S> {
     ) -> Result<Page<T>> {
         self.requests.ready().await?;
         let environment = self.requests.environment();
-        let read = repeat(environment, || match filter {
-            Some(filter) => self.store().list_page_filtered(cursor.clone(), filter).left_future(),
-            None => self.store().list_page(cursor.clone()).right_future(),
-        });
+        let read = repeat(environment, || self.store().list(cursor.clone(), filter));
         let Page { items, next, .. } = environment.within(PAGE_TIMEOUT, read).await?;
         let locks = items.into_iter().filter_map(|(key, snapshot)| {
             let object = snapshot.object?;
@@ -88,9 +85,9 @@ impl<S: Store> StoreBackend<S> {
 
     pub(crate) async fn jobs(&self) -> Result<Vec<ListedJob>> {
         let job = |Listed { key, view: View { record, store_time, .. }, .. }: Listed<S::Version>| {
-            let job = record.job?.into_record::<S>(store_time);
+            let job = record.job?.into_record(&self.requests.settings, store_time);
             let has_key = |name: &Name| self.store().key(name, Family::Mutex).is_ok_and(|found| found == key);
-            let physical = S::PHYSICAL_NAMES.then(|| Name::physical(key.as_str()));
+            let physical = self.requests.settings.physical_names.then(|| Name::physical(key.as_str()));
             Some(match record.name.map(Name::new).into_iter().chain(physical).flatten().find(has_key) {
                 Some(name) => ListedJob::WithRecord(name, job),
                 None => ListedJob::Unnamed(key, job),
@@ -128,7 +125,7 @@ impl<S: Store> StoreBackend<S> {
         is_dry_run: bool,
         cursor: Option<String>,
     ) -> Result<Page<Leftover>> {
-        if !S::DELETES {
+        if !self.requests.settings.can_delete {
             return Ok(Page::new(Vec::new(), None));
         }
         let leftover = |Listed { key, view, written }: Listed<S::Version>| {
@@ -145,9 +142,11 @@ impl<S: Store> StoreBackend<S> {
                 .then(|| (holds, ((key.clone(), version), Leftover::new(record.name, key, age))))
         };
         let Page { mut items, next, .. } = self.page(cursor, None, leftover).await?;
-        if !S::HAS_ONE_CLOCK && !is_dry_run && items.iter().any(|(holds, _)| !holds.is_empty()) {
+        if !self.requests.settings.has_one_clock && !is_dry_run && items.iter().any(|(holds, _)| !holds.is_empty()) {
             let proven = self.proven_time().await?;
-            items.retain(|(holds, _)| holds.iter().all(|hold| hold.lasts(proven, S::CLOCK_RESOLUTION).is_zero()));
+            items.retain(|(holds, _)| {
+                holds.iter().all(|hold| hold.lasts(proven, self.requests.settings.clock_resolution).is_zero())
+            });
         }
         let (keys, mut items): (Vec<_>, Vec<_>) = items.into_iter().map(|(_, item)| item).unzip();
         if !is_dry_run && !keys.is_empty() {
@@ -176,9 +175,8 @@ impl<S: Store> StoreBackend<S> {
     /// Deletes each key that still has its version, and returns which ones had.
     async fn delete_unchanged(&self, keys: &[(String, S::Version)]) -> Result<Vec<bool>> {
         let environment = self.requests.environment();
-        let batch = repeat(environment, || self.store().delete_batch(keys));
-        if let Some(are_deleted) = environment.within(PAGE_TIMEOUT, batch).await? {
-            return Ok(are_deleted);
+        if let Some(store) = self.store().batches().deletes {
+            return environment.within(PAGE_TIMEOUT, repeat(environment, || store.delete_batch(keys))).await;
         }
         let deletes: Vec<_> = keys.iter().map(|(key, version)| self.requests.delete(key, version)).collect();
         stream::iter(deletes).buffered(CONCURRENT_DELETES).try_collect().await

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::backend::{
-    Attempt, AttemptId, Backend, BoxFuture, Budget, Environment, Finding, Grant, Holder, Holding, Identity, Inspection,
-    Leftover, Outcome, Page, Prepared, RecordStore, Released, Renewal, Severity, SharedReads, Spec,
+    Attempt, AttemptId, Backend, BoxFuture, Budget, Describe, Detach, Diagnose, Environment, Extensions, Failover,
+    Finding, ForceRelease, Grant, Holder, Holding, Identity, Inspect, Inspection, Leftover, List, ListFilter, Outcome,
+    Page, Prepared, Prune, Purpose, Released, Renewal, Severity, SharedReads, Spec, Stage, Support, Tuning,
 };
 use pilotman_core::{Capabilities, Fencing, LeaseBounds, LockOptions, Name, Primitive, Result, Target, Waiting};
 
@@ -112,37 +113,51 @@ impl<S: Store> fmt::Debug for StoreBackend<S> {
 
 impl<S: Store> Backend for StoreBackend<S> {
     fn kind(&self) -> &'static str {
-        S::KIND
+        self.requests.settings.kind
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut can = Capabilities::default();
+        let settings = &self.requests.settings;
+        let mut can = self.extensions().capabilities();
         can.mutex = true;
         can.rw_lock = true;
         can.semaphore = true;
         can.writer_preference = true;
         can.loss = true;
         can.cross_process = true;
-        can.records = true;
-        can.detach = true;
-        can.inspect = true;
-        can.list = true;
-        can.force_release = true;
-        can.prune = S::DELETES;
         can.fencing = Fencing::Always;
         can.fencing_scope = "Tokens follow the store's clock, so they also increase over a deleted or restored record.";
-        can.default_timeout = S::DEFAULT_TIMEOUT;
-        can.failover = S::FAILOVER;
         can.waiting = Waiting::Queue;
-        can.bounds_attempts = true;
-        can.queues_single_attempts = true;
-        can.lease = Some(LeaseBounds::new(SHORTEST_LEASE, LONGEST_LEASE, Some(S::DEFAULT_LEASE)));
-        let longest_pause = S::POLL.map_or(Duration::ZERO, |(_, longest)| longest);
-        can.frees_dead_holder_within = S::DEFAULT_LEASE / 8 + S::CLOCK_RESOLUTION * 2 + longest_pause;
-        can.physical_names = S::PHYSICAL_NAMES;
-        can.unverified = S::UNVERIFIED;
-        can.needs_runtime = self.requests.store.needs_runtime();
+        can.lease = Some(LeaseBounds::new(SHORTEST_LEASE, LONGEST_LEASE, Some(settings.default_lease)));
+        let longest_pause = settings.poll.map_or(Duration::ZERO, |(_, longest)| longest);
+        can.frees_dead_holder_within = settings.default_lease / 8 + settings.clock_resolution * 2 + longest_pause;
+        can.physical_names = settings.physical_names;
+        can.unverified = settings.unverified;
+        can.needs_runtime = settings.needs_runtime;
         can
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = Some(self);
+        extensions.force_release = Some(self);
+        extensions.prune = Some(self);
+        extensions.diagnose = Some(self);
+        extensions.describe = Some(self);
+        extensions.records = Some(self);
+        extensions.detach = Some(self);
+        extensions.shared_reads = Some(self);
+        extensions.failover = self.requests.settings.failover.map(|_| self as _);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.default_timeout = self.requests.settings.default_timeout;
+        tuning.bounds_attempts = true;
+        tuning.queues_single_attempts = true;
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -158,17 +173,14 @@ impl<S: Store> Backend for StoreBackend<S> {
         self.requests.store.key(&target.name, family(target))
     }
 
-    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        let is_ready = self.requests.is_ready() && self.store().ready_to_write().is_none();
-        if is_ready { None } else { Some(Box::pin(self.ready_to_write())) }
-    }
-
-    fn ready_to_read(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        if self.requests.is_ready() { None } else { Some(Box::pin(self.requests.ready())) }
-    }
-
-    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
-        Box::pin(self.store().any_member_answers())
+    fn ready(&self, purpose: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
+        let can_read = self.requests.is_ready();
+        match purpose {
+            Purpose::Read if can_read => None,
+            Purpose::Read => Some(Box::pin(self.requests.ready())),
+            Purpose::Hold if can_read && self.store().ready(Purpose::Hold).is_none() => None,
+            Purpose::Hold => Some(Box::pin(self.ready_to_write())),
+        }
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
@@ -177,7 +189,7 @@ impl<S: Store> Backend for StoreBackend<S> {
 
     fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
         Box::pin(async move {
-            if let Some(ready) = self.ready() {
+            if let Some(ready) = self.ready(Purpose::Hold) {
                 ready.await?;
             }
             prepared_lock::<S>(&attempt.spec).wait(attempt).await
@@ -203,10 +215,75 @@ impl<S: Store> Backend for StoreBackend<S> {
         Box::pin(async { Ok(prepared_lock::<S>(spec).mint(*id, 1).await?[0]) })
     }
 
-    fn shared_reads(&self) -> Option<&dyn SharedReads> {
-        Some(self)
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.requests.store.close())
     }
 
+    fn check(&self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.reach())
+    }
+}
+
+impl<S: Store> Inspect for StoreBackend<S> {
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        Box::pin(self.inspect_lock(target))
+    }
+}
+
+impl<S: Store> List for StoreBackend<S> {
+    fn list(&self, filter: ListFilter, cursor: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        // An inspection of a store shows no waiters.
+        Box::pin(self.list_locks(cursor, (filter == ListFilter::InUse).then_some(MAY_BE_HELD)))
+    }
+}
+
+impl<S: Store> ForceRelease for StoreBackend<S> {
+    fn force_release<'a>(
+        &'a self,
+        target: &'a Target,
+        only: Option<&'a [Holder]>,
+    ) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(self.end_holds(target, only))
+    }
+}
+
+impl<S: Store> Prune for StoreBackend<S> {
+    fn prune(
+        &self,
+        older_than: Duration,
+        is_dry_run: bool,
+        cursor: Option<String>,
+    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(self.prune_locks(older_than, is_dry_run, cursor))
+    }
+
+    fn support(&self) -> Support {
+        Support::from(self.requests.settings.can_delete)
+    }
+}
+
+impl<S: Store> Diagnose for StoreBackend<S> {
+    fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
+        Box::pin(self.findings())
+    }
+
+    fn warnings(&self, stage: Stage) -> Vec<Finding> {
+        if stage != Stage::Running {
+            return Vec::new();
+        }
+        let mut warnings = self.store().warnings();
+        warnings.extend(self.requests.store_clock.last_offset().map(|offset| offset.finding(Severity::Warning)));
+        warnings
+    }
+}
+
+impl<S: Store> Describe for StoreBackend<S> {
+    fn identity(&self, _: &str) -> Result<Identity> {
+        Ok(self.store().identity().map(Identity::of).unwrap_or_default())
+    }
+}
+
+impl<S: Store> Detach for StoreBackend<S> {
     fn detach<'a>(&'a self, hold: &'a Holding, id: AttemptId, duration: Duration) -> BoxFuture<'a, Result<bool>> {
         Box::pin(prepared_lock::<S>(&hold.attempt.spec).detach(hold.attempt.id, id, duration))
     }
@@ -218,69 +295,15 @@ impl<S: Store> Backend for StoreBackend<S> {
     fn release_detached<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {
         Box::pin(prepared_lock::<S>(&hold.attempt.spec).release_detached(hold.attempt.id))
     }
+}
 
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.requests.store.close())
+impl<S: Store> Failover for StoreBackend<S> {
+    fn longest_failover(&self) -> Duration {
+        self.requests.settings.failover.unwrap_or_default()
     }
 
-    fn check(&self) -> BoxFuture<'_, Result<()>> {
-        Box::pin(self.reach())
-    }
-
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(self.inspect_lock(target))
-    }
-
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(Page::collect(|cursor| self.list_page(cursor)))
-    }
-
-    fn list_page(&self, cursor: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
-        Box::pin(self.list_locks(cursor, None))
-    }
-
-    fn list_page_in_use(&self, cursor: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
-        // An inspection of a store shows no waiters.
-        Box::pin(self.list_locks(cursor, Some(MAY_BE_HELD)))
-    }
-
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(self.end_holds(target, None))
-    }
-
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(self.end_holds(target, Some(holders)))
-    }
-
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(Page::collect(move |cursor| self.prune_page(older_than, is_dry_run, cursor)))
-    }
-
-    fn prune_page(
-        &self,
-        age: Duration,
-        is_dry_run: bool,
-        cursor: Option<String>,
-    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
-        Box::pin(self.prune_locks(age, is_dry_run, cursor))
-    }
-
-    fn warnings(&self) -> Vec<Finding> {
-        let mut warnings = self.store().warnings();
-        warnings.extend(self.requests.store_clock.last_offset().map(|offset| offset.finding(Severity::Warning)));
-        warnings
-    }
-
-    fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
-        Box::pin(self.findings())
-    }
-
-    fn identity(&self, _: &str) -> Result<Identity> {
-        Ok(self.store().identity().map(Identity::of).unwrap_or_default())
-    }
-
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
+    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.store().any_member_answers())
     }
 }
 

@@ -3,24 +3,54 @@
 //! A batch has its slot before its members decide what to write. Each then hands in its part or leaves, without waiting
 //! for anything; see [`Seat`]. So no lease counts while its write stands in line.
 //!
-//! The request runs for as long as any member waits for it. If it fails, each member gets the error, and its change goes
-//! on as it does after the failure of a request of its own.
+//! The request runs for as long as any member waits for it. If it fails, each member gets the error. Reads and attempts
+//! then get [another try](crate::retries), and other changes go on as after the failure of a request of their own.
 
+use std::fmt;
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt;
 use futures_util::future::Shared;
-use pilotman_core::backend::{BoxFuture, Budget};
+use pilotman_core::backend::{BackendError, BoxFuture, Budget, Effect};
 use pilotman_core::{Error, ErrorKind, Result};
 use tokio::sync::oneshot;
 
-use crate::line::{Permit, RowWait};
+use crate::line::{RowWait, Slot};
 use crate::requests::Requests;
 use crate::{Put, PutOutcome, Snapshot, Store, locked};
 
 /// A longer text goes alone, which bounds the size of a batch.
 pub(crate) const MAX_BODY: usize = 8000;
+
+/// The requests of a [`Store`] that cover several keys. By default, there are none.
+#[non_exhaustive]
+pub struct Batches<'a, V> {
+    /// Reads.
+    pub reads: Option<&'a dyn BatchReads<V>>,
+    /// Writes. They need `reads` too.
+    pub writes: Option<&'a dyn BatchWrites<V>>,
+    /// Deletes, for pruning.
+    pub deletes: Option<&'a dyn BatchDeletes<V>>,
+}
+
+impl<V> Default for Batches<'_, V> {
+    fn default() -> Self {
+        Self { reads: None, writes: None, deletes: None }
+    }
+}
+
+impl<V> fmt::Debug for Batches<'_, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Batches").finish_non_exhaustive()
+    }
+}
+
+/// A database that can delete the rows of several keys in one statement.
+pub trait BatchDeletes<V>: Sync {
+    /// Like [`Store::delete`], for keys of one page. Returns whether each was deleted, in their order.
+    fn delete_batch<'a>(&'a self, keys: &'a [(String, V)]) -> BoxFuture<'a, Result<Vec<bool>>>;
+}
 
 /// A database that can read the rows of several keys in one statement.
 pub trait BatchReads<V>: Sync {
@@ -120,13 +150,13 @@ pub(crate) struct Invitation<V> {
 
 impl<V: Clone + Send + Sync + 'static> Invitation<V> {
     /// Opens a batch on a slot.
-    pub(crate) fn open<S: Store<Version = V>>(requests: Arc<Requests<S>>, permit: Permit) -> Self {
+    pub(crate) fn open<S: Store<Version = V>>(requests: Arc<Requests<S>>, slot: Slot) -> Self {
         let (complete, parts) = oneshot::channel();
         let batch = async move {
             let Ok(mut parts): Result<Parts<V>, _> = parts.await else { return };
             // A busy pool may have taken back the slot's connection by now. All members then wait for the next one.
             let budget = Budget::shared_by(std::mem::take(&mut parts.budgets));
-            budget.scope(send(&requests, permit, parts)).await;
+            budget.scope(send(&requests, slot, parts)).await;
         };
         let gathering = Arc::new(Gathering { parts: Mutex::default(), complete: Some(complete) });
         Self { gathering, batch: batch.boxed().shared() }
@@ -179,23 +209,23 @@ impl<T: Send> Booking<T> {
 }
 
 pub(crate) fn missing_answer() -> Error {
-    Error::new(ErrorKind::Internal, "the store left out an answer of a batch").may_have_taken_effect()
+    Error::new(ErrorKind::Internal, "the store left out an answer of a batch").with_effect(Effect::Unknown)
 }
 
-async fn send<S: Store>(requests: &Requests<S>, mut permit: Permit, parts: Parts<S::Version>) {
+async fn send<S: Store>(requests: &Requests<S>, mut slot: Slot, parts: Parts<S::Version>) {
     let (keys, get_replies) = still_wanted(parts.gets);
     let (puts, put_replies) = still_wanted(parts.puts);
     let is_answered = if !keys.is_empty() {
-        let store = requests.store.batch_reads().expect("only a store that can batch reads has seats");
+        let store = requests.store.batches().reads.expect("only a store that can batch reads has seats");
         reply(get_replies, store.get_batch(&keys).await)
     } else if !puts.is_empty() {
-        let store = requests.store.batch_writes().expect("only a store that can batch writes has seats for them");
-        let outcomes = store.put_batch(&puts, permit.row_wait.take()).await;
+        let store = requests.store.batches().writes.expect("only a store that can batch writes has seats for them");
+        let outcomes = store.put_batch(&puts, slot.row_wait.take()).await;
         reply(put_replies, outcomes.map(|outcomes| outcomes.into_iter().map(Ok).collect()))
     } else {
         false
     };
-    permit.slot.record(is_answered.then(|| requests.now()));
+    slot.permit.record(is_answered.then(|| requests.now()));
 }
 
 /// Leaves out the parts whose callers have gone.

@@ -21,7 +21,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::{Budget, operation_limit, within};
+use pilotman_core::backend::{BackendError, Budget, operation_limit, within};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::unstable::retry::Backoff;
 use pilotman_core::{Error, Result};
@@ -33,7 +33,7 @@ use crate::lock_record::{LockRecord, MAX_BYTES};
 use crate::operation::{ChangeKind, Decision, Draft, Guest, Operation};
 use crate::requests::allow_another_timeout;
 use crate::retries::{Basis, CONFLICT_TIMEOUTS, Next, Retries};
-use crate::slot::Slot;
+use crate::sender::Sender;
 use crate::traffic::Traffic;
 use crate::turns::{Guests, Turn};
 use crate::view::{SharedView, View};
@@ -110,7 +110,7 @@ struct Change<'a, S: Store, T> {
     standing: Standing<'a>,
     /// How many reads of the lock had begun before the change.
     earlier_reads: u64,
-    slot: Slot<'a, S>,
+    sender: Sender<'a, S>,
     /// A view that needs no request, until the first try takes it.
     first_view: Option<Seen<S>>,
     may_peek: bool,
@@ -123,15 +123,15 @@ struct Change<'a, S: Store, T> {
 
 impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
     fn new(lock: &'a Lock<S>, operation: Operation<S::Version, T>) -> Self {
-        let mut slot = lock.requests.slot();
-        slot.announce();
+        let mut sender = lock.requests.sender();
+        sender.announce();
         Self {
             lock,
             kind: operation.kind,
             operation: Arc::new(operation),
             standing: Standing::Waiting,
             earlier_reads: lock.count_reads(),
-            slot,
+            sender,
             first_view: None,
             may_peek: false,
             previous: None,
@@ -167,7 +167,7 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
                     Decision::Keep(_) if !seen.is_current() => continue,
                     Decision::Keep(result) | Decision::Defer(result) => return Ok(result),
                     // A batch has read a lock that others use. The change reads it again, on a slot of its own.
-                    Decision::Write(_) if seat.is_none() && !self.slot.is_entered() => continue,
+                    Decision::Write(_) if seat.is_none() && !self.sender.is_entered() => continue,
                     Decision::Write(result) => (self.seal(&seen, draft, seat)?, result),
                 }
             };
@@ -219,10 +219,10 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
         let may_share = lock.may_share_requests(kind);
         if !may_share {
             // A lease counts from the decision to write, so that must come after the wait for a slot.
-            self.slot.enter().await?;
+            self.sender.enter().await?;
         }
 
-        let gives_up = requests.now().after(requests.environment().operation_timeout() * CONFLICT_TIMEOUTS);
+        let gives_up = requests.now().after(requests.environment().operation_timeout * CONFLICT_TIMEOUTS);
         self.retries = match kind {
             ChangeKind::Wait => Retries::for_attempt(Time::NEVER, may_share),
             ChangeKind::Attempt => Retries::for_attempt(gives_up, may_share),
@@ -264,10 +264,10 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
         // Only a get can settle a write that has failed.
         if self.may_peek && !self.operation.follows_failure() {
             self.may_peek = false;
-            return Ok(Seen { view: self.lock.peek(&mut self.slot).await?, basis: Basis::Cached });
+            return Ok(Seen { view: self.lock.peek(&mut self.sender).await?, basis: Basis::Cached });
         }
         let earlier_token = self.previous.as_ref().map(|view| view.record.token);
-        let view = self.lock.refresh(&mut self.slot, &mut self.retries, earlier_token).await?;
+        let view = self.lock.refresh(&mut self.sender, &mut self.retries, earlier_token).await?;
         let is_unchanged = self.previous.as_ref().is_some_and(|previous| previous.record.nonce == view.record.nonce);
         Ok(Seen { view, basis: if is_unchanged { Basis::Unchanged } else { Basis::Current } })
     }
@@ -275,7 +275,7 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
     /// Waits for a batch, or for the permission to insert. That too must come before the decision, so this assumes that
     /// the change will write. On a lock that nobody else is using, it nearly always does.
     async fn line_up_for_write(&mut self, seen: &Seen<S>) -> Result<Option<Seat<S::Version>>> {
-        if self.lock.requests.store.batch_writes().is_none() {
+        if self.lock.requests.store.batches().writes.is_none() {
             return Ok(None);
         }
         if !self.lock.may_share_requests(self.kind) {
@@ -286,7 +286,7 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
         if !need.may_share && step == Step::Update {
             return Ok(None);
         }
-        self.slot.enter_for(need).await
+        self.sender.enter_for(need).await
     }
 
     fn draft<'v>(&self, seen: &'v Seen<S>, nonce: &'v str) -> Draft<'v, S::Version> {
@@ -301,7 +301,14 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
             follows_failure: false,
             is_current: seen.is_current(),
             is_renewal: false,
-            traffic: Traffic::new::<S>(record, *locked(&self.lock.lease), requests.round_trip(), now, store_time),
+            traffic: Traffic::new(
+                &requests.settings,
+                record,
+                *locked(&self.lock.lease),
+                requests.round_trip(),
+                now,
+                store_time,
+            ),
             now,
             store_time,
         }
@@ -337,7 +344,7 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
         let nonce = sealed.record.nonce.clone();
         let new_token = Some(sealed.record.token).filter(|token| *token > seen.view.record.token);
         let is_in_batch = sealed.is_in_batch();
-        let outcome = self.lock.write(&mut self.slot, &seen.view, sealed).await;
+        let outcome = self.lock.write(&mut self.sender, &seen.view, sealed).await;
         guests.report(&nonce, outcome.as_ref().map(|outcome| matches!(outcome, WriteOutcome::Written)));
         match outcome {
             Ok(WriteOutcome::Written) => ControlFlow::Break(()),
@@ -394,7 +401,7 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
     /// Waits as long as `error` asks, and lets other changes go meanwhile. Returns that error if no time is left.
     async fn pause(&mut self, error: Error) -> Result<()> {
         let requests = &self.lock.requests;
-        self.slot = requests.slot();
+        self.sender = requests.sender();
         self.standing = Standing::Waiting;
         self.pauses.pause(requests.environment(), error).await
     }
@@ -412,7 +419,7 @@ impl<'a, S: Store, T: Send + 'static> Change<'a, S, T> {
 
     /// Gives the slot back for a pause. An attempt also lets the other changes of its lock go meanwhile.
     fn step_aside(&mut self) {
-        self.slot = self.lock.requests.slot();
+        self.sender = self.lock.requests.sender();
         if self.kind.is_attempt() {
             self.standing = Standing::Waiting;
         }

@@ -12,7 +12,7 @@ use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
 
 use crate::lock_record::Stamp;
-use crate::{Snapshot, Store, locked};
+use crate::{Settings, Snapshot, locked};
 
 /// How long one reading of the store's clock is carried forward on this process's clock.
 const READING_LIFETIME: Duration = Duration::from_secs(60);
@@ -72,10 +72,15 @@ fn carry_forward(reading: Stamp, elapsed: Duration) -> Option<Stamp> {
 }
 
 impl StoreClock {
-    pub(crate) fn new<S: Store>() -> Self {
+    pub(crate) fn new(settings: &Settings) -> Self {
         // The same margin as for the clocks of the store's servers.
-        let tolerance = (!S::HAS_ONE_CLOCK).then_some(S::CLOCK_RESOLUTION + S::DEFAULT_LEASE / 10);
-        Self { resolution: S::CLOCK_RESOLUTION, tolerance, reading: Mutex::default(), comparison: Mutex::default() }
+        let tolerance = (!settings.has_one_clock).then_some(settings.clock_resolution + settings.default_lease / 10);
+        Self {
+            resolution: settings.clock_resolution,
+            tolerance,
+            reading: Mutex::default(),
+            comparison: Mutex::default(),
+        }
     }
 
     /// Returns a time that the store's clock has reached, if it was read recently.

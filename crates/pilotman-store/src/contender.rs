@@ -134,7 +134,7 @@ impl<S: Store> Contender<S> {
     pub(crate) fn new(lock: &Arc<Lock<S>>, attempt: &Attempt, role: Role) -> Self {
         let claim = Claim::new(attempt.id.to_string(), attempt.spec.target.primitive);
         lock.own_attempts.set_claim(attempt, &claim);
-        let lease = attempt.spec.lease.unwrap_or(S::DEFAULT_LEASE);
+        let lease = attempt.spec.lease.unwrap_or(lock.requests.settings.default_lease);
         *locked(&lock.lease) = lease;
         Self {
             lock: lock.clone(),
@@ -221,8 +221,14 @@ impl<S: Store> Contender<S> {
     fn must_compare_clocks(&self, draft: &mut Draft<'_, S::Version>) -> bool {
         let clock = &self.lock.requests.store_clock;
         let now = draft.now;
-        for hold in draft.record.holds.iter_mut().filter(|hold| !S::HAS_ONE_CLOCK && hold.expires <= now) {
-            let ends = hold.proven_end(clock.proven(draft.store_time, now), S::CLOCK_RESOLUTION, now);
+        for hold in draft
+            .record
+            .holds
+            .iter_mut()
+            .filter(|hold| !self.lock.requests.settings.has_one_clock && hold.expires <= now)
+        {
+            let ends =
+                hold.proven_end(clock.proven(draft.store_time, now), self.lock.requests.settings.clock_resolution, now);
             let is_compared = clock.is_distrusted(now) || self.has_compared_clocks && clock.comparison(now).is_some();
             if now < ends && !is_compared {
                 return true;
@@ -353,7 +359,7 @@ impl<S: Store> Contender<S> {
     /// writer, and a waiter that has seen another go first.
     fn should_join(&self, draft: &Draft<'_, S::Version>) -> bool {
         let record = &draft.record;
-        let could_starve = self.was_overtaken && draft.now.since(self.began) >= S::TURN;
+        let could_starve = self.was_overtaken && draft.now.since(self.began) >= self.lock.requests.settings.turn;
         let starts_queue =
             self.claim.mode == Mode::Write || could_starve && !self.lock.requests.is_slow_for(self.lease);
         let can_join =

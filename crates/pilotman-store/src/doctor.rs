@@ -1,14 +1,14 @@
 //! Checks that the store keeps the condition of a write, also in a race, and that its clocks agree.
 
-use futures_util::future::{OptionFuture, join_all};
-use pilotman_core::backend::{Finding, Severity};
+use futures_util::future::join_all;
+use pilotman_core::backend::{Finding, Purpose, Severity};
 use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{Error, Name, Result};
 
 use crate::clock::Comparison;
 use crate::lock::Lock;
 use crate::operation::Decision;
-use crate::slot::Route;
+use crate::sender::Route;
 use crate::view::View;
 use crate::{BatchOutcome, Family, Put, PutOutcome, Store, StoreBackend};
 
@@ -46,8 +46,7 @@ impl<S: Store> StoreBackend<S> {
     /// Runs the store's own checks before the first write. A process that only reads never gets here.
     pub(crate) async fn ready_to_write(&self) -> Result<()> {
         self.requests.ready().await?;
-        let setup = || async { OptionFuture::from(self.store().ready_to_write()).await.unwrap_or(Ok(())) };
-        repeat(self.requests.environment(), setup).await.map_err(|error| error.no_effect(true).with_retry_after(None))
+        self.requests.set_up(Purpose::Hold).await
     }
 
     pub(crate) async fn findings(&self) -> Result<Vec<Finding>> {
@@ -81,7 +80,7 @@ impl<S: Store> StoreBackend<S> {
                 .advice("two processes can hold a lock here; use a store with atomic conditional writes"),
         }];
         findings.extend(match comparison {
-            Comparison::Agree(_) if S::HAS_ONE_CLOCK => None,
+            Comparison::Agree(_) if self.requests.settings.has_one_clock => None,
             Comparison::Agree(_) => Some(Finding::fine("clock", "the store's answers and writes have the same time")),
             Comparison::Differ(offset) => Some(offset.finding(Severity::Problem)),
             // Another process may have just deleted the record.
@@ -101,7 +100,9 @@ impl<S: Store> StoreBackend<S> {
         let sent = lock.update(|draft| Decision::Write(draft.store_time)).await?;
         let snapshot = self.requests.get(&lock.key).await?;
         let comparison = self.requests.store_clock.compare(sent, &snapshot, self.requests.now());
-        let Some(object) = snapshot.object.filter(|_| S::DELETES) else { return Ok((comparison, None)) };
+        let Some(object) = snapshot.object.filter(|_| self.requests.settings.can_delete) else {
+            return Ok((comparison, None));
+        };
         Ok((comparison, self.requests.delete(&lock.key, &object.version).await.err()))
     }
 
@@ -114,7 +115,7 @@ impl<S: Store> StoreBackend<S> {
             holder: None,
             keeps_foreign: view.record.has_foreign_hold(),
         };
-        let outcome = self.requests.slot().put(&lock.key, put, Route::Alone, true).await?;
+        let outcome = self.requests.sender().put(&lock.key, put, Route::Alone, true).await?;
         Ok(matches!(outcome, BatchOutcome::Answered(PutOutcome::Written { .. })))
     }
 }

@@ -106,9 +106,10 @@ impl<S: Store> Lock<S> {
     }
 
     pub(crate) async fn renew_detached(&self, id: AttemptId, lease: Duration) -> Result<bool> {
+        let resolution = self.requests.settings.clock_resolution;
         let is_held = self.update(move |draft| match draft.record.hold(&id.to_string()) {
             // Only a read has the store's time. An estimate may be too early, and so revive the hold.
-            Some(hold) if draft.is_current && Self::is_live(hold, draft.store_time) => {
+            Some(hold) if draft.is_current && Self::is_live(hold, draft.store_time, resolution) => {
                 hold.lease_ms = millis(lease);
                 hold.renew(draft.nonce);
                 Decision::Write(true)
@@ -121,23 +122,24 @@ impl<S: Store> Lock<S> {
     /// No renewal follows `write`, so only a read can give the new lease its time.
     async fn start_long_lease(&self, write: impl Future<Output = Result<bool>>) -> Result<bool> {
         let is_held = write.await;
-        if !S::HAS_ONE_CLOCK {
+        if !self.requests.settings.has_one_clock {
             self.forget_view();
         }
         is_held
     }
 
     /// An entry stays after its lease until somebody wants the lock, so only its age shows that the hold has ended.
-    fn is_live(hold: &Entry, now: Stamp) -> bool {
-        hold.age(now).is_none_or(|age| age < hold.lease() + S::CLOCK_RESOLUTION)
+    fn is_live(hold: &Entry, now: Stamp, resolution: Duration) -> bool {
+        hold.age(now).is_none_or(|age| age < hold.lease() + resolution)
     }
 
     pub(crate) async fn release_detached(&self, id: AttemptId) -> Result<Released> {
         let id = id.to_string();
+        let resolution = self.requests.settings.clock_resolution;
         let mut was_live = false;
         let was_held = self.apply(ChangeKind::Release, Start::LastSeen, move |draft| {
             was_live = match draft.record.hold(&id) {
-                Some(hold) => Self::is_live(hold, draft.store_time),
+                Some(hold) => Self::is_live(hold, draft.store_time, resolution),
                 None => was_live && draft.follows_failure,
             };
             write_if(draft.record.remove(&id), was_live)

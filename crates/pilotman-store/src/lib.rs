@@ -13,14 +13,17 @@
 //! use std::time::SystemTime;
 //!
 //! use pilotman_core::{Locks, Name, Result};
-//! use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
+//! use pilotman_store::{Family, KeyPage, Object, Put, PutOutcome, Settings, Snapshot, Store, StoreBackend, TextFilter};
 //!
 //! #[derive(Debug, Default)]
 //! struct Map(Mutex<HashMap<String, Object<u64>>>);
 //!
 //! impl Store for Map {
 //!     type Version = u64;
-//!     const KIND: &'static str = "map";
+//!
+//!     fn settings(&self) -> Settings {
+//!         Settings::new("map")
+//!     }
 //!
 //!     fn key(&self, name: &Name, family: Family) -> Result<String> {
 //!         Ok(format!("{}/{}", family.as_str(), name.as_str()))
@@ -42,10 +45,11 @@
 //!         Ok(PutOutcome::Written { version, time })
 //!     }
 //!
-//!     async fn list(&self) -> Result<Vec<(String, Snapshot<u64>)>> {
+//!     async fn list(&self, _: Option<String>, _: Option<TextFilter>) -> Result<KeyPage<u64>> {
 //!         let now = SystemTime::now();
 //!         let map = self.0.lock().unwrap().clone();
-//!         Ok(map.into_iter().map(|(key, object)| (key, Snapshot { object: Some(object), now })).collect())
+//!         let keys = map.into_iter().map(|(key, object)| (key, Snapshot { object: Some(object), now }));
+//!         Ok(KeyPage::new(keys.collect(), None))
 //!     }
 //! }
 //!
@@ -71,7 +75,7 @@
 // - `turns`, `operation`: which change of a lock goes next, and which others share its write
 // - `lock`, `view`, `own_attempts`: what this process knows about one lock
 // - `unexpired`, `lock_record`, `queue`, `traffic`: the stored format and its rules, without I/O
-// - `slot`, `requests`, `clock`: talk to the store, and follow its time
+// - `sender`, `requests`, `clock`: talk to the store, and follow its time
 // - `line`, `batch`: who sends the next request, and which changes share it
 // - `store`: the trait that a store implements
 mod acquire;
@@ -92,7 +96,8 @@ mod queue;
 mod records;
 mod requests;
 mod retries;
-mod slot;
+mod sender;
+mod settings;
 mod store;
 mod traffic;
 mod turns;
@@ -100,22 +105,19 @@ mod unexpired;
 mod view;
 
 pub use backend::StoreBackend;
-#[doc(hidden)]
-pub use batch::{BatchOutcome, BatchPut, BatchReads, BatchWrites};
-#[doc(hidden)]
-pub use doctor::BLOCKED_WRITES;
-#[doc(hidden)]
+pub use batch::{BatchDeletes, BatchOutcome, BatchPut, BatchReads, BatchWrites, Batches};
 pub use line::RowWait;
-#[doc(hidden)]
-pub use store::TextFilter;
-pub use store::{Family, ForeignHold, Object, Put, PutOutcome, ShownHold, Snapshot, Store};
-#[doc(hidden)]
-pub use unexpired::unexpired_holders;
+pub use settings::Settings;
+pub use store::{Family, ForeignHold, KeyPage, Object, Put, PutOutcome, ShownHold, Snapshot, Store, TextFilter};
 
-/// Locks a mutex. No critical section leaves its data inconsistent, so poisoning is ignored.
-fn locked<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+/// What only pilotman's own backends need. Nothing here is part of the stable API.
+#[doc(hidden)]
+pub mod unstable {
+    pub use super::doctor::BLOCKED_WRITES;
+    pub use super::unexpired::unexpired_holders;
 }
+
+use pilotman_core::unstable::lock as locked;
 
 #[cfg(doctest)]
 #[doc = include_str!("../store.md")]

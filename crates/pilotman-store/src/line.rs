@@ -56,17 +56,18 @@ pub struct RowWait {
     _permit: Arc<SlotPermit<Arc<Slots>>>,
 }
 
-/// A slot.
-pub(crate) struct Permit {
-    pub(crate) slot: SlotPermit<Arc<Slots>>,
+/// One of the store's [`max_requests`](crate::Settings::max_requests).
+pub(crate) struct Slot {
+    pub(crate) permit: SlotPermit<Arc<Slots>>,
     pub(crate) row_wait: Option<RowWait>,
 }
 
 /// What a caller gets at the end of its wait.
-pub(crate) enum Place<Seat> {
-    Own(Permit),
+pub(crate) enum Turn<Seat> {
+    /// A slot of its own.
+    Slot(Slot),
     /// A seat in a batch, which has the slot.
-    Shared(Seat),
+    Seat(Seat),
 }
 
 pub(crate) struct Line<Seat> {
@@ -126,14 +127,14 @@ impl<Seat: Clone + Send> Line<Seat> {
         need: Need,
         now: Time,
         connection: impl Future<Output = Result<()>> + Send,
-    ) -> Result<Place<Seat>> {
+    ) -> Result<Turn<Seat>> {
         let own = pin!(async {
             let row_wait = match need.step {
                 Step::Insert => Some(RowWait { _permit: Arc::new(self.row_waits.acquire_owned(now).await?) }),
                 Step::Read | Step::Update => None,
             };
-            let slot = self.slots.acquire_owned(now).await?;
-            connection.await.map(|()| Place::Own(Permit { slot, row_wait }))
+            let permit = self.slots.acquire_owned(now).await?;
+            connection.await.map(|()| Turn::Slot(Slot { permit, row_wait }))
         });
         let budget = Budget::current();
         if !need.may_share {
@@ -149,7 +150,7 @@ impl<Seat: Clone + Send> Line<Seat> {
             guest.has_asked = true;
         }
         match budget.wait_in_line(select(&mut ticket.invitation, own)).await? {
-            Either::Left((seat, _)) => Ok(Place::Shared(seat.expect("only `invite` takes an invitation"))),
+            Either::Left((seat, _)) => Ok(Turn::Seat(seat.expect("only `invite` takes an invitation"))),
             Either::Right((own, _)) => own,
         }
     }
@@ -167,23 +168,23 @@ impl<Seat: Clone + Send> Line<Seat> {
     pub(crate) fn invite(
         &self,
         step: Step,
-        permit: Permit,
+        slot: Slot,
         write_time: Duration,
-        open_batch: impl FnOnce(Permit) -> Seat,
-    ) -> Place<Seat> {
+        open_batch: impl FnOnce(Slot) -> Seat,
+    ) -> Turn<Seat> {
         if write_time < SLOW_WRITE && self.has_slots_for_company(step) {
-            return Place::Own(permit);
+            return Turn::Slot(slot);
         }
         let guests = locked(&self.company).take(step);
         if guests.is_empty() {
-            return Place::Own(permit);
+            return Turn::Slot(slot);
         }
-        let seat = open_batch(permit);
+        let seat = open_batch(slot);
         for guest in guests {
             // A guest that has just left gives its seat back.
             let _ = guest.send(seat.clone());
         }
-        Place::Shared(seat)
+        Turn::Seat(seat)
     }
 
     /// Returns whether everybody in the company could send a request of their own at once.
@@ -199,7 +200,7 @@ impl<Seat: Clone + Send> Line<Seat> {
 
     /// Returns the permission to wait for a row, unless that could occupy the last slot.
     pub(crate) fn try_row_wait(&self) -> Option<RowWait> {
-        self.row_waits.try_acquire_owned().map(|permit| RowWait { _permit: Arc::new(permit) })
+        self.row_waits.try_acquire_owned().map(|slot| RowWait { _permit: Arc::new(slot) })
     }
 
     /// Reports a request that got no answer; see [`Slots::turn_away`].
@@ -232,7 +233,7 @@ mod tests {
     use super::*;
 
     type TestLine = Line<&'static str>;
-    type Waiter<'a> = Pin<Box<dyn Future<Output = Result<Place<&'static str>>> + 'a>>;
+    type Waiter<'a> = Pin<Box<dyn Future<Output = Result<Turn<&'static str>>> + 'a>>;
 
     fn at(seconds: u64) -> Time {
         Time::ZERO.after(Duration::from_secs(seconds))
@@ -242,7 +243,7 @@ mod tests {
         Box::pin(line.enter(Need { step, may_share }, at(0), async { Ok(()) }))
     }
 
-    fn served(waiter: &mut Waiter<'_>) -> Option<Place<&'static str>> {
+    fn served(waiter: &mut Waiter<'_>) -> Option<Turn<&'static str>> {
         (0..=YIELDS).find_map(|_| match waiter.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(place) => Some(place.unwrap()),
             Poll::Pending => None,
@@ -255,9 +256,9 @@ mod tests {
         waiter
     }
 
-    fn slot(waiter: &mut Waiter<'_>) -> Permit {
+    fn own_slot(waiter: &mut Waiter<'_>) -> Slot {
         match served(waiter) {
-            Some(Place::Own(permit)) => permit,
+            Some(Turn::Slot(slot)) => slot,
             _ => panic!("the caller has no slot"),
         }
     }
@@ -265,41 +266,41 @@ mod tests {
     #[test]
     fn a_lone_caller_keeps_its_slot() {
         let line = TestLine::new(1);
-        let permit = slot(&mut arrive(&line, Step::Update, true));
-        assert!(matches!(line.invite(Step::Update, permit, Duration::ZERO, |_| "batch"), Place::Own(_)));
+        let slot = own_slot(&mut arrive(&line, Step::Update, true));
+        assert!(matches!(line.invite(Step::Update, slot, Duration::ZERO, |_| "batch"), Turn::Slot(_)));
     }
 
     #[test]
     fn only_those_go_along_who_may_share_the_same_step() {
         let line = TestLine::new(1);
-        let permit = slot(&mut arrive(&line, Step::Update, true));
+        let slot = own_slot(&mut arrive(&line, Step::Update, true));
         let needs = [(Step::Read, true), (Step::Update, false), (Step::Update, true), (Step::Insert, true)];
         let mut waiters = needs.map(|(step, may_share)| waiting(&line, step, may_share));
         let mut batch = None;
-        line.invite(Step::Update, permit, Duration::ZERO, |permit| {
-            batch = Some(permit);
+        line.invite(Step::Update, slot, Duration::ZERO, |slot| {
+            batch = Some(slot);
             "batch"
         });
-        let have_seats = waiters.each_mut().map(|waiter| matches!(served(waiter), Some(Place::Shared("batch"))));
+        let have_seats = waiters.each_mut().map(|waiter| matches!(served(waiter), Some(Turn::Seat("batch"))));
         assert_eq!(have_seats, [false, false, true, false]);
     }
 
     #[test]
     fn a_caller_that_has_left_is_no_company() {
         let line = TestLine::new(1);
-        let permit = slot(&mut arrive(&line, Step::Read, true));
+        let slot = own_slot(&mut arrive(&line, Step::Read, true));
         drop(waiting(&line, Step::Read, true));
-        assert!(matches!(line.invite(Step::Read, permit, Duration::ZERO, |_| "batch"), Place::Own(_)));
+        assert!(matches!(line.invite(Step::Read, slot, Duration::ZERO, |_| "batch"), Turn::Slot(_)));
     }
 
     #[test]
     fn a_full_batch_has_the_urgent_callers_and_then_the_oldest() {
         let line = TestLine::new(1);
-        let permit = slot(&mut arrive(&line, Step::Update, true));
+        let slot = own_slot(&mut arrive(&line, Step::Update, true));
         let mut latest = line.join(Step::Update, false, at(2));
         let mut guests: Vec<_> = (2..MAX_BATCH).map(|_| line.join(Step::Update, false, at(1))).collect();
         guests.push(line.join(Step::Update, true, at(3)));
-        line.invite(Step::Update, permit, Duration::ZERO, |_| "batch");
+        line.invite(Step::Update, slot, Duration::ZERO, |_| "batch");
         assert!(guests.iter_mut().all(|guest| guest.invitation.try_recv().is_ok()));
         assert!(latest.invitation.try_recv().is_err());
     }
@@ -307,22 +308,22 @@ mod tests {
     #[test]
     fn writes_that_wait_for_rows_leave_the_last_slot() {
         let line = TestLine::new(3);
-        let _insert = slot(&mut arrive(&line, Step::Insert, false));
-        let update = slot(&mut arrive(&line, Step::Update, false));
+        let _insert = own_slot(&mut arrive(&line, Step::Insert, false));
+        let update = own_slot(&mut arrive(&line, Step::Update, false));
         let row_wait = line.try_row_wait().expect("two of three slots may wait");
         assert!(line.try_row_wait().is_none());
         let mut next_insert = waiting(&line, Step::Insert, true);
-        drop(slot(&mut arrive(&line, Step::Update, true)));
+        drop(own_slot(&mut arrive(&line, Step::Update, true)));
 
         // The update's caller gives up, but its statement goes on.
         drop(update);
         assert!(served(&mut next_insert).is_none());
         drop(row_wait);
-        assert!(slot(&mut next_insert).row_wait.is_some());
+        assert!(own_slot(&mut next_insert).row_wait.is_some());
     }
 
     #[test]
     fn a_single_slot_serves_inserts_too() {
-        assert!(slot(&mut arrive(&TestLine::new(1), Step::Insert, false)).row_wait.is_some());
+        assert!(own_slot(&mut arrive(&TestLine::new(1), Step::Insert, false)).row_wait.is_some());
     }
 }

@@ -16,7 +16,7 @@ use crate::operation::ChangeKind;
 use crate::own_attempts::OwnAttempts;
 use crate::requests::Requests;
 use crate::retries::Retries;
-use crate::slot::{Route, Slot};
+use crate::sender::{Route, Sender};
 use crate::turns::Turns;
 use crate::view::{SharedView, View};
 use crate::{BatchOutcome, Object, Put, PutOutcome, Snapshot, Store, locked};
@@ -82,6 +82,7 @@ pub(crate) enum WriteOutcome {
 
 impl<S: Store> Lock<S> {
     pub(crate) fn new(requests: Arc<Requests<S>>, key: String, name: Option<String>) -> Self {
+        let lease = requests.settings.default_lease;
         Self {
             requests,
             key,
@@ -94,7 +95,7 @@ impl<S: Store> Lock<S> {
             turns: Turns::new(),
             last_write: Mutex::new(Time::ZERO),
             own_attempts: OwnAttempts::default(),
-            lease: Mutex::new(S::DEFAULT_LEASE),
+            lease: Mutex::new(lease),
             attempt_began: Notify::new(),
             has_asked_for_stamp: AtomicBool::new(false),
             throttled: Mutex::default(),
@@ -163,7 +164,7 @@ impl<S: Store> Lock<S> {
     /// If other processes use the lock, a write that waits in line after its read loses every race against them. And
     /// in a batch, one replica would take all the jobs that are due at once.
     pub(crate) fn may_share_requests(&self, kind: ChangeKind) -> bool {
-        let Some(store) = self.requests.store.batch_writes() else { return false };
+        let Some(store) = self.requests.store.batches().writes else { return false };
         if self.is_job_or_election.load(Ordering::Relaxed) {
             return false;
         }
@@ -192,8 +193,8 @@ impl<S: Store> Lock<S> {
         locked(&self.last_view).insert((Arc::new(view), self.requests.now())).0.clone()
     }
 
-    pub(crate) async fn peek(&self, slot: &mut Slot<'_, S>) -> Result<SharedView<S>> {
-        let snapshot = slot.peek(&self.key).await?;
+    pub(crate) async fn peek(&self, sender: &mut Sender<'_, S>) -> Result<SharedView<S>> {
+        let snapshot = sender.peek(&self.key).await?;
         let view = self.view_of(snapshot, self.last_view().as_deref())?;
         Ok(self.remember(view))
     }
@@ -201,12 +202,12 @@ impl<S: Store> Lock<S> {
     /// Gets a current view. `earlier_token` is the lock's token in the change's previous one.
     pub(crate) async fn refresh(
         &self,
-        slot: &mut Slot<'_, S>,
+        sender: &mut Sender<'_, S>,
         retries: &mut Retries,
         earlier_token: Option<u64>,
     ) -> Result<SharedView<S>> {
         let number = self.reads.fetch_add(1, Ordering::SeqCst) + 1;
-        let snapshot = slot.get(&self.key, retries).await?;
+        let snapshot = sender.get(&self.key, retries).await?;
         let last_view = self.last_view();
         let view = self.view_of(snapshot, last_view.as_deref())?;
         if last_view.is_some_and(|last| last.record.nonce != view.record.nonce) {
@@ -245,7 +246,7 @@ impl<S: Store> Lock<S> {
     /// Replaces `view`, if the store still has that version.
     pub(crate) async fn write(
         &self,
-        slot: &mut Slot<'_, S>,
+        sender: &mut Sender<'_, S>,
         view: &View<S::Version>,
         SealedWrite { mut record, body, route }: SealedWrite<S::Version>,
     ) -> Result<WriteOutcome> {
@@ -255,7 +256,7 @@ impl<S: Store> Lock<S> {
         let put = Put { body: &body, expected: view.version.as_ref(), holder, keeps_foreign };
         *locked(&self.last_write) = self.requests.now();
         let may_wait = !self.may_be_locked.swap(true, Ordering::Relaxed);
-        let outcome = match slot.put(&self.key, put, route, may_wait).await? {
+        let outcome = match sender.put(&self.key, put, route, may_wait).await? {
             BatchOutcome::Answered(outcome) => outcome,
             BatchOutcome::Locked => return Ok(WriteOutcome::Locked),
             BatchOutcome::Unsent => return Ok(WriteOutcome::Unsent),
@@ -272,9 +273,9 @@ impl<S: Store> Lock<S> {
         }
         let store_time = self.requests.store_time().unwrap_or(view.store_time);
         // Without a time in the reply, this process knows only a lower bound, and a job must not start early.
-        record.stamp_published(time.map_or(store_time + micros(S::CLOCK_RESOLUTION), stamp));
+        record.stamp_published(time.map_or(store_time + micros(self.requests.settings.clock_resolution), stamp));
         // The next write would store the time of a proxy, by which others could end a hold too early.
-        record.stamp_entries(time.map(stamp).filter(|_| S::HAS_ONE_CLOCK));
+        record.stamp_entries(time.map(stamp).filter(|_| self.requests.settings.has_one_clock));
         self.remember(View::watching(&self.requests, record, version, store_time));
         self.leave_gap();
         Ok(WriteOutcome::Written)

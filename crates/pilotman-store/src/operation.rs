@@ -6,6 +6,7 @@
 use std::sync::Mutex;
 
 use pilotman_core::Error;
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::clock::Time;
 use tokio::sync::Notify;
 
@@ -124,7 +125,7 @@ impl<V, T> Operation<V, T> {
     /// Marks the error that ends the change, so that the engine undoes an attempt that may have taken the lock.
     pub(crate) fn mark(&self, error: Error) -> Error {
         let state = locked(&self.state);
-        if state.in_doubt.is_empty() && state.result.is_none() { error } else { error.may_have_taken_effect() }
+        if state.in_doubt.is_empty() && state.result.is_none() { error } else { error.with_effect(Effect::Unknown) }
     }
 }
 

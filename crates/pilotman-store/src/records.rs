@@ -10,7 +10,7 @@ use pilotman_core::{Error, Name, Result};
 
 use crate::lock_record::{Entry, LockRecord, Published, Stamp};
 use crate::operation::Decision;
-use crate::{Family, Store, StoreBackend};
+use crate::{Family, Settings, Store, StoreBackend};
 
 /// A store that allows more requests at once reads many records fast enough without a listing, which may be long.
 const FEW_REQUESTS: usize = 16;
@@ -24,9 +24,9 @@ fn slot(record: &mut LockRecord, kind: RecordKind) -> Result<&mut Option<Publish
 }
 
 impl Published {
-    pub(crate) fn into_record<S: Store>(self, store_time: Stamp) -> Record {
+    pub(crate) fn into_record(self, settings: &Settings, store_time: Stamp) -> Record {
         // The store rounds down. Err on the young side, so that a job never runs twice in its interval.
-        let since = Duration::from_micros(self.since.unwrap_or(store_time)) + S::CLOCK_RESOLUTION;
+        let since = Duration::from_micros(self.since.unwrap_or(store_time)) + settings.clock_resolution;
         Record::on_server(self.version(), self.value, since, Duration::from_micros(store_time))
     }
 
@@ -39,7 +39,9 @@ impl<S: Store> RecordStore for StoreBackend<S> {
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
         Box::pin(async move {
             let mut view = self.lock(&key.name, Family::Mutex)?.read().await?;
-            Ok(slot(&mut view.record, key.kind)?.take().map(|published| published.into_record::<S>(view.store_time)))
+            Ok(slot(&mut view.record, key.kind)?
+                .take()
+                .map(|published| published.into_record(&self.requests.settings, view.store_time)))
         })
     }
 
@@ -48,7 +50,7 @@ impl<S: Store> RecordStore for StoreBackend<S> {
     }
 
     fn read_limit(&self) -> Option<usize> {
-        Some(self.store().max_requests()).filter(|requests| *requests <= FEW_REQUESTS)
+        Some(self.requests.settings.max_requests).filter(|requests| *requests <= FEW_REQUESTS)
     }
 
     fn expect_job_or_election(&self, name: &Name) {

@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use pilotman_core::backend::{Budget, Environment};
+use futures_util::future::OptionFuture;
+use pilotman_core::backend::{BackendError, Budget, Effect, Environment, Purpose};
 use pilotman_core::clock::Time;
 use pilotman_core::unstable::retry::repeat;
 use pilotman_core::{Error, Result};
@@ -14,11 +15,12 @@ use crate::clock::StoreClock;
 use crate::line::Line;
 use crate::lock_record::Stamp;
 use crate::retries::Retries;
-use crate::slot::Slot;
-use crate::{Snapshot, Store, locked};
+use crate::sender::Sender;
+use crate::{Settings, Snapshot, Store, locked};
 
 pub(crate) struct Requests<S: Store> {
     pub(crate) store: S,
+    pub(crate) settings: Settings,
     environment: OnceLock<Environment>,
     is_ready: AtomicBool,
     /// Locked during a setup. Contains the last one that failed.
@@ -37,15 +39,17 @@ pub(crate) fn allow_another_timeout() {
 
 impl<S: Store> Requests<S> {
     pub(crate) fn new(store: S) -> Self {
+        let settings = store.settings();
         Self {
-            line: Line::new(store.max_requests().max(1)),
+            line: Line::new(settings.max_requests.max(1)),
+            settings,
             store,
             environment: OnceLock::new(),
             is_ready: AtomicBool::new(false),
             setup: tokio::sync::Mutex::default(),
             shortest_request: Mutex::default(),
             last_write: Mutex::default(),
-            store_clock: StoreClock::new::<S>(),
+            store_clock: StoreClock::new(&settings),
         }
     }
 
@@ -109,9 +113,8 @@ impl<S: Store> Requests<S> {
             // Callers share a failure, so that the last one doesn't wait for the timeouts of all others.
             Some((failed, error)) if *failed > arrived => return Err(error.clone()),
             _ => {
-                let outcome = repeat(self.environment(), || self.store.ready()).await;
+                let outcome = self.set_up(Purpose::Read).await;
                 // The request that needs the setup must not repeat it once more.
-                let outcome = outcome.map_err(|error| error.no_effect(true).with_retry_after(None));
                 outcome.inspect_err(|error| *failure = Some((self.now(), error.clone())))?;
                 self.is_ready.store(true, Ordering::Release);
             }
@@ -120,21 +123,27 @@ impl<S: Store> Requests<S> {
         Ok(())
     }
 
-    pub(crate) fn slot(self: &Arc<Self>) -> Slot<'_, S> {
-        Slot::new(self)
+    /// Does the store's setup, which changes no lock.
+    pub(crate) async fn set_up(&self, purpose: Purpose) -> Result<()> {
+        let setup = || async { OptionFuture::from(self.store.ready(purpose)).await.unwrap_or(Ok(())) };
+        repeat(self.environment(), setup).await.map_err(|error| error.with_effect(Effect::None).with_retry_after(None))
+    }
+
+    pub(crate) fn sender(self: &Arc<Self>) -> Sender<'_, S> {
+        Sender::new(self)
     }
 
     /// Reads a key for a caller that won't write it. So the read can't lose a race, and may always be part of a batch.
     /// Repeats the request after a transient error.
     pub(crate) async fn get(self: &Arc<Self>, key: &str) -> Result<Snapshot<S::Version>> {
-        let may_share = self.store.batch_reads().is_some();
-        repeat(self.environment(), || async { self.slot().get(key, &mut Retries::new(Time::NEVER, may_share)).await })
+        let may_share = self.store.batches().reads.is_some();
+        repeat(self.environment(), || async { self.sender().get(key, &mut Retries::new(Time::NEVER, may_share)).await })
             .await
     }
 
     /// Deletes a key if it is unchanged. Repeats the request after a transient error.
     pub(crate) async fn delete(self: &Arc<Self>, key: &str, expected: &S::Version) -> Result<bool> {
-        repeat(self.environment(), || async { self.slot().send(self.store.delete(key, expected)).await }).await
+        repeat(self.environment(), || async { self.sender().send(self.store.delete(key, expected)).await }).await
     }
 
     /// Returns a time that the store's clock has reached, if it was read recently.

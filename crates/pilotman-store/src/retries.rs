@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use pilotman_core::Error;
+use pilotman_core::backend::BackendError;
 use pilotman_core::clock::Time;
 
 /// How many conflicts in a row one change accepts although the record is unchanged.
@@ -195,6 +196,8 @@ fn locked_row() -> Error {
 
 #[cfg(test)]
 mod tests {
+    use pilotman_core::backend::{Cause, Effect};
+
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -287,7 +290,7 @@ mod tests {
     fn only_a_prompt_and_transient_failure_of_a_read_is_repeated_at_once() {
         let broken = || Error::unavailable("the connection was reset");
         assert!(may_repeat_at_once(&broken()));
-        assert!(!may_repeat_at_once(&broken().silent().no_effect(true)));
+        assert!(!may_repeat_at_once(&broken().with_cause(Cause::Silence).with_effect(Effect::None)));
         assert!(!may_repeat_at_once(&broken().with_retry_after(Some(Duration::from_secs(1)))));
         assert!(!may_repeat_at_once(&Error::unsupported("the record is too new")));
     }

@@ -3,12 +3,13 @@
 use std::fmt;
 use std::time::{Duration, SystemTime};
 
-use pilotman_core::backend::{BoxFuture, Environment, Finding, Page};
+use pilotman_core::backend::{BoxFuture, Environment, Finding, Page, Purpose};
 use pilotman_core::{Error, Name, Result};
 
-use crate::{BatchReads, BatchWrites};
+use crate::{Batches, Settings};
 
-type KeyPage<V> = Page<(String, Snapshot<V>)>;
+/// One page of a [listing](Store::list): the keys, and what each holds.
+pub type KeyPage<V> = Page<(String, Snapshot<V>)>;
 
 /// A place that keeps small texts under keys, and replaces one only if it is unchanged.
 ///
@@ -21,57 +22,14 @@ type KeyPage<V> = Page<(String, Snapshot<V>)>;
 /// - **Only a failed condition is a [conflict](PutOutcome::Conflict).** Throttling, an error of the server and a broken
 ///   connection are [`Error::unavailable`].
 /// - **Every time comes from the store's clock**, never from a client's.
+///
+/// The first five methods are required. The others are optional.
 pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Identifies one write of a key, such as an ETag. It may also carry whatever else the next put needs.
     type Version: Clone + Send + Sync + 'static;
 
-    /// The stable lower-case name of the technology, such as `"s3"`.
-    const KIND: &'static str;
-
-    /// How far a time of the store may be rounded down.
-    const CLOCK_RESOLUTION: Duration = Duration::from_secs(1);
-
-    /// Whether [`Snapshot::now`] is sure to come from the clock of [`Object::written`], which an HTTP header isn't.
-    /// Otherwise a takeover from a dead holder first compares the two, with a write and a read.
-    #[doc(hidden)]
-    const HAS_ONE_CLOCK: bool = false;
-
-    /// The shortest and the longest pause between two gets of a waiter. `None` if the store implements
-    /// [`changed`](Self::changed).
-    const POLL: Option<(Duration, Duration)> = Some((Duration::from_millis(20), Duration::from_secs(1)));
-
-    /// The least time for which new attempts leave a busy lock alone now and then, so that distant processes can get a
-    /// write in. It should cover four round trips. The protocol raises it to 300 ms, or more if writes are slow.
-    const TURN: Duration = Duration::from_millis(50);
-
-    /// The lease of a lock whose options set none.
-    const DEFAULT_LEASE: Duration = Duration::from_secs(30);
-
-    /// Replaces the default operation timeout. It must not exceed a third of the default lease.
-    #[doc(hidden)]
-    const DEFAULT_TIMEOUT: Option<Duration> = None;
-
-    /// How long the servers take at most to replace a leader that hangs, with their default settings.
-    #[doc(hidden)]
-    const FAILOVER: Option<Duration> = None;
-
-    /// Whether the store implements [`delete`](Self::delete).
-    const DELETES: bool = false;
-
-    /// Whether [`key`](Self::key) accepts a key as a [physical name](Name::physical).
-    const PHYSICAL_NAMES: bool = false;
-
-    /// Whether requests [need the program's runtime](pilotman_core::Capabilities::needs_runtime).
-    const NEEDS_RUNTIME: bool = false;
-
-    /// One sentence on anything that has not been verified against a real server.
-    const UNVERIFIED: Option<&'static str> = None;
-
-    /// Replaces [`NEEDS_RUNTIME`](Self::NEEDS_RUNTIME) for a store in which it depends on the options.
-    #[doc(hidden)]
-    fn needs_runtime(&self) -> bool {
-        Self::NEEDS_RUNTIME
-    }
+    /// Returns the settings. The protocol calls this once, before any other method.
+    fn settings(&self) -> Settings;
 
     /// Returns the key of a lock. Different names and families must get different keys. Does no I/O.
     ///
@@ -83,19 +41,6 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Reads a key.
     fn get(&self, key: &str) -> impl Future<Output = Result<Snapshot<Self::Version>>> + Send;
 
-    /// Returns whether [`peek`](Self::peek) is much faster than a get.
-    #[doc(hidden)]
-    fn can_peek(&self) -> bool {
-        false
-    }
-
-    /// Like [`get`](Self::get), but may show an old version, or one that a failover undoes. The time must be current.
-    /// The protocol uses it only to prepare a put.
-    #[doc(hidden)]
-    fn peek(&self, key: &str) -> impl Future<Output = Result<Snapshot<Self::Version>>> + Send {
-        self.get(key)
-    }
-
     /// Writes a key if its version is the expected one.
     fn put(
         &self,
@@ -103,35 +48,34 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         put: Put<'_, Self::Version>,
     ) -> impl Future<Output = Result<PutOutcome<Self::Version>>> + Send;
 
-    /// Returns the store's read of several keys, if it has one.
-    #[doc(hidden)]
-    fn batch_reads(&self) -> Option<&dyn BatchReads<Self::Version>> {
-        None
-    }
-
-    /// Returns the store's writes of several keys, if it has them.
-    #[doc(hidden)]
-    fn batch_writes(&self) -> Option<&dyn BatchWrites<Self::Version>> {
-        None
-    }
-
-    /// Reads all keys that may be locks.
-    fn list(&self) -> impl Future<Output = Result<Vec<(String, Snapshot<Self::Version>)>>> + Send;
-
-    /// Reads the page of [`list`](Self::list) that has this cursor, or the first. By default, there is only one.
-    fn list_page(&self, cursor: Option<String>) -> impl Future<Output = Result<KeyPage<Self::Version>>> + Send {
-        let _ = cursor;
-        async { Ok(Page::new(self.list().await?, None)) }
-    }
-
-    /// Like [`list_page`](Self::list_page), but may leave out the keys whose texts fail the filter.
-    #[doc(hidden)]
-    fn list_page_filtered(
+    /// Reads one page of the keys that may be locks: the one that has this cursor, or the first. A store that has no
+    /// pages returns all keys, and no cursor for a next page.
+    ///
+    /// The `filter` only saves work. A store may leave out the keys whose texts fail it, or ignore it.
+    fn list(
         &self,
         cursor: Option<String>,
-        _: TextFilter,
-    ) -> impl Future<Output = Result<KeyPage<Self::Version>>> + Send {
-        self.list_page(cursor)
+        filter: Option<TextFilter>,
+    ) -> impl Future<Output = Result<KeyPage<Self::Version>>> + Send;
+
+    /// Receives the clock and the program's labels, once, before any request.
+    fn start(&self, environment: &Environment) {
+        let _ = environment;
+    }
+
+    /// Returns the setup that remains for this purpose, such as connecting, or `None` if there is none. The future must
+    /// enforce its own time limit.
+    ///
+    /// The protocol asks for [`Purpose::Read`] before its first request, until that has succeeded once. It then asks for
+    /// [`Purpose::Hold`] before each attempt, so that answer must be cheap.
+    fn ready(&self, purpose: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
+        let _ = purpose;
+        None
+    }
+
+    /// Closes the store's connections.
+    fn close(&self) -> impl Future<Output = ()> + Send {
+        async {}
     }
 
     /// Waits until a key no longer has the version `seen`, and returns its next state or a later one. It may also
@@ -146,43 +90,34 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     }
 
     /// Deletes a key if it has the version `expected`, and returns whether it did. Implement this only if the store
-    /// checks the condition atomically. Without it, pruning removes nothing.
+    /// checks the condition atomically. Then set [`Settings::can_delete`].
     fn delete(&self, key: &str, expected: &Self::Version) -> impl Future<Output = Result<bool>> + Send {
         let _ = (key, expected);
         async { Err(Error::unsupported("this store has no conditional delete")) }
     }
 
-    /// Like [`delete`](Self::delete), for keys of one page in one request. Returns `None` if the store can't do that.
-    #[doc(hidden)]
-    fn delete_batch(&self, _: &[(String, Self::Version)]) -> impl Future<Output = Result<Option<Vec<bool>>>> + Send {
-        async { Ok(None) }
+    /// Like [`get`](Self::get), but may show an old version, or one that a failover undoes. The time must be current.
+    /// The protocol uses it only to prepare a put, and only with [`Settings::can_peek`].
+    fn peek(&self, key: &str) -> impl Future<Output = Result<Snapshot<Self::Version>>> + Send {
+        self.get(key)
     }
 
-    /// Returns whether any member of the cluster answers, even without a leader. Needs a [`FAILOVER`](Self::FAILOVER).
-    #[doc(hidden)]
+    /// Returns the store's requests for several keys at once. By default, it has none.
+    fn batches(&self) -> Batches<'_, Self::Version> {
+        Batches::default()
+    }
+
+    /// Returns whether any member of the cluster answers, even without a leader. Needs [`Settings::failover`].
     fn any_member_answers(&self) -> impl Future<Output = bool> + Send {
         async { false }
     }
 
-    /// Replaces the advice for a request that got no answer in time.
-    #[doc(hidden)]
-    fn advice_on_silence(&self) -> Option<&'static str> {
-        None
-    }
-
-    /// Returns how many requests may run at once. Others wait their turn before their time limit starts.
-    fn max_requests(&self) -> usize {
-        64
-    }
-
     /// Announces that the current call is about to send requests, until the returned value is dropped.
-    #[doc(hidden)]
     fn expect_requests(&self) -> Option<Box<dyn Send + Sync>> {
         None
     }
 
     /// Waits until the program's pool has lent a connection for the [expected](Self::expect_requests) requests.
-    #[doc(hidden)]
     fn has_connection(&self) -> impl Future<Output = Result<()>> + Send {
         async { Ok(()) }
     }
@@ -193,38 +128,22 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         None
     }
 
-    /// Receives the clock and the program's labels, once, before any other call.
-    fn start(&self, environment: &Environment) {
-        let _ = environment;
-    }
-
-    /// Does the setup that requests need, such as connecting. The protocol calls this before its first request, and
-    /// again until it has succeeded once. It must enforce its own time limit.
-    fn ready(&self) -> impl Future<Output = Result<()>> + Send {
-        async { Ok(()) }
-    }
-
-    /// Returns the setup that remains before the first write, if any. It follows [`ready`](Self::ready), and must
-    /// enforce its own time limit.
-    #[doc(hidden)]
-    fn ready_to_write(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        None
-    }
-
     /// Fails if the store is known to give two holders. Only attempts ask, so locks can still be read and released.
-    #[doc(hidden)]
     fn check_exclusion(&self) -> Result<()> {
         Ok(())
     }
 
+    /// Replaces the advice for a request that got no answer in time.
+    fn advice_on_silence(&self) -> Option<&'static str> {
+        None
+    }
+
     /// Returns why a check must leave `key` alone, although other locks may work.
-    #[doc(hidden)]
     fn reason_to_skip(&self, _key: &str) -> impl Future<Output = Result<Option<String>>> + Send {
         async { Ok(None) }
     }
 
-    /// Returns the [backend's warnings](pilotman_core::backend::Backend::warnings).
-    #[doc(hidden)]
+    /// Returns what the store has noticed so far, for the command, which reads no logs. Does no I/O.
     fn warnings(&self) -> Vec<Finding> {
         Vec::new()
     }
@@ -232,11 +151,6 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Checks the store's own settings and permissions. The protocol adds a test of conditional writes.
     fn diagnose(&self) -> impl Future<Output = Result<Vec<Finding>>> + Send {
         async { Ok(Vec::new()) }
-    }
-
-    /// Closes the store's connections.
-    fn close(&self) -> impl Future<Output = ()> + Send {
-        async {}
     }
 }
 

@@ -14,6 +14,7 @@ use std::time::Duration;
 use pilotman_core::clock::Time;
 use serde::{Deserialize, Serialize};
 
+use crate::Settings;
 use crate::clock::micros;
 use crate::lock_record::{Entry, LockRecord, Stamp};
 
@@ -75,7 +76,8 @@ pub(crate) struct Traffic {
 
 impl Traffic {
     /// `lease` and `round_trip` are this process's own, which the record may not show.
-    pub(crate) fn new<S: crate::Store>(
+    pub(crate) fn new(
+        settings: &Settings,
         record: &LockRecord,
         lease: Duration,
         round_trip: Duration,
@@ -88,13 +90,13 @@ impl Traffic {
         let spare_time = lease / 6;
         let farthest = holds().chain(&record.queue).filter_map(|entry| entry.write_ms).max().unwrap_or_default();
         let pause_for = |round_trip: Duration| {
-            (round_trip * ROUND_TRIPS_PER_PAUSE).clamp(SHORTEST_PAUSE, LONGEST_PAUSE).max(S::TURN).min(spare_time)
+            (round_trip * ROUND_TRIPS_PER_PAUSE).clamp(SHORTEST_PAUSE, LONGEST_PAUSE).max(settings.turn).min(spare_time)
         };
         let pause_of_others = pause_for(Duration::from_millis(farthest.into()));
         let pause = pause_for(round_trip).max(pause_of_others);
         let is_overdue = |hold: &&Entry| {
             hold.expires.since(now) < hold.lease() / 2
-                || hold.age(store_time).is_some_and(|age| age > hold.lease() / 2 + S::CLOCK_RESOLUTION)
+                || hold.age(store_time).is_some_and(|age| age > hold.lease() / 2 + settings.clock_resolution)
         };
         let write_time = |hold: &Entry| hold.write_ms.map_or(pause, |time| Duration::from_millis(time.into()));
         let overdue = holds().filter(is_overdue).map(write_time).max();

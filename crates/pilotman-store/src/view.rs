@@ -41,7 +41,7 @@ impl<V> View<V> {
         if let Some(round) = &mut record.round {
             let age = Duration::from_micros(written.map_or(0, |written| store_time.saturating_sub(written)));
             let earlier = earlier.and_then(|view| view.record.round);
-            round.observe(earlier, age.saturating_sub(S::CLOCK_RESOLUTION), requests.now());
+            round.observe(earlier, age.saturating_sub(requests.settings.clock_resolution), requests.now());
         }
         let earlier = earlier.into_iter().flat_map(|view| view.record.holds.iter().chain(&view.record.queue));
         let known: BTreeMap<_, _> = earlier.map(|entry| ((&*entry.id, &*entry.renewal), entry)).collect();
@@ -68,8 +68,8 @@ impl<V> View<V> {
         let now = requests.now();
         let judged_at = if requests.store_clock.is_distrusted(now) { 0 } else { store_time };
         for entry in record.entries().filter(|entry| entry.expires == Time::NEVER || entry.lease() > LONG_LEASE) {
-            entry.expires = entry.expires.min(now.after(entry.lasts(judged_at, S::CLOCK_RESOLUTION)));
-            entry.outlasted = entry.outlasted.min(now.after(entry.lasts(0, S::CLOCK_RESOLUTION)));
+            entry.expires = entry.expires.min(now.after(entry.lasts(judged_at, requests.settings.clock_resolution)));
+            entry.outlasted = entry.outlasted.min(now.after(entry.lasts(0, requests.settings.clock_resolution)));
         }
         Self { record, version: Some(version), store_time }
     }

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Budget, Environment, Finding, Holder, Holding, Inspection, Leftover, Outcome,
-    Prepared, RecordStore, Released, Renewal, SharedReads,
+    Attempt, Backend, BackendError, BoxFuture, Budget, Describe, Diagnose, Effect, Environment, Extensions, Failover,
+    Finding, ForceRelease, Holder, Holding, Inspect, Inspection, Leftover, List, ListFilter, Outcome, Page, Prepared,
+    Prune, Purpose, Released, Renewal, SharedReads, Tuning,
 };
 use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 
@@ -85,7 +86,7 @@ impl Backend for ZooKeeperBackend {
 
     fn capabilities(&self) -> Capabilities {
         let timeout = self.sessions.zookeeper.session_timeout;
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         capabilities.mutex = true;
         capabilities.rw_lock = true;
         capabilities.semaphore = true;
@@ -98,22 +99,34 @@ impl Backend for ZooKeeperBackend {
         capabilities.waiting = Waiting::Queue;
         capabilities.lease = Some(LeaseBounds::new(ZooKeeper::SHORTEST_LEASE, timeout, Some(timeout)));
         capabilities.loss = true;
-        capabilities.bounds_attempts = true;
         capabilities.cross_process = true;
-        capabilities.slow_close = true;
-        capabilities.pipelines_attempts = true;
         // Add a margin: heartbeats reach the ensemble's leader with a delay, and the leader checks for expired sessions
         // only once per tick.
         capabilities.frees_dead_holder_within = timeout + Duration::from_secs(4);
-        capabilities.failover = Some(members::FAILOVER);
-        capabilities.inspect = true;
-        capabilities.inspects_all_kinds = true;
-        capabilities.list = true;
-        capabilities.force_release = true;
-        capabilities.records = true;
-        capabilities.prune = true;
         capabilities.physical_names = true;
         capabilities
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = Some(self);
+        extensions.force_release = Some(self);
+        extensions.prune = Some(self);
+        extensions.diagnose = Some(self);
+        extensions.describe = Some(self);
+        extensions.records = Some(self);
+        extensions.shared_reads = Some(self);
+        extensions.failover = Some(self);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.bounds_attempts = true;
+        tuning.slow_close = true;
+        tuning.pipelines_attempts = true;
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -125,27 +138,22 @@ impl Backend for ZooKeeperBackend {
         Ok(Arc::new(self.lock(target)?))
     }
 
-    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
-        crate::url::identity(url)
-    }
-
     fn physical_name(&self, target: &Target) -> Result<String> {
         Ok(self.lock(target)?.path.clone())
-    }
-
-    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
-        Box::pin(members::any_answers(&self.sessions.zookeeper))
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(async {
             let session = self.sessions.session().await?;
             // The ping is a write, so it succeeds only if there is a leader with a quorum.
-            session.ping_leader().await.map_err(|error| failure::map_request_error(error, "/").no_effect(true))
+            session
+                .ping_leader()
+                .await
+                .map_err(|error| failure::map_request_error(error, "/").with_effect(Effect::None))
         })
     }
 
-    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
+    fn ready(&self, _: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
         if self.has_session() {
             return None;
         }
@@ -208,10 +216,6 @@ impl Backend for ZooKeeperBackend {
         })
     }
 
-    fn shared_reads(&self) -> Option<&dyn SharedReads> {
-        Some(self)
-    }
-
     fn verify(&self, hold: &Holding) -> Option<LossReason> {
         AttemptNode::of(hold).map_or_else(Some, |node| node.loss())
     }
@@ -222,8 +226,18 @@ impl Backend for ZooKeeperBackend {
         }
     }
 
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.sessions.close())
+    }
+}
+
+impl Inspect for ZooKeeperBackend {
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        Box::pin(async move {
+            let lock = self.lock(target)?;
+            let session = self.sessions.session().await?;
+            inspect::inspect(&session, &lock, target).await
+        })
     }
 
     fn may_be_held<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<bool>> {
@@ -234,48 +248,65 @@ impl Backend for ZooKeeperBackend {
         })
     }
 
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(async move {
-            let lock = self.lock(target)?;
-            let session = self.sessions.session().await?;
-            inspect::inspect(&session, &lock, target).await
-        })
+    fn shows_all_kinds(&self) -> bool {
+        true
     }
+}
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(async {
+impl List for ZooKeeperBackend {
+    fn list(&self, _: ListFilter, _: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(Page::whole(async {
             let session = self.sessions.session().await?;
             let ZooKeeper { layout, directory, names, .. } = &self.sessions.zookeeper;
             inspect::list(&session, *layout, directory, *names).await
-        })
+        }))
     }
+}
 
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(prune::prune(&self.sessions, &self.node_options, older_than, is_dry_run))
-    }
-
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
+impl ForceRelease for ZooKeeperBackend {
+    fn force_release<'a>(
+        &'a self,
+        target: &'a Target,
+        only: Option<&'a [Holder]>,
+    ) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async move {
             let lock = self.lock(target)?;
             let session = self.sessions.session().await?;
-            inspect::force_release(&session, &lock, None).await
+            inspect::force_release(&session, &lock, only).await
         })
     }
+}
 
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move {
-            let lock = self.lock(target)?;
-            let session = self.sessions.session().await?;
-            inspect::force_release(&session, &lock, Some(holders)).await
-        })
+impl Prune for ZooKeeperBackend {
+    fn prune(
+        &self,
+        older_than: Duration,
+        is_dry_run: bool,
+        _: Option<String>,
+    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(Page::whole(prune::prune(&self.sessions, &self.node_options, older_than, is_dry_run)))
     }
+}
 
+impl Diagnose for ZooKeeperBackend {
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         Box::pin(doctor::diagnose(&self.sessions, &self.node_options))
     }
+}
 
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.sessions.close())
+impl Describe for ZooKeeperBackend {
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::identity(url)
+    }
+}
+
+impl Failover for ZooKeeperBackend {
+    fn longest_failover(&self) -> Duration {
+        members::FAILOVER
+    }
+
+    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
+        Box::pin(members::any_answers(&self.sessions.zookeeper))
     }
 }
 

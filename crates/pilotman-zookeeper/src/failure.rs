@@ -1,6 +1,6 @@
 //! Classifies driver errors and converts them to pilotman errors.
 
-use pilotman_core::backend::{Budget, printable};
+use pilotman_core::backend::{BackendError, Budget, Effect, printable};
 use pilotman_core::{Error, ErrorKind, LossReason};
 use zookeeper_client::Error as DriverError;
 
@@ -40,7 +40,7 @@ pub(crate) fn is_uncertain(error: &DriverError) -> bool {
 
 /// Returns the error that the caller sees if the session ended during a request.
 pub(crate) fn session_ended() -> Error {
-    Error::unavailable("the session has ended").may_have_taken_effect()
+    Error::unavailable("the session has ended").with_effect(Effect::Unknown)
 }
 
 /// Returns whether the error is [`retry_in_new_session`].
@@ -61,7 +61,7 @@ pub(crate) fn to_caller_error(error: Error) -> Error {
 /// Converts the error from a failed request on `path`.
 pub(crate) fn map_request_error(error: DriverError, path: &str) -> Error {
     let path = printable_path(path);
-    let connection_lost = || Error::unavailable("the connection to ZooKeeper was lost").may_have_taken_effect();
+    let connection_lost = || Error::unavailable("the connection to ZooKeeper was lost").with_effect(Effect::Unknown);
     match error {
         DriverError::NoAuth => {
             Error::misconfigured(format!("ZooKeeper does not allow this operation on the node {path}"))
@@ -97,10 +97,10 @@ pub(crate) fn map_request_error(error: DriverError, path: &str) -> Error {
         error => {
             return Error::new(ErrorKind::Unavailable, format!("ZooKeeper rejected a request for {path}"))
                 .with_source(error)
-                .may_have_taken_effect();
+                .with_effect(Effect::Unknown);
         }
     }
-    .no_effect(true)
+    .with_effect(Effect::None)
 }
 
 /// Converts the error from a failed deletion of `path`. The permission to delete a node comes from its parent.
@@ -114,14 +114,12 @@ pub(crate) fn map_deletion_error(error: DriverError, path: &str) -> Error {
 pub(crate) fn local_session() -> Error {
     Error::misconfigured("the servers gave this client a local session, which can't hold locks")
         .with_advice("set localSessionsUpgradingEnabled=true on all members, or localSessionsEnabled=false")
-        .no_effect(true)
 }
 
 /// Returns the error for a persistent node in the queue of a lock.
 pub(crate) fn not_a_lock(path: &str) -> Error {
     Error::misconfigured(format!("the node {} is persistent, so it is data and not a lock", printable_path(path)))
         .with_advice("use another name or directory, or delete that node if nobody needs it")
-        .no_effect(true)
 }
 
 /// Shortens and escapes a path for a message.
@@ -135,9 +133,7 @@ pub(crate) fn printable_path(path: &str) -> String {
 
 /// Returns the error for a missing chroot.
 pub(crate) fn missing_chroot_error() -> Error {
-    Error::misconfigured("the chroot does not exist")
-        .with_advice("create that node, or use another chroot")
-        .no_effect(true)
+    Error::misconfigured("the chroot does not exist").with_advice("create that node, or use another chroot")
 }
 
 #[cfg(test)]

@@ -54,7 +54,6 @@
 // - `connection`: addresses, TLS and login
 // - `options`, `failure`: configuration, and errors
 // - `naming`: paths, names and order of nodes; no I/O
-// - `sync`
 mod acquire;
 mod admin;
 mod backend;
@@ -66,7 +65,6 @@ mod nodes;
 mod options;
 mod records;
 mod session;
-mod sync;
 mod url;
 
 pub use backend::ZooKeeperBackend;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join4};
 use pilotman_core::backend::{
-    BoxFuture, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
+    BackendError, BoxFuture, Effect, ListedJob, NewRecord, Record, RecordKey, RecordKind, RecordStore, RecordVersion,
 };
 use pilotman_core::{Error, Primitive, Result, Target};
 use zookeeper_client::{Client, CreateMode, Error as DriverError, MultiWriteResult, Stat};
@@ -68,7 +68,7 @@ impl ZooKeeperBackend {
                 found => break (found, clock),
             }
         };
-        let found = found.map_err(|error| failure::map_request_error(error, &node).no_effect(true))?;
+        let found = found.map_err(|error| failure::map_request_error(error, &node).with_effect(Effect::None))?;
         if let Some(holder) = holder {
             holder.set_record(SeenRecord { path: node.clone(), node: found.clone() });
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use pilotman_core::backend::Backend;
 use pilotman_core::clock::Clock;
 use pilotman_core::random::Random;
-use pilotman_core::unstable::parse_waivers;
+use pilotman_core::unstable::{check_lease_bounds, parse_waivers};
 use pilotman_core::{Error, Labels, LockOptions, Result, Waiver};
 
 use crate::{Locks, registry};
@@ -295,7 +295,7 @@ impl Builder {
                 .with_advice("remove the lease, or limit the hold time with hold-at-most")
                 .with_backend(kind));
         }
-        capabilities.check_lease_bounds(self.options.lease).map_err(|error| error.with_backend(kind))?;
+        check_lease_bounds(&*backend, self.options.lease).map_err(|error| error.with_backend(kind))?;
         let mut locks = pilotman_core::Locks::builder_shared(backend).options(self.options).labels(self.labels);
         if let Some(clock) = self.clock {
             locks = locks.clock(clock);

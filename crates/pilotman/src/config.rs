@@ -74,7 +74,7 @@ fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duratio
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Any address may contain a password, with or without a scheme.
-        let redact = |url: &str| match crate::address::split_scheme(url) {
+        let redact = |url: &str| match pilotman_core::address::split_scheme(url) {
             Some((scheme, _)) => format!("{scheme}://…"),
             None => "…".to_owned(),
         };

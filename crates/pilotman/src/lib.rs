@@ -126,7 +126,8 @@
 //! `mysql://` may use TLS by default. `azure`, `kubernetes`, `mssql` and `s3` always need a provider.
 //!
 //! To lock through a connection pool that you already have, add [`pilotman-sqlx`](https://docs.rs/pilotman-sqlx) or
-//! [`pilotman-diesel`](https://docs.rs/pilotman-diesel). To write a backend, start at [`backend`].
+//! [`pilotman-diesel`](https://docs.rs/pilotman-diesel). To write a backend, start at
+//! [`pilotman_core::backend`].
 
 // Shows on docs.rs which feature an item needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -136,8 +137,8 @@ pub use pilotman_core::address::{parse_duration, show_duration};
 pub use pilotman_core::{
     Capabilities, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, FencedHeld, FencedMultiGuard, Fencing,
     Guard, Held, HoldState, Labels, LeaseBounds, LeaseId, Lock, LockOptions, LockProvider, LossReason, Lost,
-    MultiGuard, Mutex, Name, NameRule, NodeVote, Primitive, Release, Result, RwLock, Semaphore, Target,
-    UpgradeableGuard, Verdict, Vote, Votes, Waiting, Waiver, address, backend, clock, memory, random, testing,
+    MultiGuard, Mutex, Name, NameRule, NodeVote, Primitive, Release, Result, RwLock, Semaphore, Target, TokenPolicy,
+    UpgradeableGuard, Verdict, Vote, Votes, Waiting, Waiver, clock, memory, random, testing,
 };
 
 // `no_inline` leaves their pages in the modules.
@@ -149,7 +150,8 @@ pub use self::job::{Job, JobOutcome, JobReturn, JobRun, JobStart, JobState, JobS
 #[doc(no_inline)]
 pub use self::job::{Schedule, ScheduledRun};
 
-// Gives a name to the engine's own `Locks`, which `Locks::as_core` and `TestLocks::locks` return.
+// Gives a name to the engine's own `Locks`, which `Locks::as_core` and `TestLocks::locks` return, and to the interface
+// for backends.
 pub use pilotman_core;
 
 #[cfg(feature = "azure")]
@@ -178,6 +180,14 @@ pub use pilotman_redis as redis;
 pub use pilotman_s3 as s3;
 #[cfg(feature = "zookeeper")]
 pub use pilotman_zookeeper as zookeeper;
+
+/// What a backend reports: holders, leftovers and findings.
+pub mod backend {
+    // `no_inline` leaves its methods on the pages for the authors of backends.
+    #[doc(no_inline)]
+    pub use pilotman_core::backend::Backend;
+    pub use pilotman_core::backend::{Finding, Holder, Inspection, Leftover, Page, Severity, host_name};
+}
 
 pub mod blocking;
 mod builder;

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use pilotman::Schedule;
+use pilotman::unstable::ScheduleExt;
 use serde_json::{Value, json};
 
 /// Each line belongs to the instance, job and tick that were named last.

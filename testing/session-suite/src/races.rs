@@ -123,11 +123,11 @@ impl Writer {
 
     async fn write(&self, name: &str, version: RecordVersion) -> bool {
         let record = NewRecord { version, value: format!("{version:?}"), keep: None };
-        self.backend.records().unwrap().write(&key(name), &record).await.unwrap()
+        self.backend.extensions().records.unwrap().write(&key(name), &record).await.unwrap()
     }
 
     async fn read(&self, name: &str) -> Option<RecordVersion> {
-        let record = self.backend.records().unwrap().read(&key(name)).await.unwrap()?;
+        let record = self.backend.extensions().records.unwrap().read(&key(name)).await.unwrap()?;
         assert_eq!(record.value, format!("{:?}", record.version), "the text is that of another version");
         Some(record.version)
     }

@@ -10,9 +10,9 @@ use std::task::Waker;
 use std::time::{Duration, SystemTime};
 
 use pilotman_core::backend::{
-    Attempt, AttemptId, Backend, BoxFuture, Environment, Grant, Holding, Inspection, NewRecord, Outcome, Prepared,
-    Record, RecordKey, RecordKind, RecordStore, RecordVersion, Released, Renewal, Watch, drift, operation_limit,
-    within,
+    Attempt, AttemptId, Backend, BoxFuture, Environment, Extensions, Grant, Holding, NewRecord, Outcome, Prepared,
+    Purpose, Record, RecordKey, RecordKind, RecordStore, RecordVersion, Released, Renewal, Tuning, Watch, drift,
+    operation_limit, within,
 };
 use pilotman_core::clock::{Alarm, Clock, Time};
 use pilotman_core::{Capabilities, Error, LockOptions, LossReason, Result, Target};
@@ -232,7 +232,7 @@ impl Defective {
     }
 
     fn store(&self) -> &dyn RecordStore {
-        self.inner.records().expect("every simulated service stores records")
+        self.inner.extensions().records.expect("every simulated service stores records")
     }
 }
 
@@ -301,16 +301,24 @@ impl Backend for Defective {
         }
     }
 
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
-    }
-
     fn kind(&self) -> &'static str {
         self.inner.kind()
     }
 
     fn capabilities(&self) -> Capabilities {
         self.inner.capabilities()
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = self.inner.extensions().inspect;
+        extensions.records = Some(self);
+        extensions.upgrade = self.inner.extensions().upgrade;
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        self.inner.tuning()
     }
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
@@ -321,8 +329,8 @@ impl Backend for Defective {
         self.inner.physical_name(target)
     }
 
-    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        self.inner.ready()
+    fn ready(&self, purpose: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
+        self.inner.ready(purpose)
     }
 
     fn watch<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Box<dyn Watch>>> {
@@ -337,24 +345,12 @@ impl Backend for Defective {
         self.inner.check()
     }
 
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        self.inner.inspect(target)
-    }
-
     fn verify(&self, hold: &Holding) -> Option<LossReason> {
         self.inner.verify(hold)
     }
 
     fn observe(&self, hold: &Arc<Holding>) {
         self.inner.observe(hold);
-    }
-
-    fn upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
-        self.inner.upgrade(hold)
-    }
-
-    fn try_upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<bool>> {
-        self.inner.try_upgrade(hold)
     }
 }
 

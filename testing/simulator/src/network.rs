@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use pilotman_core::backend::BackendError;
 use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::{Error, Result};
 
@@ -120,7 +121,7 @@ impl Link {
     /// Records that the server has rejected a wait, and returns its error.
     pub(crate) fn rejection(&self) -> Error {
         self.world.record(Some(self.process), Event::WaitRejected(REJECTION));
-        Error::unavailable(REJECTION).no_effect(true)
+        Error::rejected(REJECTION)
     }
 
     /// Records the round trip to a server that needs up to `work` for a request.
@@ -134,7 +135,7 @@ impl Link {
             return Ok(());
         }
         Sleep::new(self.clock.clone(), self.latency * 2).await;
-        Err(Error::unavailable("the server refused the connection").no_effect(true))
+        Err(Error::unsent("the server refused the connection"))
     }
 
     /// Sends a request, for which the server runs `answer` after `work`, and returns the first reply. If the request or

@@ -48,16 +48,24 @@ fn generate(name: &str) -> Result<String> {
         ["urls"] => urls::for_all_backends(&backends_json()?),
         ["urls", kind] => urls::for_backend(&backends_json()?, kind),
         ["example", name] => example(name),
+        ["backend-example", name] => backend_example(name),
         ["metrics"] => fs::read_to_string(workspace::root().join("crates/pilotman-core/src/metrics.md"))
             .context("cannot read metrics.md"),
         ["exit-status"] => exit_status(&pilotman(&["--help"])?),
         ["help", ref command @ ..] => Ok(code_block(&pilotman(&[command, &["--help"]].concat())?)),
         _ => bail!(
             "unknown block {name:?} (known: backends [features | holds | tokens | unverified], \
-             bench TABLE, example NAME, metrics, exit-status, help [COMMAND], \
+             bench TABLE, example NAME, backend-example NAME, metrics, exit-status, help [COMMAND], \
              urls [BACKEND])"
         ),
     }
+}
+
+/// Returns a file of the conformance suite's test `guide` as a code block.
+fn backend_example(name: &str) -> Result<String> {
+    let path = workspace::root().join(format!("crates/pilotman-conformance/tests/guide/{name}.rs"));
+    let text = fs::read_to_string(path).with_context(|| format!("unknown example {name}"))?;
+    Ok(format!("```rust,ignore,tested\n{text}```\n"))
 }
 
 /// Returns an example's source as a code block. The examples of the `pilotman` crate need no server, so they run

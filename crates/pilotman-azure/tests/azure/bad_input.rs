@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_azure::AzureBlob;
 use pilotman_azure::azure_core::http::RequestContent;
+use pilotman_core::unstable::MutexExt;
 use pilotman_core::{ErrorKind, Primitive};
 
 use crate::common::{

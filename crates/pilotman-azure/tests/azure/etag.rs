@@ -12,6 +12,7 @@ use pilotman_azure::azure_core::http::{Context, Method, Request, RequestContent}
 use pilotman_azure::azure_storage_blob::BlobContainerClient;
 use pilotman_azure::{AzureBackend, AzureBlob};
 use pilotman_core::backend::Severity;
+use pilotman_core::unstable::LocksExt;
 use pilotman_core::{ErrorKind, Locks, NameRule, Primitive, Release};
 use pilotman_testkit::client::keep_defaults;
 

@@ -6,6 +6,7 @@ use pilotman_azure::azure_core::http::RequestContent;
 use pilotman_azure::azure_storage_blob::models::AccessTier;
 use pilotman_core::Locks;
 use pilotman_core::backend::Severity;
+use pilotman_core::unstable::LocksExt;
 
 use crate::common::{azurite, key_options, locks_with, new_container, wait_until};
 use crate::records::{job_runs, run_brief_job};

@@ -6,6 +6,7 @@ use pilotman_azure::azure_core::http::RequestContent;
 use pilotman_azure::azure_storage_blob::BlobContainerClient;
 use pilotman_azure::azure_storage_blob::models::BlobClientUploadOptions;
 use pilotman_azure::fence;
+use pilotman_core::unstable::LocksExt;
 use pilotman_core::{Locks, Primitive};
 
 use crate::common::{azurite, key_options, locks_with, new_container, sas_options, wait_until};

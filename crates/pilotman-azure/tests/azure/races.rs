@@ -75,7 +75,7 @@ async fn write_yields_only_to_a_newer_record_that_arrives_after_its_read() {
     for (uses_etags, exists) in [(false, false), (false, true), (true, false), (true, true)] {
         let (container, name) = new_container(&endpoint, "race").await;
         let (rival, _locks) = open(key_options(&endpoint, &name).etag_locking(uses_etags));
-        let rival = rival.records().unwrap();
+        let rival = rival.extensions().records.unwrap();
         for (arriving, is_newer) in [(record(6, 1), true), (record(5, 3), true), (record(5, 1), false)] {
             let key = RecordKey { name: Name::new(arriving.value.as_str()).unwrap(), kind: RecordKind::Job };
             if exists {
@@ -84,7 +84,7 @@ async fn write_yields_only_to_a_newer_record_that_arrives_after_its_read() {
             let gate = Gate::new(Method::Put);
             let azure = AzureBlob::container_client(with_policy(&container, gate.clone()));
             let (writer, _locks) = open(azure.etag_locking(uses_etags));
-            let write = writer.records().unwrap().write(&key, &own);
+            let write = writer.extensions().records.unwrap().write(&key, &own);
             let (late, first) = tokio::join!(write, gate.overtake(rival.write(&key, &arriving)));
 
             let case = format!("{arriving:?}, ETags: {uses_etags}, exists: {exists}");
@@ -155,7 +155,7 @@ async fn prune_spares_the_record_of_a_job_that_runs_after_the_listing() {
     let (backend, _locks) = open(key_options(&endpoint, &name));
     let key = RecordKey { name: Name::new("a").unwrap(), kind: RecordKind::Job };
     let withdrawn = NewRecord { value: "withdrawn".into(), ..record(1, 1) };
-    assert!(backend.records().unwrap().write(&key, &withdrawn).await.unwrap());
+    assert!(backend.extensions().records.unwrap().write(&key, &withdrawn).await.unwrap());
     let locks = || locks_with(key_options(&endpoint, &name));
     let ((), has_run) = tokio::join!(gate.prune(&pruner), gate.overtake(async { job_runs(&locks(), "a").await }));
     assert!(has_run);

@@ -2,7 +2,7 @@
 //!
 //! Only the subcommands that acquire or await a lock check them, so that `status` and `release` reach every lock.
 
-use pilotman::address::{has_variable, stray_character};
+use pilotman::unstable::{has_variable, stray_character};
 
 use super::period::Period;
 use crate::text::printable;

@@ -8,6 +8,7 @@ use std::{env, fs, io};
 use jiff::tz::{self, TimeZone, TimeZoneDatabase};
 use jiff::{SignedDuration, Timestamp};
 use pilotman::Schedule;
+use pilotman::unstable::ScheduleExt;
 
 use crate::exit::{Code, Failure};
 use crate::text::printable;

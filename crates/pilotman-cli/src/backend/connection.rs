@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pilotman::backend::Finding;
 use pilotman::blocking::Locks;
+use pilotman::unstable::LocksExt;
 
 use super::describe;
 use crate::args::Kind;

@@ -40,7 +40,7 @@ impl Location {
 impl Location {
     pub(super) fn find() -> Result<Self, Failure> {
         use nix::unistd::{Uid, User};
-        use pilotman::backend::parent_namespace_uid;
+        use pilotman::pilotman_core::backend::parent_namespace_uid;
 
         let uid = Uid::effective();
         let user = match User::from_uid(uid) {

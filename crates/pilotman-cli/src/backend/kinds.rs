@@ -4,6 +4,8 @@ use std::num::NonZeroU32;
 
 use pilotman::backend::Inspection;
 use pilotman::blocking::Locks;
+use pilotman::pilotman_core::backend::Inspect;
+use pilotman::unstable::LocksExt;
 use pilotman::{Error, ErrorKind, Primitive, Result};
 
 use crate::args::Kind;
@@ -25,9 +27,9 @@ impl Kinds {
     /// Inspects the lock that `kind` selects. Without an option, also inspects the other kinds.
     pub(crate) fn inspect(locks: &Locks, name: &str, kind: Kind) -> Result<Self> {
         let selected = locks.inspect(name, kind.primitive());
-        let capabilities = locks.capabilities();
+        let shows_all_kinds = locks.as_async().backend().extensions().inspect.is_some_and(Inspect::shows_all_kinds);
         // As another kind, a physical name can cover unrelated locks.
-        if kind.primitive() != Primitive::Mutex || kind.physical || capabilities.inspects_all_kinds {
+        if kind.primitive() != Primitive::Mutex || kind.physical || shows_all_kinds {
             return Ok(Self::only(selected?));
         }
 
@@ -35,7 +37,7 @@ impl Kinds {
         let physical = |primitive| locks.physical_name(name, primitive).ok();
         let (sharing, separate): (Vec<_>, Vec<_>) = [Primitive::Write, ANY_PERMIT]
             .into_iter()
-            .filter(|other| capabilities.supports(*other) && physical(*other).is_some())
+            .filter(|other| locks.capabilities().supports(*other) && physical(*other).is_some())
             .partition(|other| physical(*other) == physical(Primitive::Mutex));
 
         // The mutex's inspection has shown all holders of its physical name, unless the backend has refused it.

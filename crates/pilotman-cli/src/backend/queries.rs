@@ -2,6 +2,7 @@
 
 use pilotman::backend::{Inspection, Page};
 use pilotman::blocking::Locks;
+use pilotman::unstable::LocksExt;
 
 use super::kinds::is_in_use;
 use crate::args::Kind;

@@ -59,7 +59,7 @@ pub(crate) fn mask_arguments(line: &[OsString]) -> Vec<OsString> {
         let is_value = index > 0 && line[index - 1] == "--backend";
         let url = if is_value { word } else { word.strip_prefix("--backend=")? };
         let mut masked = word.to_owned();
-        for (start, end) in secret_ranges(pilotman::address::unquote(url), word, |_| false) {
+        for (start, end) in secret_ranges(pilotman::pilotman_core::address::unquote(url), word, |_| false) {
             masked.replace_range(start..end, &"*".repeat(end - start));
         }
         needs_redaction(url).then(|| masked.into())
@@ -71,7 +71,7 @@ pub(crate) fn mask_arguments(line: &[OsString]) -> Vec<OsString> {
 ///
 /// [`contains_secret`] doesn't count a misplaced option. Such a URL may work, and nested calls must still inherit it.
 fn secret_options(url: &str) -> impl Iterator<Item = &str> {
-    let is_connection_string = pilotman::address::split_scheme(url).is_none();
+    let is_connection_string = pilotman::pilotman_core::address::split_scheme(url).is_none();
     // The parser accepts a misplaced option once its separator is percent-encoded.
     let separators = ["?", "&", ";", ",", " ", "%3F", "%26", "%3B", "%2C", "%20"];
     separators.into_iter().flat_map(|separator| url.match_indices(separator)).filter_map(move |(at, separator)| {

@@ -3,6 +3,7 @@
 
 use std::ffi::OsStr;
 
+use pilotman::unstable::MutexExt;
 use pilotman::{ErrorKind, Guard, Labels, LeaseId, Mutex, Primitive};
 
 use super::release::lease_has_ended;

@@ -1,6 +1,6 @@
 //! `pilotman backends`: lists all backends, and shows the capabilities of the ones that this build includes.
 
-use pilotman::address::{LOCK_OPTIONS, UrlFormat, UrlOption};
+use pilotman::pilotman_core::address::{LOCK_OPTIONS, UrlFormat, UrlOption};
 use pilotman::{BackendInfo, Capabilities, Fencing, Waiting};
 use serde_json::{Value, json};
 

@@ -8,6 +8,7 @@ mod text;
 use std::time::{Instant, SystemTime};
 
 use pilotman::blocking::Locks;
+use pilotman::unstable::{JobExt, LastRunExt, LocksExt};
 use pilotman::{ErrorKind, JobStatus, LastRun};
 use serde_json::{Value, json};
 
@@ -109,7 +110,8 @@ fn read(locks: &Locks, names: &[String]) -> pilotman::Result<Vec<JobStatus>> {
 
 fn forget(locks: &Locks, name: &str, is_quiet: bool) -> Result<Ending, Failure> {
     let shown = printable(name);
-    let has_record = locks.mutex(name).job().retire().map_err(|error| match error.kind() {
+    let job = locks.as_async().mutex(name).job();
+    let has_record = pollster::block_on(job.retire()).map_err(|error| match error.kind() {
         ErrorKind::TimedOut => error.with_advice("the job may be running; retire it when its lock is free"),
         _ => error,
     })?;

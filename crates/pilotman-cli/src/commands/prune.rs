@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use pilotman::backend::Leftover;
 use pilotman::blocking::Locks;
+use pilotman::unstable::LocksExt;
 use serde_json::json;
 
 use self::leftovers::Leftovers;

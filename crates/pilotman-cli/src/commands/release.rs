@@ -5,6 +5,7 @@ mod one_holder;
 use pilotman::Primitive;
 use pilotman::backend::Holder;
 use pilotman::blocking::Locks;
+use pilotman::unstable::LocksExt;
 
 use crate::args::{Kind, Release};
 use crate::backend::kinds::{ANY_PERMIT, kind_name};
@@ -112,7 +113,7 @@ fn confirm_break(locks: &Locks, args: &Release, holders: &[Holder]) -> Result<bo
 
 /// Names the holders that this URL can't or won't break.
 fn say_neighbours(locks: &Locks, args: &Release) {
-    for neighbour in locks.neighbours(&args.name, args.kind.primitive()) {
+    for neighbour in pollster::block_on(locks.as_async().neighbours(&args.name, args.kind.primitive())) {
         say(&describe(&neighbour));
     }
 }

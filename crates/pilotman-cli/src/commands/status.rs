@@ -2,6 +2,7 @@
 
 use pilotman::Primitive;
 use pilotman::backend::Finding;
+use pilotman::unstable::LocksExt;
 use serde_json::json;
 
 use crate::args::Status;
@@ -25,7 +26,7 @@ pub(crate) fn status(args: &Status, backend: Option<String>) -> Result<Ending, F
 
     let is_mutex = args.kind.primitive() == Primitive::Mutex;
     let records = if is_mutex { Records::read(&locks, &args.name, &kinds.selected) } else { Records::default() };
-    let neighbours = locks.neighbours(&args.name, args.kind.primitive());
+    let neighbours = pollster::block_on(locks.as_async().neighbours(&args.name, args.kind.primitive()));
     if args.json {
         show_json(&kinds, &records, &neighbours)?;
     } else {

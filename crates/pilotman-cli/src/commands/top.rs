@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use pilotman::backend::{Holder, Inspection};
 use pilotman::blocking::Locks;
+use pilotman::unstable::LocksExt;
 use pilotman::{Error, ErrorKind, Primitive};
 use serde_json::{Value, json};
 
@@ -115,8 +116,7 @@ impl Query {
             let message = "-s, -x, --permits and --physical require a name: pilotman top [OPTIONS] NAME...";
             return Err(Failure::usage(message));
         }
-        let capabilities = locks.capabilities();
-        if !self.has_names() && !capabilities.list && !capabilities.may_list {
+        if !self.has_names() && !locks.as_async().may_list() {
             return Err(Failure::usage(format!(
                 "the {kind} backend can't list its locks; name them: pilotman top NAME..."
             )));

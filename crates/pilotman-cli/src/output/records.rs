@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use pilotman::backend::Inspection;
 use pilotman::blocking::Locks;
+use pilotman::unstable::ScheduleExt;
 use pilotman::{Error, JobState, JobStatus, LastRun, Leader, Schedule};
 use serde_json::{Value, json};
 

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use pilotman::backend::{Finding, Inspection, Severity};
 use pilotman::clock::Time;
+use pilotman::pilotman_core::backend::{Stage, Tuning};
+use pilotman::unstable::LocksExt;
 use pilotman::{Capabilities, Error, Locks, Primitive};
 
 use super::main_loop::{MainLoop, on_thread};
@@ -64,6 +66,7 @@ pub(crate) struct Client<'a> {
     pub(crate) backend: Backend,
     pub(crate) locks: Locks,
     pub(crate) capabilities: Capabilities,
+    pub(super) tuning: Tuning,
     /// Whether the backend has said in this round that others hold the lock.
     pub(super) is_contended: Cell<bool>,
     reported_warnings: RefCell<Vec<Finding>>,
@@ -100,12 +103,14 @@ impl<'a> Client<'a> {
 
         reporter.explain(|| format!("backend: {}", backend.shown()));
         let capabilities = locks.capabilities();
+        let tuning = locks.backend().tuning();
         Ok(Self {
             main_loop,
             reporter,
             backend,
             locks,
             capabilities,
+            tuning,
             is_contended: Cell::new(false),
             reported_warnings: RefCell::default(),
         })
@@ -142,7 +147,7 @@ impl<'a> Client<'a> {
 
     /// Says what to do about a lock that may outlive this process. Call it only after giving up all holds.
     pub(crate) fn stranded_locks_warning(&self) -> Option<String> {
-        self.locks.stranded_locks_warning().as_ref().map(describe)
+        self.locks.warnings_at(Stage::Exiting).first().map(describe)
     }
 
     /// Returns why renewals fail, if the backend knows.
@@ -161,7 +166,7 @@ impl<'a> Client<'a> {
     }
 
     pub(super) async fn inspect(&self, name: &str, primitive: Primitive) -> Result<Inspection, Error> {
-        if self.capabilities.may_block {
+        if self.tuning.may_block {
             let locks = self.locks.clone();
             let name = name.to_owned();
             // Without a thread, take the risk.

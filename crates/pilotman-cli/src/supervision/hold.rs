@@ -6,6 +6,7 @@ use std::task::{Context, Wake, Waker};
 use std::thread;
 use std::time::Duration;
 
+use pilotman::unstable::GuardExt;
 use pilotman::{FencedGuard, Guard, Held, HoldState, LossReason, MultiGuard, Release, Result};
 
 /// How often to check a hold, in addition to being woken by its loss.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pilotman::Error;
+use pilotman::unstable::{LocksExt, check_lease_bounds};
 
 use super::client::Client;
 use super::plan::Plan;
@@ -37,7 +38,7 @@ impl Limits {
     /// Returns why the library would refuse every attempt to take the lock. It says so only at an attempt.
     #[cfg(unix)]
     pub(crate) fn obstacle(&self, client: &Client<'_>) -> Option<String> {
-        if let Err(error) = client.capabilities.check_lease_bounds(self.lease) {
+        if let Err(error) = check_lease_bounds(client.locks.backend(), self.lease) {
             return Some(error.to_string());
         }
         let durations = [("hold-at-most", self.url_limit), ("retry", client.locks.default_options().retry)];

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use pilotman::clock::Time;
 use pilotman::random::{Random, SystemRandom};
-use pilotman::unstable::{JobClaim, JobNotice, LoopRetries, NoRun};
+use pilotman::unstable::{JobClaim, JobExt, JobNotice, LoopRetries, NoRun, ScheduleExt};
 use pilotman::{Error, Guard, JobState, LastRun, LossReason, Release, Schedule};
 
 use super::acquire::acquire;

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman::Primitive;
 use pilotman::backend::Holder;
+use pilotman::unstable::LocksExt;
 
 use super::client::{Client, Stop, interruptible};
 use super::lock_request::LockRequest;
@@ -37,7 +38,7 @@ pub(crate) async fn check(client: &Client<'_>, request: &LockRequest, wait: Wait
         return Ok(());
     }
 
-    let most = if capabilities.local || capabilities.pipelines_attempts { MAX_NAMES } else { 1 };
+    let most = if capabilities.local || client.tuning.pipelines_attempts { MAX_NAMES } else { 1 };
     let outer = OuterHolds::from_env();
     let names = request.names.iter().take(most).filter(|name| is_foreign(client, &outer, name, other));
     let queries = join_all(names.map(|name| async move { Some((name, holders(client, name, other).await?)) }));

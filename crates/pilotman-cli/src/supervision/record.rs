@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use pilotman::unstable::{JobClaim, RunEnd, WorkEnd};
+use pilotman::unstable::{JobClaim, JobExt, RunEnd, WorkEnd};
 use pilotman::{Job, JobRun, LastRun, Locks, LossReason, Result, Term};
 
 use super::client::Client;

@@ -6,8 +6,8 @@ use std::pin::pin;
 use std::time::Duration;
 
 use pilotman::Release;
-use pilotman::backend::OPERATION_LIMIT;
 use pilotman::clock::Time;
+use pilotman::pilotman_core::backend::OPERATION_LIMIT;
 
 use super::client::Client;
 use super::hold::Hold;
@@ -142,7 +142,7 @@ impl<'a> Cleanup<'a> {
         };
 
         self.has_release_failed = !matches!(answer, Some(Ok(_)));
-        if is_held && matches!(answer, Some(Ok(_))) && !capabilities.slow_close {
+        if is_held && matches!(answer, Some(Ok(_))) && !self.client.tuning.slow_close {
             // Only the slower nodes of a quorum are left, and a hung one must not delay the exit.
             self.close_timeout = CLOSE_TIMEOUT / 10;
         }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use pilotman::unstable::{JobExt, ScheduleExt};
 use pilotman::{Job, Schedule};
 
 use crate::args::Run;

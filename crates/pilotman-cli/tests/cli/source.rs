@@ -32,7 +32,7 @@ fn command_names_no_backend() {
         let names_backend = |line: &&str| patterns.iter().any(|pattern| line.contains(pattern));
         found.extend(code.filter(names_backend).map(|line| format!("{}: {}", path.display(), line.trim())));
     }
-    assert!(found.is_empty(), "use Capabilities, Holder or Backend::identity instead: {found:#?}");
+    assert!(found.is_empty(), "use Capabilities, Holder or Describe::identity instead: {found:#?}");
 }
 
 #[test]

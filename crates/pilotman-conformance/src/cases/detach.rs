@@ -12,14 +12,11 @@ use crate::context::{Ctx, STEP_TIMEOUT};
 const NEEDS: &[&str] = &["mutex", "lease", "detach"];
 
 pub(super) const CASES: &[Case] = &[
-    test_case("detach", "an_extension_keeps_a_waiter_out", NEEDS, |ctx| {
-        if_supported(ctx, an_extension_keeps_a_waiter_out);
-    }),
-    test_case("detach", "a_waiter_notices_a_shorter_lease", NEEDS, |ctx| {
-        if_supported(ctx, a_waiter_notices_a_shorter_lease);
-    }),
-    test_case("detach", "an_ended_hold_stays_ended", NEEDS, |ctx| if_supported(ctx, an_ended_hold_stays_ended)),
-    test_case("detach", "an_expired_hold_stays_ended", NEEDS, |ctx| if_supported(ctx, an_expired_hold_stays_ended)),
+    test_case("detach", "an_extension_keeps_a_waiter_out", NEEDS, an_extension_keeps_a_waiter_out),
+    test_case("detach", "a_waiter_notices_a_shorter_lease", NEEDS, a_waiter_notices_a_shorter_lease),
+    test_case("detach", "an_ended_hold_stays_ended", NEEDS, an_ended_hold_stays_ended),
+    test_case("detach", "an_expired_hold_stays_ended", NEEDS, an_expired_hold_stays_ended),
+    test_case("detach", "an_unknown_id_is_not_renewed", NEEDS, an_unknown_id_is_not_renewed),
 ];
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -27,14 +24,9 @@ const HOUR: Duration = Duration::from_secs(3600);
 /// How much later than its lease a hold may end on a server whose clock shows only whole seconds.
 const ROUNDING: Duration = Duration::from_secs(2);
 
-/// `Backend::renew_detached` is optional, even with the capability.
-fn if_supported(ctx: &Ctx, case: fn(&Ctx)) {
+fn an_unknown_id_is_not_renewed(ctx: &Ctx) {
     let unknown = format!("pm1-{:032x}", 1).parse().unwrap();
-    match ctx.client().renew_lease(&ctx.mutex_name(), &unknown, HOUR).map_err(|error| error.kind()) {
-        Err(ErrorKind::Unsupported) => ctx.skip("the backend can't renew a detached hold"),
-        Err(ErrorKind::Lost) => case(ctx),
-        other => panic!("a hold that never existed should count as lost: {other:?}"),
-    }
+    assert_ended(&ctx.client(), &ctx.mutex_name(), &unknown, HOUR);
 }
 
 fn shortest_lease(ctx: &Ctx) -> Duration {

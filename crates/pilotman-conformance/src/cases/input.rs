@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pilotman_core::unstable::LocksExt;
 use pilotman_core::{Error, ErrorKind};
 
 use super::test_case;
@@ -128,7 +129,7 @@ fn what_is_not_claimed_is_refused(ctx: &Ctx) {
     if !capabilities.inspect {
         assert_eq!(client.inspect(&Kind::Mutex, &name).unwrap_err().kind(), ErrorKind::Unsupported);
     }
-    if !capabilities.list && !capabilities.may_list {
+    if !client.locks.may_list() {
         assert_eq!(client.list().unwrap_err().kind(), ErrorKind::Unsupported);
     }
     if !capabilities.force_release {

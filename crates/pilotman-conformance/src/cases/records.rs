@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use pilotman_core::unstable::JobExt;
 use pilotman_core::{Election, ErrorKind, JobOutcome, Locks, Primitive, Release};
 
 use super::{only, test_case};
@@ -21,7 +22,7 @@ pub(super) const CASES: &[Case] = &[
     only(Forms::Async, test_case("job", "is_skipped_while_held", NEEDS, is_skipped_while_held)),
     only(Forms::Async, test_case("job", "runs_once_in_its_interval", NEEDS, runs_once_in_its_interval)),
     only(Forms::Async, test_case("job", "runs_again_after_its_interval", NEEDS, runs_again_after_its_interval)),
-    only(Forms::Async, test_case("job", "each_run_starts_the_interval", NEEDS_OWN, each_run_starts_the_interval)),
+    only(Forms::Async, test_case("job", "each_run_starts_the_interval", NEEDS, each_run_starts_the_interval)),
     only(Forms::Async, test_case("job", "failed_run_counts_unless_retried", NEEDS, failed_run_counts_unless_retried)),
     only(Forms::Async, test_case("job", "is_retired_until_its_next_run", NEEDS, is_retired_until_its_next_run)),
     only(Forms::Async, test_case("job", "remembers_ticks_in_pages", NEEDS, remembers_ticks_in_pages)),
@@ -33,8 +34,6 @@ pub(super) const CASES: &[Case] = &[
 ];
 
 const NEEDS_FORCE_RELEASE: &[&str] = &["mutex", "fencing", "records", "inspect", "force_release"];
-
-const NEEDS_OWN: &[&str] = &["mutex", "fencing", "records", "inspect", "own"];
 
 const HOUR: Duration = Duration::from_secs(3600);
 

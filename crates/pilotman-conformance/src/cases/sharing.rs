@@ -14,10 +14,10 @@ use crate::context::{Ctx, STEP_TIMEOUT, eventually};
 const READERS: usize = 16;
 
 pub(super) const CASES: &[Case] = &[
-    only(Forms::Async, test_case("sharing", "keeps_writers_out", &["rw_lock", "own"], keeps_writers_out)),
+    only(Forms::Async, test_case("sharing", "keeps_writers_out", &["rw_lock"], keeps_writers_out)),
     only(
         Forms::Async,
-        test_case("sharing", "each_release_reports_a_loss", &["rw_lock", "loss", "lose", "own"], release_reports_loss),
+        test_case("sharing", "each_release_reports_a_loss", &["rw_lock", "loss", "lose"], release_reports_loss),
     ),
 ];
 
@@ -27,7 +27,7 @@ fn client(ctx: &Ctx, has_tokens: bool) -> (Client, bool) {
     let mut options = client.locks.default_options();
     options.token = has_tokens;
     options.without_token = !has_tokens;
-    let shares = backend.shared_reads().is_some_and(|reads| !has_tokens || reads.can_mint_several());
+    let shares = backend.extensions().shared_reads.is_some_and(|reads| !has_tokens || reads.can_mint_several());
     (Client { locks: client.locks.with_options(options), ..client }, shares)
 }
 

@@ -13,7 +13,6 @@ use crate::case::Exclusive::{Mutex, Reader, Semaphore2, Upgradeable, Writer};
 use crate::case::{Case, Exclusive, Forms};
 use crate::context::{Ctx, STEP_TIMEOUT, eventually};
 use crate::faults::{Faults, Operation};
-use crate::repository::has_own_backends;
 
 const KINDS: &[Exclusive] = &[Mutex, Writer, Reader, Upgradeable, Semaphore2];
 
@@ -23,9 +22,9 @@ const FENCED_KINDS: &[Exclusive] = &[Mutex, Writer, Semaphore2];
 pub(super) const CASES: &[Case] = &[
     stale(KINDS, "is_not_renewed", &["lease", "loss", "lose"], is_not_renewed),
     stale(KINDS, "release_spares_the_next_holder", &["loss", "lose"], release_spares_the_next_holder),
-    stale(FENCED_KINDS, "is_not_handed_off", &["fencing", "loss", "lose", "own"], is_not_handed_off),
-    stale(&[Mutex], "is_not_detached", &["lease", "detach", "loss", "lose", "own"], is_not_detached),
-    stale(&[Upgradeable], "is_not_upgraded", &["loss", "lose", "own"], is_not_upgraded),
+    stale(FENCED_KINDS, "is_not_handed_off", &["fencing", "loss", "lose"], is_not_handed_off),
+    stale(&[Mutex], "is_not_detached", &["lease", "detach", "loss", "lose"], is_not_detached),
+    stale(&[Upgradeable], "is_not_upgraded", &["loss", "lose"], is_not_upgraded),
     only(Forms::Async, test_case("stale", "record_is_refused", &["mutex", "fencing", "records"], record_is_refused)),
 ];
 
@@ -66,25 +65,16 @@ fn is_not_renewed(ctx: &Ctx, primitive: Exclusive) {
     let name = primitive.name(ctx);
     let kind = primitive.kind(&name);
     for successor in successors(&kind).into_iter().map(Some).chain([None]) {
-        // The interface also lets a backend reveal a loss by a notification, or by the end of the lease.
-        let (client, faults) = if has_own_backends() {
-            let (client, faults) = ctx.uninformed_client();
-            (client, Some(faults))
-        } else {
-            (ctx.short_lease_client(), None)
-        };
+        let (client, faults) = ctx.uninformed_client();
         // A live hold in the same batch of renewals must not answer for the lost one.
-        let _neighbour = faults.is_some().then(|| primitive.lock(&client, &primitive.name(ctx)).take());
+        let _neighbour = primitive.lock(&client, &primitive.name(ctx)).take();
         let lock = primitive.lock(&client, &name);
         let lost = lock.take();
         if !ctx.lose(&lock, &lost) {
             return;
         }
         let next = successor.map(|successor| fill(&other, &successor, &name));
-        match &faults {
-            Some(faults) => renew_until_lost(faults, &lost),
-            None => assert!(lost.lost_within(ctx.lease() + STEP_TIMEOUT).is_some(), "a lost hold was renewed"),
-        }
+        renew_until_lost(&faults, &lost);
         // The guard still exists, so no release has removed a hold that a renewal brought back.
         release_all(next.unwrap_or_else(|| fill(&other, &kind.rival(), &name)));
     }
@@ -127,9 +117,7 @@ fn release_spares_the_next_holder(ctx: &Ctx, primitive: Exclusive) {
     let name = primitive.name(ctx);
     let kind = primitive.kind(&name);
     let mut rounds = Vec::from_iter(successors(&kind).into_iter().map(|next| (ReleasePath::Ordinary, next)));
-    if has_own_backends() {
-        rounds.push((ReleasePath::Uninformed, kind.rival()));
-    }
+    rounds.push((ReleasePath::Uninformed, kind.rival()));
     rounds.push((ReleasePath::WithWaiter, kind.rival()));
     for (path, successor) in rounds {
         let is_uninformed = path == ReleasePath::Uninformed;
@@ -143,7 +131,7 @@ fn release_spares_the_next_holder(ctx: &Ctx, primitive: Exclusive) {
         let rival = third.lock(successor.rival(), &name);
         let waiter = (path == ReleasePath::WithWaiter).then(|| rival.start_waiting());
         // The release of a lock file looks for a loss only if the last check is a second old. One round waits for that.
-        let is_file = has_own_backends() && client.locks.backend_kind() == "file";
+        let is_file = client.locks.backend_kind() == "file";
         if is_file && is_uninformed {
             std::thread::sleep(Duration::from_millis(1100));
         }
@@ -159,7 +147,7 @@ fn release_spares_the_next_holder(ctx: &Ctx, primitive: Exclusive) {
         if let Some(waiter) = waiter {
             waiter.hold_within(2 * STEP_TIMEOUT).0.release();
         }
-        if has_own_backends() && (is_uninformed || !is_file) {
+        if is_uninformed || !is_file {
             assert!(!matches!(release, Ok(Release::Released)), "the release should report the loss");
         }
     }
@@ -256,13 +244,13 @@ impl RecordAccess<'_> {
 
     fn write(&self, token: u64, revision: u32, text: &str) -> bool {
         let record = NewRecord { version: RecordVersion { token, revision }, value: Self::value(text), keep: None };
-        let records = self.backend.records().expect("`records` is claimed");
+        let records = self.backend.extensions().records.expect("`records` is claimed");
         self.ctx.call_backend(&**self.backend, async { records.write(self.key, &record).await })
     }
 
     #[track_caller]
     fn assert_reads(&self, token: u64, revision: u32, text: &str) {
-        let records = self.backend.records().expect("`records` is claimed");
+        let records = self.backend.extensions().records.expect("`records` is claimed");
         let expected = (RecordVersion { token, revision }, Self::value(text));
         // Some nodes of a quorum get a write only after it has returned.
         eventually(STEP_TIMEOUT, &format!("the record is {expected:?}"), || {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use pilotman_core::backend::BackendError;
 use pilotman_core::{Error, ErrorKind, Release, Waiting};
 
 use super::test_case;
@@ -181,7 +182,7 @@ fn a_hung_server_does_not_hang_a_close(ctx: &Ctx) {
 fn a_refusal_is_an_error(ctx: &Ctx) {
     let (client, faults) = ctx.faulty();
     let name = ctx.mutex_name();
-    let refusal = || Error::unavailable("rejected by the test").no_effect(true);
+    let refusal = || Error::rejected("rejected by the test");
     for operation in [Operation::TryAcquire, Operation::Enqueue] {
         faults.fail(operation, refusal());
     }

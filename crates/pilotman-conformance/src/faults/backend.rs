@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, AttemptId, Backend, BoxFuture, DirectBackend, Environment, Grant, Holder, Holding, Inspection, Leftover,
-    Outcome, Prepared, RecordStore, Released, Renewal, Watch,
+    Attempt, AttemptId, Backend, BoxFuture, DirectBackend, Environment, Extensions, Grant, Holding, Outcome, Prepared,
+    Purpose, Released, Renewal, Tuning, Watch,
 };
 use pilotman_core::clock::Sleep;
 use pilotman_core::{Capabilities, LockOptions, LossReason, Result, Target, Waiting};
@@ -19,7 +19,7 @@ fn ids(holds: &[Arc<Holding>]) -> Vec<AttemptId> {
 }
 
 /// Notified at each release through any [`Faulty`] of this process.
-static RELEASED: Notify = Notify::const_new();
+pub(super) static RELEASED: Notify = Notify::const_new();
 
 /// Waits for a release. A timer covers releases that don't pass through a [`Faulty`].
 struct ReleaseWatch(Faults);
@@ -40,7 +40,6 @@ impl Backend for Faulty {
 
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.inner.capabilities();
-        capabilities.bounds_attempts |= self.bounds_attempts;
         if let Some(waiting) = self.waiting.filter(|waiting| *waiting != capabilities.waiting) {
             capabilities.waiting = waiting;
             // FIFO order and writer preference need the inner backend's queue.
@@ -50,11 +49,33 @@ impl Backend for Faulty {
         capabilities
     }
 
-    fn start(&self, environment: Environment) {
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = self.inner.extensions();
+        extensions.inspect = extensions.inspect.map(|_| self as _);
+        extensions.list = extensions.list.map(|_| self as _);
+        extensions.force_release = extensions.force_release.map(|_| self as _);
+        extensions.detach = extensions.detach.map(|_| self as _);
+        extensions.upgrade = extensions.upgrade.map(|_| self as _);
+        // These would take requests past the faults, or change what the engine does after one.
+        extensions.shared_reads = None;
+        extensions.leave_free = None;
+        extensions.neighbours = None;
+        extensions.failover = None;
+        extensions.voting = None;
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = self.inner.tuning();
+        tuning.bounds_attempts |= self.bounds_attempts;
+        tuning
+    }
+
+    fn start(&self, mut environment: Environment) {
         // A backend belongs to one engine. If a second engine starts it, keep the first one's environment.
         let _ = self.faults.0.environment.set(environment.clone());
-        let events = self.diverted_events.clone().unwrap_or(environment.events);
-        self.inner.start(Environment { events, ..environment });
+        environment.events = self.diverted_events.clone().unwrap_or(environment.events);
+        self.inner.start(environment);
     }
 
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
@@ -73,12 +94,8 @@ impl Backend for Faulty {
         self.is_direct.then_some(self)
     }
 
-    fn records(&self) -> Option<&dyn RecordStore> {
-        self.inner.records()
-    }
-
-    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        self.inner.ready()
+    fn ready(&self, purpose: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
+        self.inner.ready(purpose)
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
@@ -147,66 +164,12 @@ impl Backend for Faulty {
         }))
     }
 
-    fn upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
-        Box::pin(self.faults.call(Operation::Upgrade, vec![hold.attempt.id], self.inner.upgrade(hold)))
-    }
-
-    fn try_upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(self.faults.call(Operation::TryUpgrade, vec![hold.attempt.id], self.inner.try_upgrade(hold)))
-    }
-
-    fn detach<'a>(&'a self, hold: &'a Holding, id: AttemptId, duration: Duration) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(self.faults.call(Operation::Renew, vec![hold.attempt.id], self.inner.detach(hold, id, duration)))
-    }
-
-    fn renew_detached<'a>(&'a self, hold: &'a Holding, duration: Duration) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(self.faults.call(Operation::Renew, vec![hold.attempt.id], self.inner.renew_detached(hold, duration)))
-    }
-
-    fn release_detached<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {
-        Box::pin(async move {
-            let release = self.inner.release_detached(hold);
-            let result = self.faults.call(Operation::Release, vec![hold.attempt.id], release).await;
-            RELEASED.notify_waiters();
-            result
-        })
-    }
-
     fn verify(&self, hold: &Holding) -> Option<LossReason> {
         self.inner.verify(hold)
     }
 
     fn observe(&self, hold: &Arc<Holding>) {
         self.inner.observe(hold);
-    }
-
-    fn lease_id(&self, hold: &Holding) -> Option<String> {
-        self.inner.lease_id(hold)
-    }
-
-    #[cfg(unix)]
-    fn descriptor(&self, hold: &Holding) -> Option<Arc<std::os::fd::OwnedFd>> {
-        self.inner.descriptor(hold)
-    }
-
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(self.faults.call(Operation::Inspect, Vec::new(), self.inner.inspect(target)))
-    }
-
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(self.faults.call(Operation::List, Vec::new(), self.inner.list()))
-    }
-
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        self.inner.prune(older_than, is_dry_run)
-    }
-
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(self.faults.call(Operation::ForceRelease, Vec::new(), self.inner.force_release(target)))
-    }
-
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(self.faults.call(Operation::ForceRelease, Vec::new(), self.inner.force_release_of(target, holders)))
     }
 
     fn close(&self) -> BoxFuture<'_, ()> {

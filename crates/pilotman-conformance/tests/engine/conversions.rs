@@ -1,6 +1,7 @@
 //! Tests that an upgrade or a detach makes no holder out of a hold that is lost or in doubt.
 
 use pilotman_conformance::faults::Operation;
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, HoldState, LossReason, Primitive, Release};
 
 use crate::world::*;
@@ -55,7 +56,11 @@ fn next_task_gets_a_hold_of_its_own_after_a_failed_detach() {
     let guard = world.take("a");
     let mutex = world.locks.mutex("a").lease(LEASE);
     let waiter = world.spawn(async move { mutex.acquire().await.unwrap() });
-    world.faults.fail_times(Operation::Renew, 1, Error::misconfigured("refused for a test").may_have_taken_effect());
+    world.faults.fail_times(
+        Operation::Renew,
+        1,
+        Error::misconfigured("refused for a test").with_effect(Effect::Unknown),
+    );
     world.result(world.spawn(guard.detach(LEASE))).unwrap_err();
     let next = world.result(waiter);
     world.advance(2 * LEASE);
@@ -68,7 +73,7 @@ fn release_by_id_reports_a_loss_after_a_refused_request() {
     let world = world();
     let id = world.result(world.spawn(world.take("a").detach(LEASE))).unwrap();
     world.run(world.locks.force_release("a", Primitive::Mutex)).unwrap();
-    world.faults.fail_times(Operation::Release, 1, outage().no_effect(true));
+    world.faults.fail_times(Operation::Release, 1, outage().with_effect(Effect::None));
     let mutex = world.locks.mutex("a");
     let release = world.spawn(async move { mutex.release_lease(&id).await });
     world.advance(SECOND);

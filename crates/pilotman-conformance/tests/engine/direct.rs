@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 
 use pilotman_conformance::faults::{Faulty, Operation};
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::clock::{Alarm, Clock, ManualClock, Time};
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{Error, ErrorKind, HoldState, Locks, Release, Waiting};
@@ -128,7 +129,7 @@ fn dropped_attempt_and_release_leave_nothing() {
 #[test]
 fn hung_abandon_does_not_delay_the_timeout() {
     let world = world_with_inline_calls();
-    world.faults.fail(Operation::TryAcquire, Error::misconfigured("refused for a test").may_have_taken_effect());
+    world.faults.fail(Operation::TryAcquire, Error::misconfigured("refused for a test").with_effect(Effect::Unknown));
     world.faults.hang(Operation::Abandon);
     let mutex = world.locks.mutex("a");
     let call = world.spawn(async move { mutex.try_acquire_for(10 * MILLI).await.map(drop) });

@@ -90,7 +90,7 @@ fn a_refused_campaign_waits_for_its_release_but_not_for_a_hung_server() {
         let backend = std::sync::Arc::new(MemoryBackend::new());
         let world = world_with_backend(Faulty::over(backend.clone()));
         let later_record = NewRecord { version, value: "other".into(), keep: None };
-        assert!(world.run(backend.records().unwrap().write(&key, &later_record)).unwrap());
+        assert!(world.run(backend.extensions().records.unwrap().write(&key, &later_record)).unwrap());
         world.faults.delay(Operation::Enqueue, 5 * MILLI);
         world.faults.delay(Operation::TryAcquire, 5 * MILLI);
         world.faults.delay(Operation::Release, release_delay);

@@ -244,7 +244,7 @@ impl Backend for AlwaysTaken {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         (capabilities.mutex, capabilities.waiting) = (true, Waiting::Queue);
         capabilities
     }

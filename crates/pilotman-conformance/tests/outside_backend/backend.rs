@@ -6,7 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Grant, Holding, Outcome, Prepared, Released, Renewal,
+    Attempt, Backend, BackendError, BoxFuture, Environment, Grant, Holding, Outcome, Prepared, Purpose, Released,
+    Renewal,
 };
 use pilotman_core::{
     Capabilities, Error, ErrorKind, Fencing, LeaseBounds, LockOptions, LossReason, Primitive, Result, Target, Waiting,
@@ -66,7 +67,7 @@ impl TcpBackend {
         if let Some(open) = connection.as_ref().filter(|open| !open.is_closed()) {
             return Ok(open.clone());
         }
-        let unreachable = |why: &str| Error::unavailable(format!("no connection: {why}")).no_effect(true);
+        let unreachable = |why: &str| Error::unsent(format!("no connection: {why}"));
         let connect = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port));
         let stream = tokio::time::timeout(Duration::from_secs(5), connect)
             .await
@@ -102,7 +103,7 @@ impl Backend for TcpBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         capabilities.mutex = true;
         capabilities.fencing = Fencing::Always;
         capabilities.fencing_scope = "as long as the server runs";
@@ -134,7 +135,7 @@ impl Backend for TcpBackend {
         Box::pin(async { self.connection().await.map(drop) })
     }
 
-    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
+    fn ready(&self, _: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
         let is_open = self.connection.try_lock().is_ok_and(|open| open.as_ref().is_some_and(|open| !open.is_closed()));
         (!is_open).then(|| self.check())
     }

@@ -12,12 +12,6 @@ use pilotman_conformance::{LeaseCases, LoseHold, UnderTest};
 use pilotman_core::Primitive;
 
 fn main() -> ExitCode {
-    // Outside this repository, the suite checks only what the interface promises.
-    // SAFETY: no other thread has started yet.
-    #[allow(unsafe_code)]
-    unsafe {
-        std::env::remove_var("PILOTMAN_TEST_OWN_BACKENDS");
-    }
     let under_test = UnderTest::new("tcp", |place| TcpBackend::new(port(place)))
         .set_up(|| {
             let server = server::Server::start();

@@ -11,7 +11,6 @@ impl Address {
     /// # Errors
     ///
     /// `Misconfigured` if the path contains further hosts, another URL or a password.
-    #[doc(hidden)]
     pub fn check_path_after_hosts(&self) -> Result<()> {
         let scheme = self.url.scheme();
         let path = self.url.path();
@@ -34,7 +33,7 @@ impl Address {
                 "list all hosts before the path, as in {scheme}://host1,host2/path, and change all machines together, \
                  because that changes the locks; to keep the path, write each comma in it as %2C"
             );
-            return Err(Error::misconfigured(what).with_advice(advice).no_effect(true));
+            return Err(Error::misconfigured(what).with_advice(advice));
         }
         Ok(())
     }

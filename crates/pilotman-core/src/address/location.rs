@@ -5,14 +5,16 @@ use crate::backend::Identity;
 
 /// The parts of an address that say where its locks are. A backend clears or normalizes the parts that make no
 /// difference to its locks.
-#[doc(hidden)]
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Location {
+    /// The main scheme of the backend, whichever one the address has.
     pub scheme: String,
     /// On a database, the user selects the default schema, and a pooler may route by it.
     pub user: String,
+    /// The hosts, with their ports.
     pub hosts: Vec<String>,
+    /// The path, which usually names a database.
     pub path: String,
     /// Each `option=value` that can select other locks.
     pub selectors: Vec<String>,
@@ -22,7 +24,6 @@ pub struct Location {
 
 impl Address {
     /// Returns the location, under the backend's main `scheme`. Takes the options `selecting` from the query.
-    #[doc(hidden)]
     pub fn location(&mut self, scheme: &str, selecting: &[UrlOption]) -> Location {
         let user = self.url.username().to_owned();
         let login = match self.url.password() {

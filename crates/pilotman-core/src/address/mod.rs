@@ -12,7 +12,7 @@ mod pem;
 mod query;
 mod reload;
 pub mod secret;
-mod slips;
+pub(crate) mod slips;
 mod text;
 pub mod tls;
 
@@ -28,11 +28,7 @@ pub use self::location::Location;
 pub use self::pem::normalize_pem;
 pub use self::query::{LOCK_OPTIONS, Query};
 pub use self::reload::Reloadable;
-#[doc(hidden)]
-pub use self::slips::{has_variable, stray_character};
-#[doc(hidden)]
-pub use self::text::Decoded;
-pub use self::text::unquote;
+pub use self::text::{Decoded, unquote};
 use crate::{Error, Result};
 
 /// A parsed backend address. Its accessors percent-decode what they return, and fail with `Misconfigured` if the result

@@ -78,7 +78,6 @@ impl Query {
     }
 
     /// Takes all occurrences of `name` and `name[key]`, and returns their keys and values in order.
-    #[doc(hidden)]
     pub fn take_keyed(&mut self, option: UrlOption) -> Vec<(Option<String>, String)> {
         self.known.extend(option.names);
         let mut taken = Vec::new();

@@ -121,7 +121,7 @@ fn check_characters(place: &str, text: &str) -> Result<()> {
 /// The URL may be in use, so the advice also says how to keep its locks: by percent-encoding `character`.
 fn refusal(what: String, correction: &str, described: &str, character: &str) -> Error {
     let encoded = percent_encoding::utf8_percent_encode(character, percent_encoding::NON_ALPHANUMERIC);
-    Error::misconfigured(what).no_effect(true).with_advice(format!(
+    Error::misconfigured(what).with_advice(format!(
         "{correction}, and change all machines together, because that can change the locks; to keep the text, write \
          {described} as {encoded}"
     ))
@@ -129,7 +129,6 @@ fn refusal(what: String, correction: &str, described: &str, character: &str) -> 
 
 /// Returns whether `text` has `$NAME`, `${…}`, `$(…)` or `%NAME%`. A `$` inside a word, as in `Outer$Inner`,
 /// doesn't count.
-#[doc(hidden)]
 pub fn has_variable(text: &str) -> bool {
     let is_shell_variable = |(at, _): (usize, &str)| {
         let after = &text[at + 1..];
@@ -147,7 +146,6 @@ pub fn has_variable(text: &str) -> bool {
 }
 
 /// Returns the white space at either end of `text`, or else its first invisible character.
-#[doc(hidden)]
 pub fn stray_character(text: &str) -> Option<char> {
     let at_ends = text.chars().next().into_iter().chain(text.chars().next_back()).filter(|c| c.is_whitespace());
     at_ends.chain(text.chars().filter(|c| c.is_control() || INVISIBLE.contains(c))).next()

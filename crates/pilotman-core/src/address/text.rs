@@ -6,7 +6,6 @@ use std::fmt;
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
 /// The text of a file.
-#[doc(hidden)]
 pub struct Decoded {
     /// Has the replacement character in place of invalid bytes.
     pub text: String,

@@ -104,9 +104,8 @@ impl Finding {
     }
 
     /// Returns the error that refuses a lock because of this finding, with the same text and advice.
-    #[doc(hidden)]
     pub fn into_refusal(self) -> crate::Error {
-        let error = crate::Error::misconfigured(self.what).no_effect(true);
+        let error = crate::Error::misconfigured(self.what);
         match self.advice {
             Some(advice) => error.with_advice(advice),
             None => error,

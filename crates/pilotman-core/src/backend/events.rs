@@ -1,13 +1,12 @@
 //! Notifications from a backend to the engine.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use super::{AttemptId, Holding};
 use crate::clock::Time;
-use crate::{LockOptions, LossReason, Name, Waiver};
+use crate::{LossReason, Name};
 
 /// A handle through which a backend reports on its holds. Cheap to clone. No method blocks, but [`Self::lost`] calls a
 /// [local](super::LocalBackend) backend's `release` synchronously, so don't call `lost` while holding a
@@ -15,12 +14,6 @@ use crate::{LockOptions, LossReason, Name, Waiver};
 #[derive(Clone)]
 pub struct Events {
     sink: Weak<dyn Sink>,
-    /// The program's labels. They are stored here because a new field in [`Environment`](super::Environment) would
-    /// break users' struct literals.
-    labels: Arc<str>,
-    /// The program's settings, stored here for the same reason.
-    pub(super) operation_timeout: Option<Duration>,
-    pub(super) waivers: BTreeSet<Waiver>,
 }
 
 /// What has become of an attempt's request.
@@ -51,16 +44,8 @@ pub(crate) trait Sink: Send + Sync {
 }
 
 impl Events {
-    pub(crate) fn new(sink: Weak<dyn Sink>, labels: &str) -> Self {
-        Self { sink, labels: labels.into(), operation_timeout: None, waivers: BTreeSet::new() }
-    }
-
-    pub(crate) fn with_settings(self, operation_timeout: Duration, options: &LockOptions) -> Self {
-        Self { operation_timeout: Some(operation_timeout), waivers: options.allow.clone(), ..self }
-    }
-
-    pub(crate) fn labels(&self) -> &str {
-        &self.labels
+    pub(crate) fn new(sink: Weak<dyn Sink>) -> Self {
+        Self { sink }
     }
 
     /// Reports that the hold is lost.
@@ -101,15 +86,13 @@ impl Events {
 
     /// Like [`contended`](Self::contended), if the backend knows that no unfinished attempt of its own is the cause.
     /// The report then counts even while such attempts have no answer. It also applies to attempts that don't wait.
-    #[doc(hidden)]
     pub fn contended_by_rival(&self, name: &Name, id: AttemptId) {
         if let Some(sink) = self.sink.upgrade() {
             sink.rival_shown(name, id);
         }
     }
 
-    /// Reports more leftovers of a [prune](super::Backend::prune) that is under way, if that has only one long page.
-    #[doc(hidden)]
+    /// Reports more leftovers of a [prune](super::Prune::prune) that is under way, if that has only one long page.
     pub fn pruned(&self, leftovers: usize) {
         if let Some(sink) = self.sink.upgrade() {
             sink.pruned(leftovers);
@@ -117,26 +100,22 @@ impl Events {
     }
 
     /// Reports that the request announced by [`asking`](Self::asking) has failed, and that the wait goes on.
-    #[doc(hidden)]
     pub fn request_failed(&self, id: AttemptId) {
         self.report(id, Report::Failed);
     }
 
     /// Reports that a wait yields or has had a conflict, so that its timeout doesn't blame the server.
-    #[doc(hidden)]
     pub fn crowded(&self, id: AttemptId) {
         self.report(id, Report::Crowded);
     }
 
     /// Reports a sign that the server still keeps an attempt waiting, and when the next one is due. While these signs
     /// come on time, the engine sends no extra attempt to tell a holder from a silent server.
-    #[doc(hidden)]
     pub fn still_waiting(&self, id: AttemptId, next_within: Duration) {
         self.report(id, Report::StillWaiting(next_within));
     }
 
     /// Returns the earliest timeout of the callers for which an attempt waits, or [`Time::NEVER`].
-    #[doc(hidden)]
     pub fn wait_ends(&self, id: AttemptId) -> Time {
         self.sink.upgrade().and_then(|sink| sink.wait_ends(id)).unwrap_or(Time::NEVER)
     }
@@ -149,12 +128,11 @@ impl Events {
 
     /// Reports that something of this client, such as a broken session, may keep a lock for up to `at_most`. Refusals
     /// prove no rival until then, or until the returned id is passed to [`settled`](Self::settled).
-    #[doc(hidden)]
     pub fn unsettled(&self, name: &Name, at_most: Duration) -> Option<AttemptId> {
         self.sink.upgrade().map(|sink| sink.unsettled(name, at_most))
     }
 
-    #[doc(hidden)]
+    /// Reports that what was [`unsettled`](Self::unsettled) can no longer keep the lock.
     pub fn settled(&self, name: &Name, id: AttemptId) {
         if let Some(sink) = self.sink.upgrade() {
             sink.settled(name, id);

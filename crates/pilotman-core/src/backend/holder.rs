@@ -31,7 +31,6 @@ pub struct Holder {
     /// The holder's [owner id](crate::Guard::owner_id), if the backend stores it.
     pub owner_id: Option<String>,
     /// Whether another holder would get the same description.
-    #[doc(hidden)]
     pub is_anonymous: bool,
 }
 

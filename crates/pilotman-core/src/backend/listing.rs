@@ -35,8 +35,12 @@ impl<T> Page<T> {
         Self { items, next }
     }
 
+    /// Returns the items of a listing that has no pages as its only page.
+    pub async fn whole(items: impl Future<Output = Result<Vec<T>>>) -> Result<Self> {
+        Ok(Self::new(items.await?, None))
+    }
+
     /// Reads all pages, and returns their items. `read` gets the cursor of each, starting with `None`.
-    #[doc(hidden)]
     pub async fn collect<F: Future<Output = Result<Self>>>(read: impl Fn(Option<String>) -> F) -> Result<Vec<T>> {
         let Self { mut items, mut next } = read(None).await?;
         while next.is_some() {

@@ -66,7 +66,7 @@ impl Neighbour {
     /// Returns the refusal. `harm` says what would happen without it.
     pub fn refusal(&self, harm: &str) -> Error {
         let name = if matches!(self, Self::OtherSchema(_)) { "this job" } else { "this name" };
-        Error::misconfigured(format!("{}, so {harm}", self.describe(name))).with_advice(self.advice()).no_effect(true)
+        Error::misconfigured(format!("{}, so {harm}", self.describe(name))).with_advice(self.advice())
     }
 
     /// Returns the finding for the lock `name`.

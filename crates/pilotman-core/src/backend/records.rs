@@ -122,7 +122,7 @@ impl ListedJob {
     }
 }
 
-/// A backend's storage for records; see [`Backend::records`](super::Backend::records). The engine applies a timeout to
+/// A backend's storage for records; see [`Extensions::records`](super::Extensions::records). The engine applies a timeout to
 /// each call.
 pub trait RecordStore: Sync {
     /// Returns the record, if there is one.
@@ -150,20 +150,17 @@ pub trait RecordStore: Sync {
 
     /// Returns how many records the engine may read at once, if each read occupies one of a few connections. The engine
     /// then takes many records from [`list_jobs`](Self::list_jobs), which should bring them along.
-    #[doc(hidden)]
     fn read_limit(&self) -> Option<usize> {
         None
     }
 
     /// Announces that a job or an election is about to take the mutex of this name. Does no I/O.
-    #[doc(hidden)]
     fn expect_job_or_election(&self, name: &Name) {
         let _ = name;
     }
 
-    /// Inspects the mutex of a job or an election, if the backend has a cheaper way than `Backend::inspect`. Only the
+    /// Inspects the mutex of a job or an election, if the backend has a cheaper way than a full inspection. Only the
     /// holders matter, and for an election only their primitives and tokens.
-    #[doc(hidden)]
     fn inspect_mutex<'a>(&'a self, mutex: &'a Target, kind: RecordKind) -> Option<BoxFuture<'a, Result<Inspection>>> {
         let _ = (mutex, kind);
         None

@@ -1,11 +1,8 @@
 //! Timeout, drift and backoff calculations shared by the engine and the backends.
 
-use std::future::Future;
 use std::time::Duration;
 
-use super::{Environment, Spec, within};
-use crate::Result;
-use crate::calls::budget::no_answer;
+use super::Spec;
 
 /// The default operation timeout, unless the lease is short.
 pub const OPERATION_LIMIT: Duration = Duration::from_secs(2);
@@ -41,22 +38,6 @@ impl Spec {
     /// Returns the time limit for a renewal. It ends before the lease, so that the holder is warned of a hung server.
     pub(crate) fn renewal_timeout(&self) -> Duration {
         self.operation_timeout().min(self.lease.unwrap_or(Duration::MAX) / 2)
-    }
-}
-
-impl Environment {
-    /// Returns the [time limit](crate::LockOptions::operation_timeout) for a request that belongs to no lock.
-    pub fn operation_timeout(&self) -> Duration {
-        operation_timeout(self.events.operation_timeout, None)
-    }
-
-    /// Runs `work` with a timeout.
-    ///
-    /// # Errors
-    ///
-    /// The error of `work`, or `Unavailable` if it takes longer than `limit`.
-    pub async fn within<T>(&self, limit: Duration, work: impl Future<Output = Result<T>>) -> Result<T> {
-        within(&self.clock, limit, work).await.unwrap_or_else(|| Err(no_answer(limit)))
     }
 }
 

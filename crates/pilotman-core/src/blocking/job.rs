@@ -159,12 +159,6 @@ impl Job {
         block_on(self.inner.status())
     }
 
-    /// Retires the job, for `pilotman jobs --forget`.
-    #[doc(hidden)]
-    pub fn retire(&self) -> Result<bool> {
-        block_on(self.inner.retire())
-    }
-
     /// See [`crate::Job::start`].
     pub fn start(&self, guard: &FencedGuard) -> Result<JobStart> {
         Ok(match block_on(self.inner.start(&guard.0))? {

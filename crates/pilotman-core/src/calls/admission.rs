@@ -13,7 +13,7 @@ use std::time::Duration;
 use super::budget::{Latest, MAX_TIMEOUTS};
 use super::deadlines::{Deadlines, Timed};
 use super::slots::{EndedRequest, SlotCount, Slots};
-use crate::Capabilities;
+use crate::backend::Tuning;
 use crate::clock::{Clock, Time};
 
 /// How long callers whose futures aren't polled can keep the line from moving.
@@ -112,13 +112,13 @@ impl LineState {
 
 impl Admission {
     /// Returns `None` if the backend takes any number of attempts at once.
-    pub(crate) fn new(can: &Capabilities, clock: &Arc<dyn Clock>, requests: &Arc<Deadlines>) -> Option<Arc<Self>> {
-        can.bounds_attempts.then(|| {
+    pub(crate) fn new(tuning: &Tuning, clock: &Arc<dyn Clock>, requests: &Arc<Deadlines>) -> Option<Arc<Self>> {
+        tuning.bounds_attempts.then(|| {
             Arc::new(Self {
-                slots: Slots::with_count(SlotCount::adaptive(can.batch_limit()), Some(clock.clone())),
+                slots: Slots::with_count(SlotCount::adaptive(tuning.batch_limit()), Some(clock.clone())),
                 clock: clock.clone(),
                 requests: requests.clone(),
-                brief_timeouts: if can.queues_single_attempts { MAX_TIMEOUTS } else { 1 },
+                brief_timeouts: if tuning.queues_single_attempts { MAX_TIMEOUTS } else { 1 },
                 has_passed_over: AtomicBool::new(false),
                 last_stall: Latest::default(),
                 silence: AtomicU64::new(0),

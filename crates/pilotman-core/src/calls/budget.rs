@@ -19,8 +19,8 @@ pub(crate) use queueing::Queueing;
 use queueing::{Progress, Waits};
 
 use super::admission::AttemptSlot;
+use crate::backend::{BackendError, Cause};
 use crate::clock::{Clock, Time};
-use crate::error::Cause;
 use crate::select::{until, within};
 use crate::{Error, Result};
 
@@ -84,7 +84,6 @@ impl Budget {
 
     /// Reports that the server is alive but busy, and that the call goes on after `pause`. The timeout starts again then,
     /// and even a `close` in a hurry allows it for each further answer.
-    #[doc(hidden)]
     pub fn allow_pause(&self, pause: Duration) {
         let Some(call) = &self.0 else { return };
         if !pause.is_zero() {
@@ -137,9 +136,8 @@ impl fmt::Debug for Budget {
 
 /// Returns the error for a request that timed out.
 pub(crate) fn no_answer(limit: Duration) -> Error {
-    Error::unavailable(format!("the backend gave no answer within {limit:?}"))
+    Error::unanswered(format!("the backend gave no answer within {limit:?}"))
         .with_advice("check that it is running and reachable; if it is only slow, raise operation-timeout")
-        .silent()
 }
 
 /// Returns the error for a call that has run out of time inside this process, while the server answers.
@@ -330,7 +328,7 @@ impl Call {
     /// Returns the error for running out of time now.
     fn timeout_error(&self) -> Error {
         // An earlier request of the call may have been sent.
-        self.queue_error().map_or_else(|| no_answer(self.timeout), Error::silent)
+        self.queue_error().map_or_else(|| no_answer(self.timeout), Error::into_timeout)
     }
 
     /// Returns the time that a backend gets to return its answers, after its own requests have timed out.

@@ -5,6 +5,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use super::{Alarm, Alarms, Clock, Time};
+use crate::backend::BackendError;
 use crate::fork::PerProcess;
 use crate::sync::{lock, wake_all};
 use crate::{Error, Result, logs};
@@ -84,10 +85,9 @@ impl TimerThread {
 
     fn start() -> Result<&'static Self> {
         let start_error = |what: &str, error: std::io::Error| {
-            Error::unavailable(format!("can't start {what} to enforce timeouts"))
+            Error::unsent(format!("can't start {what} to enforce timeouts"))
                 .with_source(error)
                 .with_advice("raise the process's resource limits, or use fewer threads and file descriptors")
-                .no_effect(true)
         };
         let timer = platform::Timer::new().map_err(|error| start_error("a timer", error))?;
         let (sender, receiver) = std::sync::mpsc::channel::<&'static Self>();

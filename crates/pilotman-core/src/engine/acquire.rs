@@ -10,6 +10,7 @@ use tokio::sync::oneshot;
 
 use super::lock_queue::Waiter;
 use super::{LockQueue, Ownership};
+use crate::backend::BackendError;
 use crate::calls::admission::AttemptSlot;
 use crate::calls::lateness::is_late;
 use crate::clock::Time;
@@ -380,7 +381,7 @@ impl<'a> Caller<'a> {
             return Ok(());
         }
         let LockQueue { spec, engine, .. } = &**self.lock_queue;
-        if let Some(votes) = engine.backend.refusal(spec).filter(|votes| votes.verdict() == Verdict::NoQuorum) {
+        if let Some(votes) = engine.refusal(spec).filter(|votes| votes.verdict() == Verdict::NoQuorum) {
             let error = Error::new(ErrorKind::NoQuorum, "too few nodes voted before the timeout")
                 .with_advice("check the nodes that failed, or wait longer for quarantined nodes");
             return Err(self.lock_queue.add_context(error.with_votes(votes)));

@@ -6,9 +6,8 @@
 use std::time::Duration;
 
 use super::{Engine, LockQueue};
-use crate::backend::SHORT_OUTAGE;
+use crate::backend::{BackendError, Cause, SHORT_OUTAGE};
 use crate::clock::Time;
-use crate::error::Cause;
 use crate::select::within;
 use crate::{Error, logs};
 
@@ -65,8 +64,8 @@ impl Engine {
         if matches!(error.known_cause(), Some(Cause::ReadOnly | Cause::StuckCommit)) {
             return self.clock.now() < since.after(SHORT_OUTAGE);
         }
-        let Some(failover) = self.capabilities.failover else { return false };
-        if self.clock.now() >= since.after(failover) {
+        let Some(failover) = self.backend.extensions().failover else { return false };
+        if self.clock.now() >= since.after(failover.longest_failover()) {
             return false;
         }
         // Boxed, because this rare path is a part of every wait's future.
@@ -79,9 +78,10 @@ impl Engine {
         let clock = self.clock.clone();
         let last_check = self.member_check.clone();
         let ask = async move {
+            let Some(failover) = backend.extensions().failover else { return Ok(false) };
             let mut check = last_check.lock().await;
             if clock.now() >= check.valid_until {
-                let has_answer = within(&clock, ANSWER_LIMIT, backend.any_member_answers()).await == Some(true);
+                let has_answer = within(&clock, ANSWER_LIMIT, failover.any_member_answers()).await == Some(true);
                 // Silence ends waits, so it counts only for the callers that are asking now.
                 let validity = if has_answer { SHORT_OUTAGE } else { ANSWER_LIMIT };
                 *check = MemberCheck { has_answer, valid_until: clock.now().after(validity) };

@@ -27,14 +27,26 @@ pub(super) mod unlogged;
 /// Only the parent renews and releases a hold, so its child would never learn of the end.
 const FORKED: LossReason = LossReason::Other(Cow::Borrowed("it belongs to the parent of this forked process"));
 
+/// Counts the releases and hand-offs of one hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Epoch(u32);
+
+/// Tells the guards of one hold apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Owner {
+    /// The only owner, for as long as the hold has this epoch.
+    Sole(Epoch),
+    /// The [sharer](sharing) with this index.
+    Sharer(usize),
+}
+
 /// A hold of this process. Each local hand-off passes it to a new *owner*: the next task that acquires the lock.
 /// Readers can also [share](sharing) a hold.
 pub(crate) struct Hold {
     lock_queue: Arc<LockQueue>,
     pub(super) holding: Arc<Holding>,
-    /// Identifies the current owner, and increases with each release or hand-off. An owner with any other epoch has
-    /// released the hold.
-    pub(super) epoch: AtomicU32,
+    /// The current [`Epoch`]. It changes only under the mutex of the status.
+    epoch: AtomicU32,
     pub(super) lease: LeaseState,
     release_requests: AtomicU16,
     /// Whether a caller has asked to be notified of a loss. If so, the backend watches the hold.
@@ -127,23 +139,33 @@ impl Hold {
         self.engine().clock.now() >= self.deadline() && self.lease.status().loss.is_none()
     }
 
-    /// Returns whether the owner or sharer with this `epoch` has released the hold before any loss.
-    fn is_released_by(&self, status: &Status, epoch: u32) -> bool {
-        match &status.sharers {
-            Some(sharers) => sharers.has_released(epoch),
-            None => self.epoch.load(Ordering::Acquire) != epoch,
+    /// Returns the owner that has the hold in its current epoch.
+    fn sole_owner(&self) -> Owner {
+        Owner::Sole(Epoch(self.epoch.load(Ordering::Acquire)))
+    }
+
+    /// Ends the time of the sole owner. The argument proves that the caller has the mutex.
+    fn advance_epoch(&self, _: &mut Status) {
+        self.epoch.store(self.epoch.load(Ordering::Acquire).wrapping_add(1), Ordering::Release);
+    }
+
+    /// Returns whether `owner` has released the hold before any loss.
+    fn is_released_by(&self, status: &Status, owner: Owner) -> bool {
+        match owner {
+            Owner::Sole(_) => owner != self.sole_owner(),
+            Owner::Sharer(index) => status.sharers.as_ref().is_some_and(|sharers| sharers.has_released(index)),
         }
     }
 
-    /// Returns the state as seen by the owner with this `epoch`.
-    pub(crate) fn state(self: &Arc<Self>, epoch: u32) -> (HoldState, Option<LossReason>) {
+    /// Returns the state as `owner` sees it.
+    pub(crate) fn state(self: &Arc<Self>, owner: Owner) -> (HoldState, Option<LossReason>) {
         if self.engine().is_forked() {
             return (HoldState::Lost, Some(FORKED));
         }
         self.expire_if_due();
         {
             let status = self.lease.status();
-            if self.is_released_by(&status, epoch) {
+            if self.is_released_by(&status, owner) {
                 return (HoldState::Released, None);
             }
             // A `Held` must still see the loss after the guard is dropped.
@@ -172,12 +194,12 @@ impl Hold {
         }
     }
 
-    /// Marks the hold lost. Does nothing if it is already lost or released, or if `epoch` is stale.
-    pub(super) fn lose(self: &Arc<Self>, reason: LossReason, epoch: Option<u32>) {
+    /// Marks the hold lost. Does nothing if it is already lost or released, or if `owner` no longer has it.
+    pub(super) fn lose(self: &Arc<Self>, reason: LossReason, owner: Option<Owner>) {
         let _held_back = logs::hold_back();
         let (wakers, unlogged) = {
             let mut status = self.lease.status();
-            let stale = epoch.is_some_and(|epoch| epoch != self.epoch.load(Ordering::Acquire));
+            let stale = owner.is_some_and(|owner| owner != self.sole_owner());
             if !status.is_live() || stale {
                 return;
             }
@@ -220,18 +242,18 @@ impl Hold {
         logs::write_later(move || drop(unlogged));
     }
 
-    /// Polls for a loss on behalf of the owner with this `epoch`. Stays pending forever after a release. `id` stores
+    /// Polls for a loss on behalf of `owner`. Stays pending forever after a release. `id` stores
     /// the key of the caller's waker.
     pub(crate) fn poll_lost(
         self: &Arc<Self>,
-        epoch: u32,
+        owner: Owner,
         id: &mut Option<u64>,
         cx: &mut Context<'_>,
     ) -> Poll<LossReason> {
         if self.engine().is_forked() {
             return Poll::Ready(FORKED);
         }
-        let is_held = |status: MutexGuard<'_, Status>| status.is_live() && !self.is_released_by(&status, epoch);
+        let is_held = |status: MutexGuard<'_, Status>| status.is_live() && !self.is_released_by(&status, owner);
 
         // The first poll asks the backend to report a loss.
         if is_held(self.lease.status()) && !self.observed.swap(true, Ordering::AcqRel) {
@@ -247,7 +269,7 @@ impl Hold {
         // Check and store the waker under one mutex, or a loss in between would wake nobody.
         self.expire_if_due();
         let mut status = self.lease.status();
-        if self.is_released_by(&status, epoch) {
+        if self.is_released_by(&status, owner) {
             return Poll::Pending;
         }
         if let Some(reason) = &status.loss {

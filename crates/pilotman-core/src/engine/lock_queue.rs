@@ -148,13 +148,13 @@ impl LockQueue {
             Waiting::Poll => self.max_poll_interval(),
             Waiting::Queue | Waiting::Watch => YIELD_PAUSE,
         };
-        let pause = self.engine.capabilities.yield_pause.unwrap_or(default);
+        let pause = self.engine.tuning.yield_pause.unwrap_or(default);
         self.yield_until.store(clock.now().after(pause).as_nanos(), Ordering::Relaxed);
     }
 
     /// Returns the upper bound of the poll interval.
     pub(super) fn max_poll_interval(&self) -> Duration {
-        let shortest = self.engine.capabilities.min_poll_interval.unwrap_or_default();
+        let shortest = self.engine.tuning.min_poll_interval.unwrap_or_default();
         self.spec.options.retry.unwrap_or(MAX_POLL_INTERVAL).max(shortest)
     }
 

@@ -69,7 +69,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, OnceCell, watch};
 
 use crate::backend::{
-    Attempt, AttemptId, Backend, Environment, Events, Holding, Inspection, Report, Spec, operation_timeout,
+    Attempt, AttemptId, Backend, Environment, Events, Holding, Inspection, Report, Spec, Tuning, operation_timeout,
 };
 use crate::calls::budget::Pace;
 use crate::calls::{admission, deadlines};
@@ -79,7 +79,9 @@ use crate::outage_log::OutageLog;
 use crate::primitives::Flights;
 use crate::random::Random;
 use crate::sync::lock;
-use crate::{Capabilities, Error, ErrorKind, Labels, LockOptions, LossReason, Name, Primitive, Result, Target, Waiver};
+use crate::{
+    Capabilities, Error, ErrorKind, Labels, LockOptions, LossReason, Name, Primitive, Result, Target, Votes, Waiver,
+};
 
 mod acquire;
 mod contention;
@@ -95,10 +97,10 @@ mod spec_key;
 
 pub(crate) use acquire::time_limit::GRACE;
 pub(crate) use acquire::{Arrival, Wait};
-pub(crate) use hold::Hold;
 pub(crate) use hold::ownership::Ownership;
 use hold::renewer;
 pub use hold::sharing::SHORT_LINE;
+pub(crate) use hold::{Hold, Owner};
 pub(crate) use lock_queue::LockQueue;
 use release::exit::ExitDelay;
 pub(crate) use release::exit::install_handler as install_exit_handler;
@@ -111,6 +113,7 @@ pub(crate) struct Engine {
     pub(crate) backend: Arc<dyn Backend>,
     pub(crate) kind: &'static str,
     pub(crate) capabilities: Capabilities,
+    pub(crate) tuning: Tuning,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) random: Arc<dyn Random>,
     runtime: Option<Handle>,
@@ -140,7 +143,7 @@ pub(crate) struct Engine {
     unlogged_losses: Arc<release::wait_group::WaitGroup>,
     /// See [`Self::unanswered`].
     unanswered: AtomicU64,
-    /// See [`Locks::prune_progress`](crate::Locks::prune_progress).
+    /// How many leftovers the backend has reported for the latest page of a prune.
     pub(crate) prune_progress: AtomicUsize,
     /// The builder's setting, for locks that have none of their own.
     operation_timeout: Option<Duration>,
@@ -176,12 +179,13 @@ impl Engine {
         crate::fork::start_counting();
         crate::metrics::describe();
 
-        let capabilities = backend.capabilities();
+        let tuning = backend.tuning();
         let request_deadlines = deadlines::Deadlines::new(clock.clone());
         let engine = Arc::new_cyclic(|this: &Weak<Self>| Self {
             kind: backend.kind(),
-            admission: admission::Admission::new(&capabilities, &clock, &request_deadlines),
-            capabilities,
+            admission: admission::Admission::new(&tuning, &clock, &request_deadlines),
+            capabilities: backend.capabilities(),
+            tuning,
             adapter: adapter::Adapter::new(&*backend),
             backend,
             deadlines: deadlines::Deadlines::new(clock.clone()),
@@ -223,14 +227,17 @@ impl Engine {
         engine.backend.start(Environment {
             clock: engine.clock.clone(),
             random: engine.random.clone(),
-            events: Events::new(sink, engine.labels.as_str()).with_settings(engine.operation_timeout(), options),
+            events: Events::new(sink),
+            labels: engine.labels.clone(),
+            operation_timeout: engine.operation_timeout(),
+            waivers: engine.waivers.clone(),
         });
         engine
     }
 
     /// Returns the time limit for a request that belongs to no hold.
     pub(crate) fn operation_timeout(&self) -> Duration {
-        operation_timeout(self.operation_timeout.or(self.capabilities.default_timeout), None)
+        operation_timeout(self.operation_timeout.or(self.tuning.default_timeout), None)
     }
 
     /// Returns how long a call without a deadline waits for the program's pool: one lease.
@@ -256,13 +263,13 @@ impl Engine {
 
     fn with_defaults(&self, primitive: Primitive, mut options: LockOptions) -> LockOptions {
         // Tokens that come one by one would keep a line of readers from sharing a hold, so only those who ask get one.
-        if primitive == Primitive::Read && self.backend.shared_reads().is_some_and(|reads| !reads.can_mint_several()) {
+        if primitive == Primitive::Read
+            && self.backend.extensions().shared_reads.is_some_and(|reads| !reads.can_mint_several())
+        {
             options.without_token = true;
         }
-        options.operation_timeout = options
-            .operation_timeout
-            .or(self.operation_timeout)
-            .or_else(|| self.capabilities.timeout_for(options.lease));
+        options.operation_timeout =
+            options.operation_timeout.or(self.operation_timeout).or_else(|| self.tuning.timeout_for(options.lease));
         options
     }
 
@@ -273,11 +280,22 @@ impl Engine {
     /// Fails if the backend has no such lock, or can't follow its options.
     fn check_support(&self, target: &Target, options: &LockOptions) -> Result<()> {
         if !self.capabilities.supports(target.primitive)
-            && let Some(error) = self.backend.unsupported(target.primitive)
+            && let Some(describe) = self.backend.extensions().describe
+            && let Some(error) = describe.unsupported(target.primitive)
         {
             return Err(self.add_context(&target.name, error));
         }
-        self.capabilities.check(target, options).map_err(|error| self.add_context(&target.name, error))
+        self.capabilities.check(&self.tuning, target, options).map_err(|error| self.add_context(&target.name, error))
+    }
+
+    /// Returns whether the lock is in a [free turn](crate::backend::FreeTurns).
+    fn is_left_free(&self, spec: &Spec) -> bool {
+        self.backend.extensions().leave_free.is_some_and(|turns| turns.is_left_free(spec))
+    }
+
+    /// Returns the votes of a quorum from the last failed acquire of this lock.
+    pub(crate) fn refusal(&self, spec: &Spec) -> Option<Votes> {
+        self.backend.extensions().voting?.refusal(spec)
     }
 
     /// Adds the names of the lock and the backend to an error.

@@ -33,7 +33,7 @@ impl Engine {
         // Boxed, because each of the two paths would keep a copy.
         let query = Box::pin(query);
         // Where requests don't wait for each other, a party would only add a round trip.
-        if !self.capabilities.queues_single_attempts {
+        if !self.tuning.queues_single_attempts {
             return query.await;
         }
         self.check_not_forked()?;

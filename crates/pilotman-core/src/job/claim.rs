@@ -8,7 +8,7 @@ use super::retries::{END_TIMEOUTS, StartRetries, may_pass_after_start};
 use super::run::{Start, State};
 use super::status::read_history;
 use super::{Decision, Job, JobNotice, JobRun, JobState, LastRun, MissCause, NoRun, Ticks};
-use crate::backend::{Record, RecordKind, RecordVersion};
+use crate::backend::{BackendError, Effect, Record, RecordKind, RecordVersion};
 use crate::clock::{Sleep, Time};
 use crate::records::{Records, announce, newer_record_error};
 use crate::{Error, ErrorKind, Guard, LossReason, Result, neighbours};
@@ -439,7 +439,7 @@ impl JobClaim {
 
     fn missed(&self, cause: MissCause) -> NoRun {
         let ticks = Ticks::one(self.job.tick.as_deref().unwrap_or_default());
-        let error = self.job.missed(&ticks, &cause).no_effect(self.starts.is_empty());
+        let error = self.job.missed(&ticks, &cause).with_effect(Effect::none_if(self.starts.is_empty()));
         NoRun::Missed(ticks, cause, error)
     }
 
@@ -460,7 +460,7 @@ impl JobClaim {
                 Ok(pause)
             }
             None if self.starts.is_empty() => Err(error),
-            None => Err(error.may_have_taken_effect()),
+            None => Err(error.with_effect(Effect::Unknown)),
         }
     }
 

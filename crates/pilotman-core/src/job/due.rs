@@ -8,7 +8,7 @@ use super::{Job, JobState, JobStatus, LastRun};
 use crate::backend::Record;
 use crate::clock::Time;
 use crate::error::printable_name;
-use crate::schedule::MAX_LEAD;
+use crate::schedule::{MAX_LEAD, ScheduleExt};
 use crate::{Error, Result, Schedule};
 
 impl Job {
@@ -36,8 +36,7 @@ impl Job {
     }
 
     /// Gives a job with a schedule the tick of a start at `time`.
-    #[doc(hidden)]
-    pub fn due_at(self, time: SystemTime) -> Result<Self> {
+    pub(crate) fn with_due_time(self, time: SystemTime) -> Result<Self> {
         let Some(schedule) = &self.schedule else { return Ok(self) };
         let (due, next) = schedule.due(time).map_err(|error| error.with_lock(self.mutex.name()))?;
         let clock = &self.mutex.engine().clock;
@@ -120,10 +119,8 @@ impl Job {
 }
 
 impl JobStatus {
-    /// Returns the latest due time that is at least `grace` ago, unless its run or a later one has succeeded, or is
-    /// running and didn't follow a failure. Fails if the recorded schedule can't be read here.
-    #[doc(hidden)]
-    pub fn overdue(&self, grace: Duration, now: SystemTime) -> Result<Option<SystemTime>> {
+    /// See [`JobStatusExt::overdue`](super::extension::JobStatusExt::overdue).
+    pub(crate) fn find_overdue(&self, grace: Duration, now: SystemTime) -> Result<Option<SystemTime>> {
         let Some(text) = self.schedule.as_ref().filter(|_| !self.is_retired) else { return Ok(None) };
         let schedule: Schedule = text.parse()?;
         let Some(due) = now.checked_sub(grace).and_then(|time| schedule.latest_at(time)) else { return Ok(None) };

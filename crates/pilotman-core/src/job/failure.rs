@@ -1,6 +1,7 @@
 //! The errors for work that has not succeeded, in this call or in an earlier run of its tick.
 
 use super::{Job, JobClaim, JobError, JobState, LastRun};
+use crate::backend::{BackendError, Effect};
 use crate::error::spell_duration;
 use crate::{Error, ErrorKind, Result};
 
@@ -32,7 +33,7 @@ impl Job {
             "correct the cause, and then use a new tick, or add retry_failed if the work is safe to repeat".into()
         };
         let error = Error::new(ErrorKind::Failed, format!("the job is not repeated, because {run}"));
-        Err(self.add_context(error.with_advice(advice).no_effect(claim.starts.is_empty())))
+        Err(self.add_context(error.with_advice(advice).with_effect(Effect::none_if(claim.starts.is_empty()))))
     }
 
     pub(super) fn add_context(&self, error: Error) -> Error {

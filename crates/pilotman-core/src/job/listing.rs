@@ -39,8 +39,7 @@ impl Locks {
     }
 
     /// Returns the [status](crate::Job::status) of each of these jobs, in their order.
-    #[doc(hidden)]
-    pub async fn named_jobs(&self, names: &[String]) -> Result<Vec<JobStatus>> {
+    pub(crate) async fn read_named_jobs(&self, names: &[String]) -> Result<Vec<JobStatus>> {
         let mutexes: Vec<_> = names.iter().map(|name| self.mutex(name)).collect();
         for mutex in &mutexes {
             mutex.target()?;
@@ -81,7 +80,7 @@ impl Locks {
     }
 
     fn read_limit(&self) -> Option<usize> {
-        self.engine().backend.records()?.read_limit()
+        self.engine().backend.extensions().records?.read_limit()
     }
 
     fn job_mutex(&self, name: Name) -> Mutex {

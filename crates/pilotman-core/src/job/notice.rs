@@ -1,7 +1,6 @@
 //! What an operator should hear about a job, apart from the results of its runs.
 
 use std::fmt;
-use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use super::{Job, LastRun, MissCause, Ticks};
@@ -122,13 +121,6 @@ impl fmt::Display for JobNotice {
 }
 
 impl Job {
-    /// Also sends each notice to `listener`, with the name of the job.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_listener(self, listener: Sender<(String, JobNotice)>) -> Self {
-        Self { listener: Some(listener), ..self }
-    }
-
     /// Logs `notice`, and sends it to the job's listener.
     pub(super) fn notify(&self, notice: JobNotice) {
         let name = self.mutex.name();

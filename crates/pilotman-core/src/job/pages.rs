@@ -52,7 +52,7 @@ pub(super) fn is_page(text: &str) -> bool {
 }
 
 fn hash(text: &str) -> String {
-    Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(text))
 }
 
 fn page_name(job: &Name, path: &str) -> Result<Name> {

@@ -8,10 +8,8 @@ use crate::backend::{NewRecord, RecordKind, RecordVersion};
 use crate::records::{Records, newer_record_error};
 
 impl Job {
-    /// Marks the job's record as retired, until its next run. Returns `false` if the job has no record. Fails with
-    /// `TimedOut` if its lock is held.
-    #[doc(hidden)]
-    pub async fn retire(&self) -> Result<bool> {
+    /// See [`JobExt::retire`](super::extension::JobExt::retire).
+    pub(crate) async fn mark_retired(&self) -> Result<bool> {
         let records = Records::new(&self.mutex, RecordKind::Job)?.of_holder();
         // A mistyped name must leave nothing behind.
         if records.read().await?.is_none() {

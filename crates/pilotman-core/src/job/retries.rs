@@ -4,9 +4,8 @@ use std::time::Duration;
 
 use super::run::State;
 use super::{Job, JobNotice};
-use crate::backend::SHORT_OUTAGE;
+use crate::backend::{BackendError, Cause, Effect, Purpose, SHORT_OUTAGE};
 use crate::clock::{Sleep, Time};
-use crate::error::Cause;
 use crate::{Error, ErrorKind, LossReason, Result, Vote};
 
 const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
@@ -126,7 +125,7 @@ impl StartRetries {
         if self.first_error.is_none() && !self.has_won && !awaits_connection && !self.may_have_won(job, error) {
             // Nobody has skipped for this job. If the login has failed, the server is down. Otherwise one more attempt
             // tells a bad reply from an outage.
-            return (is_first && engine.backend.ready_to_read().is_none()).then(|| requested_pause(error));
+            return (is_first && engine.backend.ready(Purpose::Read).is_none()).then(|| requested_pause(error));
         }
 
         self.first_hold.get_or_insert(now);
@@ -187,7 +186,7 @@ impl<'a> EndRetries<'a> {
         // The lock can survive an outage that ends just before the limit, so the last request is sent after it.
         let is_over = now >= least_end && self.repeated.is_some_and(|sent| sent >= limit_end);
         if is_over || !engine.adapter.has_outages || !may_pass_after_start(&error) {
-            return Err(error.no_effect(self.has_no_effect));
+            return Err(error.with_effect(Effect::none_if(self.has_no_effect)));
         }
 
         job.notify_of_retry(job.outage_log(), JobNotice::EndFails, &error);

@@ -115,7 +115,7 @@ impl JobRun {
 
         let text = |state, duration| {
             let run = LastRun::new(state, &owner, Duration::ZERO, job.tick.as_deref());
-            let schema = records.engine.backend.neighbours().and_then(Neighbours::schema).map(Box::from);
+            let schema = records.engine.backend.extensions().neighbours.and_then(Neighbours::schema).map(Box::from);
             let run = LastRun { duration, exit_status: self.exit_status, attempts: *attempts, schema, is_named, ..run };
             history.text_with(&run, schedule, interval, &records.key.name)
         };

@@ -127,18 +127,6 @@ pub struct JobStatus {
 }
 
 impl JobStatus {
-    /// Returns the last run and the ticks before it that the record holds, newest first.
-    #[doc(hidden)]
-    pub fn runs(&self) -> impl Iterator<Item = &LastRun> {
-        self.history.last.iter().chain(&self.history.earlier)
-    }
-
-    /// Returns whether a scheduler has recorded the job's schedule, and no run has followed it yet.
-    #[doc(hidden)]
-    pub fn awaits_first_run(&self) -> bool {
-        self.history.first_due.is_some()
-    }
-
     pub(super) fn new(name: String, history: History) -> Self {
         let expected = history.first_due.as_ref().map(|first_due| &first_due.schedule);
         let schedule = expected.or(history.schedule.as_ref().map(|schedule| &schedule.text)).cloned();

@@ -1,13 +1,14 @@
 //! The holders and waiters of one lock.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use tokio::sync::oneshot;
 
 use crate::Primitive;
-use crate::backend::{Attempt, AttemptId, Events, Grant, Holder, Inspection, Outcome};
+use crate::backend::{Attempt, AttemptId, Environment, Grant, Holder, Inspection, Outcome};
 use crate::clock::Time;
 
 /// Holders and waiters.
@@ -32,12 +33,12 @@ struct Holding {
     expires: Time,
     token: u64,
     since: SystemTime,
-    events: Events,
+    environment: Arc<Environment>,
 }
 
 struct Waiter {
     attempt: Attempt,
-    events: Events,
+    environment: Arc<Environment>,
     grant_sender: oneshot::Sender<Grant>,
 }
 
@@ -96,7 +97,7 @@ impl State {
 }
 
 impl LockEntry<'_> {
-    fn grant(&mut self, attempt: &Attempt, events: Events) -> Grant {
+    fn grant(&mut self, attempt: &Attempt, environment: Arc<Environment>) -> Grant {
         let token = self.next_token();
         let expires = attempt.spec.lease.map_or(Time::NEVER, |lease| self.context.lease_start.after(lease));
         // Most locks have a single holder, so don't over-allocate.
@@ -109,7 +110,7 @@ impl LockEntry<'_> {
             expires,
             token,
             since: SystemTime::now(),
-            events,
+            environment,
         });
         Grant { token: Some(token), valid_from: Some(self.context.lease_start), ..Grant::default() }
     }
@@ -135,8 +136,8 @@ impl LockEntry<'_> {
             }
         }
         while let Some(waiter) = self.next_admitted() {
-            let Waiter { attempt, events, grant_sender } = waiter;
-            let grant = self.grant(&attempt, events);
+            let Waiter { attempt, environment, grant_sender } = waiter;
+            let grant = self.grant(&attempt, environment);
             if grant_sender.send(grant).is_err() {
                 self.state.holders.retain(|holder| holder.id != attempt.id);
             }
@@ -166,13 +167,13 @@ impl LockEntry<'_> {
     }
 
     /// Tries once to acquire the lock, without overtaking waiters.
-    pub(super) fn try_acquire(&mut self, attempt: &Attempt, events: &Events) -> Outcome {
+    pub(super) fn try_acquire(&mut self, attempt: &Attempt, environment: &Arc<Environment>) -> Outcome {
         if let Some(holder) = self.state.holder(attempt.id) {
             let grant = Grant { token: Some(holder.token), ..Grant::default() };
             return Outcome::Granted(grant);
         }
         if self.state.waiter_count() == 0 && self.state.admits(attempt.spec.target.primitive) {
-            return Outcome::Granted(self.grant(attempt, events.clone()));
+            return Outcome::Granted(self.grant(attempt, environment.clone()));
         }
         let expiry = self.next_expiry();
         let retry_after = (expiry != Time::NEVER).then(|| expiry.since(self.context.now));
@@ -180,12 +181,20 @@ impl LockEntry<'_> {
     }
 
     /// Acquires the lock, or joins the queue and returns a receiver for the grant.
-    pub(super) fn enqueue(&mut self, attempt: &Attempt, events: &Events) -> Result<Grant, oneshot::Receiver<Grant>> {
-        if let Outcome::Granted(grant) = self.try_acquire(attempt, events) {
+    pub(super) fn enqueue(
+        &mut self,
+        attempt: &Attempt,
+        environment: &Arc<Environment>,
+    ) -> Result<Grant, oneshot::Receiver<Grant>> {
+        if let Outcome::Granted(grant) = self.try_acquire(attempt, environment) {
             return Ok(grant);
         }
         let (grant_sender, receiver) = oneshot::channel();
-        self.state.queue().waiting.push_back(Waiter { attempt: attempt.clone(), events: events.clone(), grant_sender });
+        self.state.queue().waiting.push_back(Waiter {
+            attempt: attempt.clone(),
+            environment: environment.clone(),
+            grant_sender,
+        });
         Err(receiver)
     }
 
@@ -282,9 +291,9 @@ impl LockEntry<'_> {
         &mut self,
         now: Time,
         is_selected: impl Fn(&Holder) -> bool,
-    ) -> Vec<(Holder, Events, AttemptId)> {
+    ) -> Vec<(Holder, Arc<Environment>, AttemptId)> {
         let evicted = self.state.holders.extract_if(.., |holder| is_selected(&holder.describe(now)));
-        evicted.map(|holder| (holder.describe(now), holder.events, holder.id)).collect()
+        evicted.map(|holder| (holder.describe(now), holder.environment, holder.id)).collect()
     }
 }
 
@@ -293,7 +302,7 @@ impl Holding {
         Holder {
             owner: crate::labels::join(
                 &format!("pid {} ({:?})", std::process::id(), self.id),
-                self.events.labels(),
+                self.environment.labels.as_str(),
                 usize::MAX,
             ),
             primitive: Some(self.primitive.as_str()),

@@ -1,6 +1,6 @@
 //! In-process locks, for tests and single-process programs.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
@@ -8,15 +8,18 @@ use std::time::Duration;
 #[cfg(feature = "url")]
 pub use self::url::URL_FORMAT;
 use crate::backend::{
-    Attempt, AttemptId, Backend, BoxFuture, Environment, Grant, Holder, Holding, Inspection, Leftover, LocalBackend,
-    Outcome, Prepared, RecordStore, Released, Renewal,
+    Attempt, AttemptId, Backend, BoxFuture, Detach, Environment, Extensions, ForceRelease, Grant, Holder, Holding,
+    Inspect, Inspection, Leftover, List, ListFilter, LocalBackend, OPERATION_LIMIT, Outcome, Page, Prepared, Prune,
+    Released, Renewal, Upgrade,
 };
 use crate::clock::{Sleep, SystemClock};
 use crate::random::SystemRandom;
 use crate::select::{Either, either};
 use crate::sync::lock;
 use crate::testing::Failures;
-use crate::{Capabilities, Error, ErrorKind, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
+use crate::{
+    Capabilities, Error, ErrorKind, Fencing, Labels, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting,
+};
 
 mod entry;
 mod records;
@@ -35,7 +38,8 @@ use space::{Key, Space};
 pub struct MemoryBackend {
     space: Arc<Space>,
     default_lease: Option<Duration>,
-    environment: OnceLock<Environment>,
+    /// Each hold keeps a clone, for its labels and events.
+    environment: OnceLock<Arc<Environment>>,
     /// Failures injected by a test.
     failures: Option<Failures>,
 }
@@ -81,12 +85,17 @@ impl MemoryBackend {
         self
     }
 
-    fn environment(&self) -> &Environment {
+    fn environment(&self) -> &Arc<Environment> {
         // Tests may use the backend without an engine. Events are then discarded.
-        self.environment.get_or_init(|| Environment {
-            clock: Arc::new(SystemClock::new()),
-            random: Arc::new(SystemRandom::new()),
-            events: crate::backend::Events::new(Weak::<crate::engine::Engine>::new(), ""),
+        self.environment.get_or_init(|| {
+            Arc::new(Environment {
+                clock: Arc::new(SystemClock::new()),
+                random: Arc::new(SystemRandom::new()),
+                events: crate::backend::Events::new(Weak::<crate::engine::Engine>::new()),
+                labels: Labels::new(),
+                operation_timeout: OPERATION_LIMIT,
+                waivers: BTreeSet::new(),
+            })
         })
     }
 
@@ -108,8 +117,8 @@ impl MemoryBackend {
         let now = self.environment().clock.now();
         let evicted = self.space.with(&Key::for_target(target), now, |entry| entry.evict(now, is_selected));
         let _held_back = crate::logs::hold_back();
-        for (_, events, id) in &evicted {
-            events.lost(*id, LossReason::Gone);
+        for (_, environment, id) in &evicted {
+            environment.events.lost(*id, LossReason::Gone);
         }
         evicted.into_iter().map(|(holder, ..)| holder).collect()
     }
@@ -143,7 +152,6 @@ impl Backend for MemoryBackend {
         Capabilities {
             mutex: true,
             rw_lock: true,
-            upgradeable: true,
             semaphore: true,
             writer_preference: true,
             fifo: true,
@@ -155,21 +163,28 @@ impl Backend for MemoryBackend {
             cross_process: false,
             local: true,
             frees_dead_holder_within: Duration::ZERO,
-            inspect: true,
-            list: true,
-            force_release: true,
             force_release_ends_session: false,
-            records: true,
-            prune: true,
-            detach: true,
             physical_names: true,
-            ..Capabilities::default()
+            ..self.extensions().capabilities()
+        }
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        Extensions {
+            inspect: Some(self),
+            list: Some(self),
+            force_release: Some(self),
+            prune: Some(self),
+            records: Some(self),
+            detach: Some(self),
+            upgrade: Some(self),
+            ..Extensions::default()
         }
     }
 
     fn start(&self, environment: Environment) {
         // A backend belongs to one engine, so later calls are ignored.
-        let _ = self.environment.set(environment);
+        let _ = self.environment.set(Arc::new(environment));
     }
 
     fn prepare(&self, _: &Target, _: &LockOptions) -> Result<Prepared> {
@@ -195,9 +210,10 @@ impl Backend for MemoryBackend {
     fn enqueue<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Grant>> {
         Box::pin(async move {
             self.check_injected_failure(attempt)?;
-            let Environment { clock, events, .. } = self.environment();
+            let environment = self.environment();
+            let clock = &environment.clock;
             let key = Key::for_target(&attempt.spec.target);
-            let mut receiver = match self.space.with(&key, clock.now(), |entry| entry.enqueue(attempt, events)) {
+            let mut receiver = match self.space.with(&key, clock.now(), |entry| entry.enqueue(attempt, environment)) {
                 Ok(grant) => return Ok(grant),
                 Err(receiver) => receiver,
             };
@@ -252,9 +268,83 @@ impl Backend for MemoryBackend {
         Box::pin(async { LocalBackend::mint(self, hold) })
     }
 
+    fn verify(&self, hold: &Holding) -> Option<LossReason> {
+        let now = self.environment().clock.now();
+        let key = Key::for_target(&hold.attempt.spec.target);
+        let held = self.space.with(&key, now, |entry| entry.holds(hold.attempt.id));
+        (!held).then_some(LossReason::Gone)
+    }
+
+    fn observe(&self, hold: &Arc<Holding>) {
+        // Report a loss that happened before this call.
+        if let Some(reason) = self.verify(hold) {
+            self.environment().events.lost(hold.attempt.id, reason);
+        }
+    }
+}
+
+impl Inspect for MemoryBackend {
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        Box::pin(async move {
+            let now = self.environment().clock.now();
+            let key = Key::for_target(target);
+            Ok(self.space.with(&key, now, |entry| entry.inspect(target.name.as_str(), now)))
+        })
+    }
+}
+
+impl List for MemoryBackend {
+    fn list(&self, _: ListFilter, _: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(Page::whole(async { Ok(self.space.list(self.environment().clock.now())) }))
+    }
+}
+
+impl ForceRelease for MemoryBackend {
+    fn force_release<'a>(
+        &'a self,
+        target: &'a Target,
+        only: Option<&'a [Holder]>,
+    ) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(async move { Ok(self.evict(target, |holder| only.is_none_or(|only| holder.is_among(only)))) })
+    }
+}
+
+impl Prune for MemoryBackend {
+    fn prune(
+        &self,
+        older_than: Duration,
+        is_dry_run: bool,
+        _: Option<String>,
+    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(Page::whole(async move { Ok(self.prune_records(older_than, is_dry_run)) }))
+    }
+}
+
+impl Detach for MemoryBackend {
+    fn detach<'a>(&'a self, hold: &'a Holding, id: AttemptId, duration: Duration) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            let key = Key::for_target(&hold.attempt.spec.target);
+            let now = self.environment().clock.now();
+            let is_held = self.space.with(&key, now, |entry| entry.detach(hold.attempt.id, id, duration));
+            self.space.hold_detached.notify_waiters();
+            Ok(is_held)
+        })
+    }
+
+    fn renew_detached<'a>(&'a self, hold: &'a Holding, duration: Duration) -> BoxFuture<'a, Result<bool>> {
+        // An expired hold is removed before any access, so this can't revive one.
+        self.detach(hold, hold.attempt.id, duration)
+    }
+
+    fn release_detached<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<Released>> {
+        Box::pin(async { Ok(self.release_one(hold)) })
+    }
+}
+
+impl Upgrade for MemoryBackend {
     fn upgrade<'a>(&'a self, hold: &'a Arc<Holding>) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
-            let Environment { clock, .. } = self.environment();
+            let clock = &self.environment().clock;
             let key = Key::for_target(&hold.attempt.spec.target);
             let id = hold.attempt.id;
             let _withdraw = UpgradeGuard { backend: self, key: key.clone(), id };
@@ -283,71 +373,17 @@ impl Backend for MemoryBackend {
                 .ok_or_else(|| Error::lost(LossReason::Gone))
         })
     }
-
-    fn detach<'a>(&'a self, hold: &'a Holding, id: AttemptId, duration: Duration) -> BoxFuture<'a, Result<bool>> {
-        Box::pin(async move {
-            let key = Key::for_target(&hold.attempt.spec.target);
-            let now = self.environment().clock.now();
-            let is_held = self.space.with(&key, now, |entry| entry.detach(hold.attempt.id, id, duration));
-            self.space.hold_detached.notify_waiters();
-            Ok(is_held)
-        })
-    }
-
-    fn renew_detached<'a>(&'a self, hold: &'a Holding, duration: Duration) -> BoxFuture<'a, Result<bool>> {
-        // An expired hold is removed before any access, so this can't revive one.
-        self.detach(hold, hold.attempt.id, duration)
-    }
-
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
-    }
-
-    fn verify(&self, hold: &Holding) -> Option<LossReason> {
-        let now = self.environment().clock.now();
-        let key = Key::for_target(&hold.attempt.spec.target);
-        let held = self.space.with(&key, now, |entry| entry.holds(hold.attempt.id));
-        (!held).then_some(LossReason::Gone)
-    }
-
-    fn observe(&self, hold: &Arc<Holding>) {
-        // Report a loss that happened before this call.
-        if let Some(reason) = self.verify(hold) {
-            self.environment().events.lost(hold.attempt.id, reason);
-        }
-    }
-
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(async move {
-            let now = self.environment().clock.now();
-            let key = Key::for_target(target);
-            Ok(self.space.with(&key, now, |entry| entry.inspect(target.name.as_str(), now)))
-        })
-    }
-
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(async { Ok(self.space.list(self.environment().clock.now())) })
-    }
-
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(async move { Ok(self.prune_records(older_than, is_dry_run)) })
-    }
-
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async { Ok(self.evict(target, |_| true)) })
-    }
-
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async { Ok(self.evict(target, |holder| holder.is_among(holders))) })
-    }
 }
 
 impl LocalBackend for MemoryBackend {
     fn try_acquire(&self, attempt: &Attempt) -> Result<Outcome> {
         self.check_injected_failure(attempt)?;
-        let Environment { clock, events, .. } = self.environment();
+        let environment = self.environment();
+        let clock = &environment.clock;
         let now = clock.now();
-        Ok(self.space.with(&Key::for_target(&attempt.spec.target), now, |entry| entry.try_acquire(attempt, events)))
+        Ok(self
+            .space
+            .with(&Key::for_target(&attempt.spec.target), now, |entry| entry.try_acquire(attempt, environment)))
     }
 
     fn release(&self, hold: &Holding) -> Result<Released> {

@@ -16,6 +16,7 @@ use std::time::Duration;
 use super::all::MultiGuard;
 use super::guard::Guard;
 use super::lock::Lock;
+use crate::backend::{BackendError, Effect};
 use crate::clock::{Sleep, Time};
 use crate::engine::{Arrival, Engine, Ownership, Wait};
 use crate::select::{until, within};
@@ -214,11 +215,11 @@ impl AcquireAll {
 
     /// Returns how many attempts can run at once, so that the last of them still ends within the operation timeout.
     fn max_group_size(&self) -> usize {
-        let Engine { capabilities, adapter, pace, .. } = &*self.engine;
+        let Engine { tuning, adapter, pace, .. } = &*self.engine;
         let size = if !adapter.has_outages {
             // A local backend has no round trips to save.
             1
-        } else if capabilities.pipelines_attempts {
+        } else if tuning.pipelines_attempts {
             MAX_PIPELINED_ATTEMPTS
         } else {
             // The backend may send the attempts one after the other.
@@ -226,7 +227,7 @@ impl AcquireAll {
             let fitting = self.locks[0].operation_timeout().as_nanos() / attempt;
             usize::try_from(fitting).unwrap_or(usize::MAX).min(MAX_SEPARATE_ATTEMPTS)
         };
-        size.min(capabilities.batch_size.unwrap_or(size)).max(1)
+        size.min(tuning.batch_size.unwrap_or(size)).max(1)
     }
 
     /// Acquires one of the locks, and waits for it if the call may. Returns `false` if someone else holds it.
@@ -338,9 +339,8 @@ impl AcquireAll {
         if self.is_contended() {
             return Ok(false);
         }
-        Err(Error::unavailable("the backend did not grant all the locks before the timeout")
+        Err(Error::unanswered("the backend did not grant all the locks before the timeout")
             .with_advice("use a longer timeout")
-            .silent()
             .with_backend(self.engine.kind))
     }
 
@@ -389,7 +389,7 @@ impl AcquireAll {
                 .with_advice("check that it is running and reachable")
                 .with_lock(lock.name())
                 .with_backend(self.engine.kind)
-                .may_have_taken_effect();
+                .with_effect(Effect::Unknown);
             if !lock.should_retry(&error) && !self.engine.is_passing_outage(&error, began).await {
                 return Err(error);
             }

@@ -135,10 +135,4 @@ impl Mutex {
     pub async fn release_lease(&self, id: &LeaseId) -> Result<Release> {
         self.lock_queue()?.release_detached(id.0).await
     }
-
-    /// Fails if a guard of this mutex can't be detached for `duration`. The command asks before it locks.
-    #[doc(hidden)]
-    pub fn check_detach(&self, duration: Duration) -> Result<()> {
-        self.lock_queue()?.check_detach(Some(duration))
-    }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::engine::{Hold, Ownership};
+use crate::engine::{Hold, Owner, Ownership};
 use crate::{Error, Fence, HoldState, LossReason, Release, Result, Votes, logs};
 
 /// A held lock. Pass your work to [`run`](Self::run), which cancels it if the lock is lost, and releases the lock
@@ -41,7 +41,7 @@ impl Guard {
         self.hold().lock_queue().spec.target.name.as_str()
     }
 
-    fn hold(&self) -> &Arc<Hold> {
+    pub(crate) fn hold(&self) -> &Arc<Hold> {
         self.0.hold()
     }
 
@@ -54,7 +54,7 @@ impl Guard {
     /// Returns the state of the hold. Checks the clock and, on some backends, local system state, but does no network
     /// I/O.
     pub fn state(&self) -> HoldState {
-        self.hold().state(self.0.epoch()).0
+        self.hold().state(self.0.owner()).0
     }
 
     /// Returns how long the lock stays held without further renewals: zero once it is lost, and `None` if the hold
@@ -99,7 +99,7 @@ impl Guard {
 
     /// Returns a handle that can be cloned and kept. Dropping it releases nothing.
     pub fn held(&self) -> Held {
-        Held { hold: self.hold().clone(), epoch: self.0.epoch(), token: self.0.token() }
+        Held { hold: self.hold().clone(), owner: self.0.owner(), token: self.0.token() }
     }
 
     /// Returns an id for this hold that is safe to log. It can't be used to release the lock. Readers that
@@ -115,7 +115,7 @@ impl Guard {
     /// [`detach`](Self::detach), and lets another process renew or release the hold.
     pub fn lease_id(&self) -> Option<String> {
         let hold = self.hold();
-        hold.engine().backend.lease_id(hold.holding())
+        hold.engine().backend.extensions().handles?.lease_id(hold.holding())
     }
 
     /// Returns the lock's file descriptor, on the file backend. A child process that inherits it shares the lock until
@@ -123,7 +123,7 @@ impl Guard {
     #[cfg(unix)]
     pub fn descriptor(&self) -> Option<Arc<std::os::fd::OwnedFd>> {
         let hold = self.hold();
-        hold.engine().backend.descriptor(hold.holding())
+        hold.engine().backend.extensions().handles?.descriptor(hold.holding())
     }
 
     /// Releases the lock. Succeeds if it was held until now, as far as its server can say. Otherwise another holder may
@@ -167,18 +167,6 @@ impl Guard {
     pub async fn release(self) -> Result<Release> {
         self.0.end().answer().await
     }
-
-    /// Like [`ensure_held`](Self::ensure_held), but asks the server. Fails with another error than `Lost` if the server
-    /// doesn't say.
-    #[doc(hidden)]
-    pub async fn confirm(&self) -> Result<()> {
-        self.ensure_held()?;
-        let hold = self.hold().clone();
-        if hold.engine().adapter.has_outages {
-            self.hold().engine().on_io(async move { hold.confirm().await }).await?;
-        }
-        Ok(())
-    }
 }
 
 impl fmt::Debug for Guard {
@@ -210,7 +198,7 @@ impl fmt::Debug for Guard {
 pub struct Held {
     hold: Arc<Hold>,
     /// Distinguishes this handle's owner from later owners of the same hold, after local hand-offs.
-    epoch: u32,
+    owner: Owner,
     token: Option<u64>,
 }
 
@@ -239,7 +227,7 @@ impl Held {
 
     /// See [`Guard::state`].
     pub fn state(&self) -> HoldState {
-        self.hold.state(self.epoch).0
+        self.hold.state(self.owner).0
     }
 
     /// See [`Guard::remaining`]. Zero once the lock is lost or released.
@@ -257,7 +245,7 @@ impl Held {
 
     /// See [`Guard::votes`].
     pub fn votes(&self) -> Option<Votes> {
-        self.hold.engine().backend.votes(self.hold.holding())
+        self.hold.engine().backend.extensions().voting?.votes(self.hold.holding())
     }
 
     /// See [`Guard::ensure_held`].
@@ -266,7 +254,7 @@ impl Held {
     ///
     /// [`ErrorKind::Lost`](crate::ErrorKind::Lost), with the reason. A released lock gives this error too.
     pub fn ensure_held(&self) -> Result<()> {
-        let reason = match self.hold.state(self.epoch) {
+        let reason = match self.hold.state(self.owner) {
             (HoldState::Held | HoldState::AtRisk, _) => return Ok(()),
             (_, Some(reason)) => reason,
             (_, None) => LossReason::Other("it has been released".into()),
@@ -276,7 +264,7 @@ impl Held {
 
     /// See [`Guard::lost`].
     pub fn lost(&self) -> Lost {
-        Lost { hold: self.hold.clone(), epoch: self.epoch, waker_id: None }
+        Lost { hold: self.hold.clone(), owner: self.owner, waker_id: None }
     }
 
     pub(crate) fn lease(&self) -> Option<Duration> {
@@ -311,7 +299,7 @@ impl fmt::Debug for Held {
 #[must_use = "futures do nothing unless awaited"]
 pub struct Lost {
     hold: Arc<Hold>,
-    epoch: u32,
+    owner: Owner,
     /// The key of the waker registered with the hold.
     waker_id: Option<u64>,
 }
@@ -321,13 +309,13 @@ impl Future for Lost {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<LossReason> {
         let this = &mut *self;
-        this.hold.poll_lost(this.epoch, &mut this.waker_id, cx)
+        this.hold.poll_lost(this.owner, &mut this.waker_id, cx)
     }
 }
 
 impl Clone for Lost {
     fn clone(&self) -> Self {
-        Self { hold: self.hold.clone(), epoch: self.epoch, waker_id: None }
+        Self { hold: self.hold.clone(), owner: self.owner, waker_id: None }
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::fenced::Fenced;
 use super::guard::{Guard, Held};
+use crate::backend::BackendError;
 use crate::clock::Time;
 use crate::engine::{Arrival, Engine, LockQueue, Ownership, Wait};
 use crate::{Error, ErrorKind, Fencing, LockOptions, Name, Primitive, Result, Target};
@@ -206,7 +207,7 @@ impl Lock {
 
     pub(crate) fn timeout_error(&self, message: String) -> Error {
         let error = Error::new(ErrorKind::TimedOut, message).with_lock(self.name()).with_backend(self.engine.kind);
-        match self.lock_queue().ok().and_then(|lock_queue| self.engine.backend.refusal(&lock_queue.spec)) {
+        match self.lock_queue().ok().and_then(|lock_queue| self.engine.refusal(&lock_queue.spec)) {
             Some(votes) => error.with_votes(votes),
             None => error,
         }

@@ -278,6 +278,7 @@ impl UpgradeableGuard {
                 // The I/O thread keeps the time, so that the upgrade also ends if this future isn't polled.
                 let timer = Sleep::until(engine.clock.clone(), ends);
                 let upgrade = engine.on_io(async move {
+                    let backend = backend.extensions().require_upgrade()?;
                     let given_up = async { _ = either(pin!(cancelled.notified()), pin!(timer)).await };
                     let lost_or_given_up = pin!(async { either(pin!(lost), pin!(given_up)).await });
                     match either(pin!(backend.upgrade(&holding)), lost_or_given_up).await {
@@ -317,7 +318,8 @@ async fn attempt_upgrade(hold: &Hold, limit: Option<Duration>) -> Result<bool> {
     let limit = limit.unwrap_or(Duration::MAX);
     let timeout = hold.lock_queue().spec.operation_timeout().min(limit);
     let call = Call::ending_by(&engine.pace, CallKind::Limited, timeout, engine.clock.now().after(limit));
-    engine.on_io(async move { call.answer(backend.try_upgrade(&holding)).await }).await
+    let upgrade = async move { call.answer(backend.extensions().require_upgrade()?.try_upgrade(&holding)).await };
+    engine.on_io(upgrade).await
 }
 
 fn hold_error(hold: &Hold, error: Error) -> Error {

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::backend::{Budget, Environment, before_timeout, next_pause};
+use crate::backend::{BackendError, Budget, Effect, Environment, before_timeout, next_pause};
 use crate::clock::{Sleep, Time};
 use crate::{Error, Result};
 
@@ -38,12 +38,12 @@ impl Backoff {
     ///
     /// # Errors
     ///
-    /// `error`, if it has no [`Error::retry_after`], or if the call has no time for the pause.
+    /// `error`, if it has no [`retry_after`](BackendError::retry_after), or if the call has no time for the pause.
     pub async fn pause(&mut self, environment: &Environment, error: Error) -> Result<()> {
         let Some(requested) = error.retry_after() else { return Err(error) };
         let Environment { clock, random, .. } = environment;
         let now = clock.now();
-        let time_left = self.ends.get_or_insert(now.after(before_timeout(environment.operation_timeout()))).since(now);
+        let time_left = self.ends.get_or_insert(now.after(before_timeout(environment.operation_timeout))).since(now);
         if requested >= time_left {
             return Err(error);
         }
@@ -75,7 +75,7 @@ pub async fn repeat<T, F: Future<Output = Result<T>>>(environment: &Environment,
             Err(error) => error,
         };
         has_no_effect &= error.has_no_effect();
-        backoff.pause(environment, error.no_effect(has_no_effect)).await?;
+        backoff.pause(environment, error.with_effect(Effect::none_if(has_no_effect))).await?;
     }
 }
 

@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, DirectBackend, Environment, Grant, Holding, Inspection, LocalBackend, Outcome,
-    Prepared, RecordStore, Released, Renewal, SharedReads,
+    Attempt, Backend, BoxFuture, DirectBackend, Environment, Extensions, Grant, Holding, Inspect, Inspection, List,
+    ListFilter, LocalBackend, Outcome, Prepared, Released, Renewal, SharedReads, Tuning,
 };
 use pilotman_core::memory::MemoryBackend;
-use pilotman_core::{Capabilities, Error, LockOptions, Result, Target};
+use pilotman_core::{Capabilities, Error, LockOptions, Result, Target, TokenPolicy};
 use tokio::time::sleep;
 
 pub(crate) const ROUND_TRIP: Duration = Duration::from_millis(20);
@@ -56,7 +56,7 @@ impl Server {
 
     /// Returns the number of holders of all locks. Unlike an inspection, it works after `close`.
     pub(crate) async fn holders(&self) -> usize {
-        self.inner.list().await.unwrap().iter().map(|lock| lock.holders.len()).sum()
+        self.inner.list(ListFilter::All, None).await.unwrap().items.iter().map(|lock| lock.holders.len()).sum()
     }
 
     /// Runs `work` when a request has arrived, and returns its result when the reply has.
@@ -91,7 +91,7 @@ pub(crate) struct Distant(pub(crate) Arc<Server>);
 
 /// Removes a token that the caller has declined, so that a hand-off needs none.
 fn as_requested(grant: Grant, attempt: &Attempt) -> Grant {
-    Grant { token: grant.token.filter(|_| !attempt.spec.options.declines_token()), ..grant }
+    Grant { token: grant.token.filter(|_| attempt.spec.options.token_policy() != TokenPolicy::Declined), ..grant }
 }
 
 impl Backend for Distant {
@@ -100,10 +100,22 @@ impl Backend for Distant {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = self.0.inner.capabilities();
-        capabilities.bounds_attempts = true;
-        capabilities.queues_single_attempts = self.0.service_time > Some(Duration::ZERO);
-        capabilities
+        self.0.inner.capabilities()
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.records = self.0.inner.extensions().records;
+        extensions.shared_reads = (self.0.sharing != Sharing::Never).then_some(self as _);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.bounds_attempts = true;
+        tuning.queues_single_attempts = self.0.service_time > Some(Duration::ZERO);
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -122,22 +134,8 @@ impl Backend for Distant {
         self.0.inner.check()
     }
 
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        let inspection = self.0.inner.inspect(target);
-        // The other tests look at the server without letting time pass.
-        if self.0.service_time.is_some() { Box::pin(self.0.exchange(inspection)) } else { inspection }
-    }
-
-    fn records(&self) -> Option<&dyn RecordStore> {
-        self.0.inner.records()
-    }
-
     fn direct(&self) -> Option<&dyn DirectBackend> {
         (!self.0.is_reconnecting.load(Ordering::SeqCst)).then_some(self)
-    }
-
-    fn shared_reads(&self) -> Option<&dyn SharedReads> {
-        (self.0.sharing != Sharing::Never).then_some(self)
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
@@ -170,6 +168,14 @@ impl Backend for Distant {
 
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
         Box::pin(self.0.exchange(Backend::mint(&self.0.inner, hold)))
+    }
+}
+
+impl Inspect for Distant {
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        let inspection = self.0.inner.inspect(target);
+        // The other tests look at the server without letting time pass.
+        if self.0.service_time.is_some() { Box::pin(self.0.exchange(inspection)) } else { inspection }
     }
 }
 

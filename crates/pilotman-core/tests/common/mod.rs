@@ -13,8 +13,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
 
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Grant, Holder, Holding, Inspection, LocalBackend, NewRecord, Outcome,
-    Prepared, Record, RecordKey, RecordStore, Released, Renewal,
+    Attempt, Backend, BackendError, BoxFuture, Effect, Environment, Extensions, ForceRelease, Grant, Holding,
+    LocalBackend, NewRecord, Outcome, Prepared, Record, RecordKey, RecordStore, Released, Renewal, Tuning,
 };
 use pilotman_core::blocking::CancelToken;
 use pilotman_core::memory::MemoryBackend;
@@ -153,7 +153,7 @@ impl Script {
 
     fn maybe_drop_reply(&self) -> Result<()> {
         if self.drop_next_reply.swap(false, Ordering::SeqCst) {
-            Err(Error::unavailable("the answer to the attempt was lost").may_have_taken_effect())
+            Err(Error::unavailable("the answer to the attempt was lost").with_effect(Effect::Unknown))
         } else {
             Ok(())
         }
@@ -216,8 +216,21 @@ impl Backend for Scripted {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.inner.capabilities();
         capabilities.waiting = self.waiting;
-        capabilities.bounds_attempts = self.bounds_attempts;
         capabilities
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = self.inner.extensions().inspect;
+        extensions.force_release = self.inner.extensions().force_release;
+        extensions.records = (!self.is_local).then_some(self as _);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.bounds_attempts = self.bounds_attempts;
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -320,18 +333,6 @@ impl Backend for Scripted {
         self.inner.observe(hold);
     }
 
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        self.inner.inspect(target)
-    }
-
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        self.inner.force_release(target)
-    }
-
-    fn records(&self) -> Option<&dyn RecordStore> {
-        (!self.is_local).then_some(self)
-    }
-
     fn close(&self) -> BoxFuture<'_, ()> {
         self.script.log_call("close");
         self.inner.close()
@@ -350,7 +351,9 @@ impl RecordStore for Scripted {
             match fault {
                 Some(RecordFault::Fail(error)) => return Err(error),
                 Some(RecordFault::BreakLock) => {
-                    self.force_release(&Target { name: key.name.clone(), primitive: Primitive::Mutex }).await?;
+                    self.inner
+                        .force_release(&Target { name: key.name.clone(), primitive: Primitive::Mutex }, None)
+                        .await?;
                 }
                 Some(RecordFault::Replace(text)) => {
                     self.inner.write(key, &NewRecord { value: text.into(), ..*record }).await?;

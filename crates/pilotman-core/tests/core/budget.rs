@@ -8,7 +8,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Budget, Environment, Holding, Inspection, Outcome, Prepared, Released, Renewal,
+    Attempt, Backend, BoxFuture, Budget, Environment, Extensions, Holding, Outcome, Prepared, Released, Renewal, Tuning,
 };
 use pilotman_core::clock::{Alarm, Clock, Time};
 use pilotman_core::memory::MemoryBackend;
@@ -89,12 +89,23 @@ impl Backend for Slow {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.0.capabilities();
         capabilities.waiting = Waiting::Poll;
-        capabilities.batch_size = self.1.batch_size;
-        capabilities.pipelines_attempts = self.1.pipelines_attempts;
-        capabilities.bounds_attempts = self.1.bounds_attempts;
-        capabilities.min_poll_interval = self.1.min_poll_interval;
-        capabilities.yield_pause = self.1.yield_pause;
         capabilities
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = self.0.extensions().inspect;
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.batch_size = self.1.batch_size;
+        tuning.pipelines_attempts = self.1.pipelines_attempts;
+        tuning.bounds_attempts = self.1.bounds_attempts;
+        tuning.min_poll_interval = self.1.min_poll_interval;
+        tuning.yield_pause = self.1.yield_pause;
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -113,10 +124,6 @@ impl Backend for Slow {
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.1.exchange(false))
-    }
-
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        self.0.inspect(target)
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
@@ -193,7 +200,7 @@ async fn option_raises_the_timeout() {
     patient.mutex("a").try_acquire().await.unwrap().unwrap().release().await.unwrap();
 
     let (locks, server) = open(slow(), timeout(4 * SECOND));
-    assert_eq!(server.environment.lock().unwrap().as_ref().unwrap().operation_timeout(), 4 * SECOND);
+    assert_eq!(server.environment.lock().unwrap().as_ref().unwrap().operation_timeout, 4 * SECOND);
     let guard = locks.with_options(LockOptions::default()).mutex("a").try_acquire().await.unwrap().unwrap();
     guard.release().await.unwrap();
 }

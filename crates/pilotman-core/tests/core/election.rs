@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
-use pilotman_core::backend::{NewRecord, RecordKey, RecordKind, RecordStore, RecordVersion};
+use pilotman_core::backend::{BackendError, NewRecord, RecordKey, RecordKind, RecordStore, RecordVersion};
 use pilotman_core::clock::ManualClock;
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::testing::TestLocks;
@@ -32,7 +32,7 @@ fn advance_while_pending<T>(test: &TestLocks, seconds: u32, mut run: Pin<&mut im
 #[tokio::test]
 async fn candidate_leads_soon_after_a_long_outage() {
     let test = TestLocks::new();
-    test.fail("a", Error::unavailable("the server is down").no_effect(true));
+    test.fail("a", Error::unsent("the server is down"));
     let election = test.locks().election("a");
     let mut run = pin!(election.run("me", async |_| ControlFlow::Break(())));
     advance_while_pending(&test, 45, run.as_mut());
@@ -86,7 +86,7 @@ async fn wrong_configuration_fails_even_after_an_outage() {
     let test = TestLocks::new();
     // Success with another lock says nothing about the permissions that an election needs.
     drop(test.locks().mutex("b").acquire().await.unwrap());
-    test.fail("a", Error::unavailable("the server is down").no_effect(true));
+    test.fail("a", Error::unsent("the server is down"));
     let election = test.locks().election("a");
     let mut run = pin!(election.run("me", async |_| ControlFlow::Break(())));
     advance_while_pending(&test, 3, run.as_mut());

@@ -6,6 +6,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use crate::common::{Scripted, TIMEOUT, eventually, poll_once, with_timeout};
+use pilotman_core::backend::BackendError;
 use pilotman_core::clock::{Clock, ManualClock};
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::random::SeededRandom;
@@ -198,7 +199,7 @@ async fn backoff_of_acquire_all_ends_at_the_timeout() {
 #[tokio::test]
 async fn waiter_that_retries_a_failing_local_backend_is_not_contention() {
     let test = TestLocks::new();
-    test.fail("a", Error::unavailable("the disk is full").no_effect(true));
+    test.fail("a", Error::rejected("the disk is full"));
     let mutex = test.locks().mutex("a").retry_unreachable();
     let mut waiter = pin!(mutex.acquire());
     assert!(poll_once(waiter.as_mut()).is_pending());
@@ -230,7 +231,7 @@ async fn campaign_ends_at_its_timeout_even_if_the_candidate_has_just_recovered()
 #[tokio::test]
 async fn acquire_all_retries_an_unreachable_backend_for_names_that_may_be_aliases() {
     let (test, names) = (TestLocks::new(), ["/a", "/b"]);
-    test.fail("/b", Error::unavailable("the server is down").no_effect(true));
+    test.fail("/b", Error::unsent("the server is down"));
     assert_eq!(test.locks().acquire_all(names).await.unwrap_err().kind(), ErrorKind::Unavailable);
     let mut options = LockOptions::default();
     options.retry_unreachable = true;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Grant, Holding, Inspection, Outcome, Prepared, Released, Renewal,
+    Attempt, Backend, BoxFuture, Environment, Extensions, Grant, Holding, Outcome, Prepared, Released, Renewal,
 };
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{Capabilities, LockOptions, Locks, Result, Target, Waiting};
@@ -44,6 +44,12 @@ impl Backend for Server {
         capabilities
     }
 
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = self.inner.extensions().inspect;
+        extensions
+    }
+
     fn start(&self, environment: Environment) {
         self.inner.start(environment);
     }
@@ -58,10 +64,6 @@ impl Backend for Server {
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         self.inner.check()
-    }
-
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        self.inner.inspect(target)
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {

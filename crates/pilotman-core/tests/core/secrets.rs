@@ -3,6 +3,7 @@
 use std::fmt;
 
 use pilotman_core::Error;
+use pilotman_core::backend::BackendError;
 
 /// The error of a driver.
 #[derive(Default)]

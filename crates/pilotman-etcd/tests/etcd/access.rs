@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use pilotman_core::unstable::JobExt;
 use pilotman_core::{ErrorKind, Locks, Primitive};
 use pilotman_etcd::Etcd;
 use pilotman_testkit::servers::etcd::EtcdCluster;

@@ -2,7 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use pilotman_core::backend::{AttemptId, Released};
+use pilotman_core::backend::{AttemptId, BackendError, Effect, Released};
+use pilotman_core::unstable::lock;
 use pilotman_core::{Error, LossReason, Result};
 
 use crate::disk::directory::MAX_RACES;
@@ -13,7 +14,6 @@ use crate::disk::open::{self, Access};
 use crate::disk::sys::{self, Errno};
 use crate::order::turns::FreeTurnMarker;
 use crate::shared::Shared;
-use crate::sync::lock;
 use crate::wakeup::events::Subscription;
 use crate::wakeup::waiters::{OtherWaiters, Waiters};
 
@@ -127,7 +127,7 @@ impl ExclusiveFile {
                 }
             }
         }
-        Err(Error::unavailable(format!("{} keeps being replaced", self.lock_path.path.display())).no_effect(true))
+        Err(Error::rejected(format!("{} keeps being replaced", self.lock_path.path.display())))
     }
 
     /// Ends the hold of this attempt.
@@ -148,7 +148,7 @@ impl ExclusiveFile {
         if let Err(errno) = file.unlock() {
             // Closing the file also unlocks it, unless another process has the descriptor.
             state.open = None;
-            return Err(failed("can't unlock", &self.lock_path.path, errno).may_have_taken_effect());
+            return Err(failed("can't unlock", &self.lock_path.path, errno).with_effect(Effect::Unknown));
         }
         let others_wait = shared.wake_waiters(file, &open.waiters, self.key);
         // The next holder may start a free turn, so this process must check for one on its next attempt.
@@ -174,7 +174,7 @@ impl ExclusiveFile {
         let unlocked = state.open.as_ref().map_or(Ok(()), |open| open.file.unlock());
         unlocked.map_err(|errno| {
             state.open = None;
-            failed("can't unlock", &self.lock_path.path, errno).may_have_taken_effect()
+            failed("can't unlock", &self.lock_path.path, errno).with_effect(Effect::Unknown)
         })
     }
 

@@ -2,7 +2,8 @@
 
 use std::sync::{Arc, Mutex};
 
-use pilotman_core::backend::Released;
+use pilotman_core::backend::{BackendError, Effect, Released};
+use pilotman_core::unstable::lock;
 use pilotman_core::{Error, LossReason, Result};
 
 use crate::disk::directory::MAX_RACES;
@@ -13,7 +14,6 @@ use crate::disk::open::{self, Access};
 use crate::holding::hold::OpenFileHold;
 use crate::order::gate::Gate;
 use crate::shared::Shared;
-use crate::sync::lock;
 use crate::wakeup::waiters::Waiters;
 
 /// The maximum number of open files cached for later reads of the same lock.
@@ -71,7 +71,7 @@ impl Readers {
             self.keep_spare(file);
             return Ok(None);
         }
-        Err(Error::unavailable(format!("{} keeps being replaced", self.lock_path.path.display())).no_effect(true))
+        Err(Error::rejected(format!("{} keeps being replaced", self.lock_path.path.display())))
     }
 
     fn take_spare(&self, shared: &Shared) -> Result<Arc<LockFile>> {
@@ -101,7 +101,7 @@ impl Readers {
         if hold.end() {
             hold.file
                 .unlock()
-                .map_err(|errno| failed("can't unlock", &self.lock_path.path, errno).may_have_taken_effect())?;
+                .map_err(|errno| failed("can't unlock", &self.lock_path.path, errno).with_effect(Effect::Unknown))?;
             self.keep_spare(hold.file.clone());
         }
         Ok(())
@@ -114,7 +114,7 @@ impl Readers {
         }
         hold.file
             .unlock()
-            .map_err(|errno| failed("can't unlock", &self.lock_path.path, errno).may_have_taken_effect())?;
+            .map_err(|errno| failed("can't unlock", &self.lock_path.path, errno).with_effect(Effect::Unknown))?;
         let others_wait = shared.wake_waiters(&hold.file, &self.waiters(shared), self.key);
         self.keep_spare(hold.file.clone());
         Ok(lost.map_or(Released::Free { others_wait }, Released::Gone))

@@ -3,7 +3,8 @@
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
 
-use pilotman_core::backend::Released;
+use pilotman_core::backend::{BackendError, Effect, Released};
+use pilotman_core::unstable::lock;
 use pilotman_core::{ErrorKind, LossReason, Result};
 
 use crate::acquire::sizes::HeldPermitCounter;
@@ -14,7 +15,6 @@ use crate::disk::open::{self, Access};
 use crate::disk::{directory, sys};
 use crate::holding::hold::OpenFileHold;
 use crate::shared::Shared;
-use crate::sync::lock;
 use crate::wakeup::waiters::Waiters;
 
 /// The maximum number of permit files kept open. Closing a file wakes waiters. A semaphore up to this size can be
@@ -85,7 +85,7 @@ impl Permits {
         if hold.end() {
             hold.file
                 .unlock()
-                .map_err(|errno| failed("can't unlock", &hold.lock_path.path, errno).may_have_taken_effect())?;
+                .map_err(|errno| failed("can't unlock", &hold.lock_path.path, errno).with_effect(Effect::Unknown))?;
             // Keep the file open: closing it would wake waiters, which can't get the permit either.
             if state.spare.len() < MAX_SPARE_FILES {
                 state.spare.push((hold.index, hold.file.clone()));
@@ -220,7 +220,7 @@ impl Permits {
         let state = &mut *lock(&self.state);
         hold.file
             .unlock()
-            .map_err(|errno| failed("can't unlock", &hold.lock_path.path, errno).may_have_taken_effect())?;
+            .map_err(|errno| failed("can't unlock", &hold.lock_path.path, errno).with_effect(Effect::Unknown))?;
         let waiters = match &state.waiters {
             Some(waiters) if waiters.is_current(shared.now()) => waiters.clone(),
             _ => state.waiters.insert(shared.waiters(&self.lock_path.directory)).clone(),

@@ -162,7 +162,7 @@ impl FileSlot {
         }
     }
 
-    /// Implements [`Backend::is_left_free`](pilotman_core::backend::Backend::is_left_free).
+    /// Implements [`LeaveFree::is_left_free`](pilotman_core::backend::LeaveFree::is_left_free).
     pub(crate) fn is_left_free(&self) -> bool {
         matches!(&self.files, Files::Mutex(file) if file.is_left_free())
     }

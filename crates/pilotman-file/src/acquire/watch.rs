@@ -9,14 +9,13 @@ use std::time::Duration;
 use pilotman_core::Result;
 use pilotman_core::backend::{Attempt, AttemptId, BoxFuture, Watch};
 use pilotman_core::clock::Sleep;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 
 use crate::acquire::slot::{FileSlot, Files};
 use crate::disk::file::FileId;
 use crate::disk::sys;
 use crate::order::queue::Ticket;
 use crate::shared::Shared;
-use crate::sync::lock;
 use crate::wakeup::events::{Event, Interest, Subscription, subscribe};
 use crate::wakeup::waiters::Waiters;
 

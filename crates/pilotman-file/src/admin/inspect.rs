@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::num::NonZeroU32;
 use std::path::Path;
 
-use pilotman_core::backend::{Holder, Inspection};
+use pilotman_core::backend::{BackendError, Effect, Holder, Inspection};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, NameRule, Primitive, Result, Target};
 
@@ -252,7 +252,9 @@ pub(crate) fn force_release(shared: &Shared, target: &Target, shown: Option<&[Ho
         }
     }
     match first_error {
-        Some(error) if evicted.is_empty() || shown.is_none() => return Err(error.no_effect(evicted.is_empty())),
+        Some(error) if evicted.is_empty() || shown.is_none() => {
+            return Err(error.with_effect(Effect::none_if(evicted.is_empty())));
+        }
         Some(error) => logs::warn!(%error, "can't free every permit"),
         None => {}
     }

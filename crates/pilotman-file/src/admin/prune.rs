@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use pilotman_core::backend::Leftover;
+use pilotman_core::backend::{BackendError, Effect, Leftover};
 use pilotman_core::unstable::{is_job_record_needed, logs};
 use pilotman_core::{Error, NameRule, Primitive, Result};
 
@@ -65,9 +65,8 @@ fn exclude_other_prunes(shared: &Shared, path: &LockPath) -> Result<LockFile> {
     if lock_in_place(&file, path, LockMode::Exclusive)? {
         Ok(file)
     } else {
-        Err(Error::unavailable(format!("another process is pruning {}", path.directory.display()))
-            .with_advice("try again when it has finished")
-            .no_effect(true))
+        Err(Error::rejected(format!("another process is pruning {}", path.directory.display()))
+            .with_advice("try again when it has finished"))
     }
 }
 
@@ -266,5 +265,5 @@ fn exists(path: &LockPath) -> bool {
 }
 
 fn cant_remove(path: &LockPath) -> impl Fn(Errno) -> Error {
-    |errno| failed("can't remove", &path.path, errno).may_have_taken_effect()
+    |errno| failed("can't remove", &path.path, errno).with_effect(Effect::Unknown)
 }

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
+use pilotman_core::backend::BackendError;
 use pilotman_core::{Error, Result};
 
 use crate::disk::failure::{failed, unusable};
@@ -30,7 +31,7 @@ pub(crate) fn open_or_create(path: &Path, trust: Trust) -> Result<Handle> {
         }
     }
     refuse_dangling_link(path)?;
-    Err(Error::unavailable(format!("the lock directory {} keeps being removed", path.display())).no_effect(true))
+    Err(Error::rejected(format!("the lock directory {} keeps being removed", path.display())))
 }
 
 /// Fails if a directory can't be created because it or a parent is a link to nothing.

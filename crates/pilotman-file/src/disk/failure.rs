@@ -4,6 +4,7 @@ use std::io::ErrorKind::PermissionDenied;
 use std::path::Path;
 
 use pilotman_core::Error;
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::unstable::logs;
 
 use crate::disk::mounts::{self, Danger};
@@ -24,7 +25,7 @@ pub(crate) fn failed(what: &str, path: &Path, errno: Errno) -> Error {
     } else {
         error.with_advice(advice)
     };
-    error.with_source(cause).no_effect(true)
+    error.with_source(cause).with_effect(Effect::None)
 }
 
 /// Treats a damaged or inaccessible file as absent. Other errors, such as running out of file descriptors, say nothing

@@ -27,9 +27,7 @@ pub(crate) enum Danger {
 /// Fails if locks in `directory` are known to be unsafe.
 pub(crate) fn check(directory: &Path) -> Result<()> {
     match Danger::at(directory).filter(|danger| danger.rules_out(directory)) {
-        Some(danger) => {
-            Err(Error::misconfigured(danger.describe(directory)).with_advice(danger.way_out()).no_effect(true))
-        }
+        Some(danger) => Err(Error::misconfigured(danger.describe(directory)).with_advice(danger.way_out())),
         None => Ok(()),
     }
 }

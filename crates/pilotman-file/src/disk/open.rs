@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use pilotman_core::backend::BackendError;
 use pilotman_core::random::{Random, SystemRandom};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
@@ -43,9 +44,8 @@ pub(crate) fn open_or_create(
             Ok(())
         })?;
     }
-    Err(Error::unavailable(format!("{} keeps being removed", lock_path.path.display()))
-        .with_advice("if this is a bind mount of a file that was removed, mount the file's directory instead")
-        .no_effect(true))
+    Err(Error::rejected(format!("{} keeps being removed", lock_path.path.display()))
+        .with_advice("if this is a bind mount of a file that was removed, mount the file's directory instead"))
 }
 
 pub(crate) fn write_note(file: Fd<'_>, lock_path: &LockPath, note: Option<&str>) {

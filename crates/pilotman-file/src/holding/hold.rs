@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex};
 
 use pilotman_core::LossReason;
 use pilotman_core::backend::AttemptId;
+use pilotman_core::unstable::lock;
 
 use crate::disk::file::LockFile;
 use crate::disk::lock_path::LockPath;
 use crate::shared::Shared;
-use crate::sync::lock;
 use crate::wakeup::events::Subscription;
 
 /// A read lock or a semaphore permit. Dropping it without a release closes its file, which unlocks it.

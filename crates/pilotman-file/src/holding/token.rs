@@ -4,6 +4,8 @@
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
+use pilotman_core::backend::BackendError;
+use pilotman_core::unstable::lock;
 use pilotman_core::{Error, Result};
 
 use crate::disk::directory::{self, MAX_RACES};
@@ -13,7 +15,6 @@ use crate::disk::lock_path::LockPath;
 use crate::disk::open::{self, Access};
 use crate::disk::sys::{self, Errno};
 use crate::shared::Shared;
-use crate::sync::lock;
 
 /// Twenty digits and a newline. The length never changes, so each write replaces the whole content.
 const COUNTER_BYTES: usize = 21;
@@ -73,7 +74,7 @@ impl Counter {
             }
             return token;
         }
-        Err(Error::unavailable(format!("{} keeps being replaced", self.lock_path.path.display())).no_effect(true))
+        Err(Error::rejected(format!("{} keeps being replaced", self.lock_path.path.display())))
     }
 
     /// Returns the last token, or `None` if there was none.
@@ -119,7 +120,7 @@ impl Counter {
             }
             self.create(shared)?;
         }
-        Err(Error::unavailable(format!("{} keeps being removed", self.lock_path.path.display())).no_effect(true))
+        Err(Error::rejected(format!("{} keeps being removed", self.lock_path.path.display())))
     }
 
     /// Creates the counter at zero. The file is written before it is renamed into place, because releases up to 0.1.11
@@ -154,9 +155,8 @@ pub(crate) fn lock_briefly(file: &LockFile, lock_path: &LockPath, mode: LockMode
             Err(errno) => return Err(failed("can't lock", &lock_path.path, errno)),
         }
     }
-    Err(Error::unavailable(format!("{} is still locked by another process", lock_path.path.display()))
-        .with_advice("look for a suspended process, and resume or kill it")
-        .no_effect(true))
+    Err(Error::rejected(format!("{} is still locked by another process", lock_path.path.display()))
+        .with_advice("look for a suspended process, and resume or kill it"))
 }
 
 /// Flushes a counter to the disk if tokens are durable. Unlock the file first: a busy disk can take longer than others

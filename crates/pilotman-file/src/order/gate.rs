@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use pilotman_core::backend::AttemptId;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{ErrorKind, Result};
 
 use crate::disk::directory::MAX_RACES;
@@ -17,7 +17,6 @@ use crate::disk::lock_path::LockPath;
 use crate::disk::open::{self, Access};
 use crate::disk::sys;
 use crate::shared::{Shared, unix_millis};
-use crate::sync::lock;
 
 /// A waiting writer records each attempt in the gate's file. After this time without an attempt, the writer counts as
 /// stopped, and readers may pass until it resumes.

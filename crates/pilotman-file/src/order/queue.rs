@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use pilotman_core::Result;
 use pilotman_core::backend::{Attempt, AttemptId};
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 
 use crate::disk::byte_locks;
 use crate::disk::failure::failed;
@@ -22,7 +22,6 @@ use crate::disk::lock_path::LockPath;
 use crate::disk::open::{self, Access};
 use crate::disk::sys::{self, Errno};
 use crate::shared::{Shared, unix_millis};
-use crate::sync::lock;
 
 /// The number of bytes reserved for one ticket. A ticket's timestamp is in milliseconds, modulo this number.
 const TICKET_BYTES: u64 = 1 << 24;

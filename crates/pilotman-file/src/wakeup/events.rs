@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
 use crate::disk::sys::{Errno, Fd};
-use crate::sync::lock;
 #[cfg(all(target_os = "linux", not(pilotman_portable)))]
 #[path = "events/inotify.rs"]
 mod source;
@@ -20,7 +19,7 @@ mod source;
 #[path = "events/none.rs"]
 mod source;
 
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use source::{Report, Source};
 
 /// How often loss listeners are called without an event.

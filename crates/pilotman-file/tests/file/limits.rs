@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 
+use crate::common::listing;
 use crate::common::*;
-use pilotman_core::backend::Backend;
+use pilotman_core::backend::{Backend, Diagnose, ForceRelease, Inspect};
 use pilotman_core::{ErrorKind, NameRule, Primitive};
 use pilotman_file::{FileBackend, FileOptions};
 use pilotman_testkit::harness::skip_unless_root;
@@ -135,7 +136,7 @@ fn users_share_locks_with_any_umask() {
             assert!(held.token >= Some(min_token), "{primitive}: {:?}", held.token);
             lock.release(&held);
         }
-        assert_eq!(pollster::block_on(backend.list()).unwrap().len(), 1);
+        assert_eq!(listing(&*backend).unwrap().len(), 1);
     };
     match role().as_deref() {
         Some("first") => {
@@ -171,7 +172,7 @@ fn inaccessible_file_is_reported_or_skipped() {
         for _ in 0..20 {
             assert!(permits.is_free(), "the other permit is free");
         }
-        assert_eq!(pollster::block_on(backend.list()).unwrap().len(), 2);
+        assert_eq!(listing(&*backend).unwrap().len(), 2);
         return;
     }
     if skip_unless_root() {
@@ -254,7 +255,7 @@ fn holders_in_fallback_directory_are_not_missed_when_descriptors_run_out() {
     for limit in 0..32 {
         setrlimit(Resource::Nofile, Rlimit { current: Some(limit), ..before }).unwrap();
         assert!(!matches!(pollster::block_on(mutex.try_acquire()), Ok(Some(_))), "two holders at {limit}");
-        if let Ok(list) = pollster::block_on(permit.backend.list()) {
+        if let Ok(list) = listing(&*permit.backend) {
             assert_eq!(list.iter().flat_map(|lock| &lock.holders).count(), 2, "at {limit}");
         }
     }
@@ -331,7 +332,7 @@ fn force_release_skips_an_unusable_permit_file() {
     let lock = lock(directory.path(), "a", permits(1));
     let _held = lock.take();
     std::fs::create_dir(path_of(&lock).join("5")).unwrap();
-    assert_eq!(pollster::block_on(lock.backend.force_release(&lock.spec.target)).unwrap().len(), 1);
+    assert_eq!(pollster::block_on(lock.backend.force_release(&lock.spec.target, None)).unwrap().len(), 1);
 }
 
 #[test]
@@ -339,7 +340,7 @@ fn force_release_that_fails_halfway_admits_its_effect() {
     const TEST: &str = "limits::force_release_that_fails_halfway_admits_its_effect";
     if role().is_some() {
         let (backend, target) = (shared_backend(&child_directory()), target("a", permits(2)));
-        let has_no_effect = || pollster::block_on(backend.force_release(&target)).unwrap_err().has_no_effect();
+        let has_no_effect = || pollster::block_on(backend.force_release(&target, None)).unwrap_err().has_no_effect();
         return assert_eq!([has_no_effect(), has_no_effect()], [false, true]);
     }
     if skip_unless_root() {

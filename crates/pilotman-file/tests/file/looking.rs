@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::common::listing;
 use crate::common::*;
-use pilotman_core::backend::{Backend, Inspection};
+use pilotman_core::backend::{Backend, ForceRelease, Inspect, Inspection};
 use pilotman_core::{LossReason, NameRule, Primitive};
 use pilotman_file::{FileBackend, FileOptions};
 
@@ -84,7 +85,7 @@ fn status_shows_the_token_of_a_local_hand_off() {
 fn list_shows_lock_names() {
     let directory = tempfile::tempdir().unwrap();
     let backend = recording_backend(directory.path());
-    assert!(pollster::block_on(backend.list()).unwrap().is_empty());
+    assert!(listing(&*backend).unwrap().is_empty());
     let names = ["nightly job", "ärger/\n\"quoted\"", "only readers", "only permits"];
     let held = lock_of(&backend, names[0], Primitive::Mutex).take();
     assert!(lock_of(&backend, names[0], Primitive::Write).is_free());
@@ -95,7 +96,7 @@ fn list_shows_lock_names() {
     std::fs::write(directory.path().join("README"), "not a lock").unwrap();
     // The .NET library doesn't write the lock's name into its file.
     std::fs::write(directory.path().join("abc56LLTQOSBT6ULGHITLS4KQEIRREMO53J.lock"), "").unwrap();
-    let list = pollster::block_on(backend.list()).unwrap();
+    let list = listing(&*backend).unwrap();
     let mut found: Vec<_> = list.iter().map(|found| found.name.as_deref()).collect();
     found.sort_unstable();
     let mut expected: Vec<_> = names.iter().copied().map(Some).chain([None]).collect();
@@ -115,7 +116,7 @@ fn list_shows_exact_names() {
     assert!(lock_of(&backend, "job.pid", Primitive::Mutex).is_free());
     assert!(lock_of(&backend, "job.pid", Primitive::Read).is_free());
     std::fs::write(directory.path().join("job.pid.pm-job"), "").unwrap();
-    let list = pollster::block_on(backend.list()).unwrap();
+    let list = listing(&*backend).unwrap();
     assert_eq!(list.iter().map(|found| found.name.as_deref().unwrap()).collect::<Vec<_>>(), ["job.pid"]);
 }
 
@@ -124,7 +125,7 @@ fn force_release_frees_the_lock_and_reports_the_loss() {
     let directory = tempfile::tempdir().unwrap();
     for primitive in [Primitive::Mutex, Primitive::Read, Primitive::Write, permits(2)] {
         let (one, two) = (fenced(directory.path(), "a", primitive), fenced(directory.path(), "a", primitive));
-        let force = || pollster::block_on(two.backend.force_release(&two.spec.target)).unwrap();
+        let force = || pollster::block_on(two.backend.force_release(&two.spec.target, None)).unwrap();
         assert!(one.is_free());
         assert!(force().is_empty(), "nobody holds the lock");
         let held: Vec<_> = (0..primitive.limit().unwrap_or(1)).map(|_| one.take()).collect();
@@ -148,7 +149,7 @@ fn late_release_keeps_the_record_of_the_next_holder() {
     let (one, two) = (recording_backend(directory.path()), recording_backend(directory.path()));
     let (one, two) = (lock_of(&one, "a", Primitive::Mutex), lock_of(&two, "a", Primitive::Mutex));
     let first = one.take();
-    pollster::block_on(two.backend.force_release(&two.spec.target)).unwrap();
+    pollster::block_on(two.backend.force_release(&two.spec.target, None)).unwrap();
     let second = two.take();
     one.release(&first);
     let found = inspect(&two);
@@ -220,7 +221,7 @@ fn force_release_keeps_files_with_content() {
         assert!(lock.is_free());
         std::fs::write(&path, "gold").unwrap();
         let held = lock.take();
-        let force = || pollster::block_on(lock.backend.force_release(&lock.spec.target));
+        let force = || pollster::block_on(lock.backend.force_release(&lock.spec.target, None));
         let error = force().unwrap_err();
         assert!(error.kind() == pilotman_core::ErrorKind::Misconfigured && error.has_no_effect(), "{error:?}");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "gold");
@@ -256,7 +257,7 @@ fn force_release_spares_holders_that_were_not_shown() {
         let lock = lock_of(&backend, "a", primitive);
         let first = lock.take();
         let shown = inspect(&lock).holders;
-        let force = |shown| pollster::block_on(backend.force_release_of(&lock.spec.target, shown)).unwrap();
+        let force = |shown| pollster::block_on(backend.force_release(&lock.spec.target, Some(shown))).unwrap();
         lock.release(&first);
         assert_eq!(force(&shown), [], "nobody holds the lock");
         // Two holds of one process differ only in their timestamp.
@@ -278,7 +279,7 @@ fn damaged_counter_or_record_does_not_hide_the_holder() {
     std::fs::write(format!("{path}.token"), "banana").unwrap();
     std::fs::create_dir(format!("{path}.owner")).unwrap();
     assert_eq!(inspect(&lock).holders.len(), 1);
-    assert_eq!(pollster::block_on(lock.backend.list()).unwrap()[0].holders.len(), 1);
+    assert_eq!(listing(&*lock.backend).unwrap()[0].holders.len(), 1);
 }
 
 #[test]
@@ -288,7 +289,7 @@ fn force_release_spares_a_later_hold_in_the_fallback_directory() {
     let both = main.with_fallback(directory.path()).unwrap();
     let lock = lock_of(&recording_backend(directory.path()), "a", Primitive::Mutex);
     let holders = || pollster::block_on(both.inspect(&lock.spec.target)).unwrap().holders;
-    let force = |shown: &[_]| pollster::block_on(both.force_release_of(&lock.spec.target, shown)).unwrap();
+    let force = |shown: &[_]| pollster::block_on(both.force_release(&lock.spec.target, Some(shown))).unwrap();
     let first = lock.take();
     let shown = holders();
     lock.release(&first);
@@ -354,7 +355,7 @@ fn force_release_recognizes_a_hold_by_the_process_that_acquired_it() {
         let held = lock.take();
         let mut shown = inspect(&lock).holders;
         (shown[0].owner, shown[0].acquired_by) = (owner, acquired_by);
-        let broken = pollster::block_on(lock.backend.force_release_of(&lock.spec.target, &shown)).unwrap();
+        let broken = pollster::block_on(lock.backend.force_release(&lock.spec.target, Some(&shown))).unwrap();
         assert_eq!(broken, if is_same { &shown[..] } else { &[] }, "{shown:?}");
         lock.release(&held);
     }
@@ -384,8 +385,7 @@ fn force_release_that_fails_in_the_fallback_directory_reports_its_effect_on_the_
         let locks = pilotman_core::Locks::new(open().unwrap());
         let guard = pollster::block_on(locks.mutex("a").acquire()).unwrap();
         let shown = pollster::block_on(backend.inspect(&target)).unwrap().holders;
-        let work =
-            if names_holders { backend.force_release_of(&target, &shown) } else { backend.force_release(&target) };
+        let work = backend.force_release(&target, names_holders.then_some(&shown));
         let error = pollster::block_on(work).unwrap_err();
         assert!(guard.ensure_held().is_err() && !error.has_no_effect(), "{error:?}");
     }
@@ -416,8 +416,7 @@ fn force_release_spares_the_next_holder_in_the_fallback_directory() {
                 drop(first);
                 pollster::block_on(within(TIMEOUT, mutex.acquire())).unwrap().unwrap()
             });
-            let work =
-                if names_holders { backend.force_release_of(&target, &shown) } else { backend.force_release(&target) };
+            let work = backend.force_release(&target, names_holders.then_some(&shown));
             let broken = pollster::block_on(work).unwrap();
             assert_eq!(broken.len(), 1, "{broken:?}");
             next.join().unwrap()
@@ -451,7 +450,7 @@ fn force_release_spares_another_permit_of_the_same_process_in_the_fallback_direc
     let first = acquire();
     let shown = pollster::block_on(backend.inspect(&target)).unwrap().holders;
     let second = acquire();
-    assert_eq!(pollster::block_on(backend.force_release_of(&target, &shown)).unwrap(), shown);
+    assert_eq!(pollster::block_on(backend.force_release(&target, Some(&shown))).unwrap(), shown);
     assert!(first.ensure_held().is_err() && second.ensure_held().is_ok());
     assert!(fenced(&root.path().join("fallback"), "a", permits(2)).is_free());
 }
@@ -464,7 +463,7 @@ fn status_and_list_show_a_reader_whose_exact_name_is_also_a_directory() {
     let _held =
         (read.take(), lock_of(&backend, "a/b", Primitive::Mutex).take(), lock_of(&backend, "c/d", permits(1)).take());
     assert_eq!(inspect(&read).holders.len(), 1);
-    let list = pollster::block_on(backend.list()).unwrap();
+    let list = listing(&*backend).unwrap();
     assert_eq!(
         list.iter().map(|lock| (lock.name.as_deref(), lock.holders.len())).collect::<Vec<_>>(),
         [(Some("a"), 1)]
@@ -481,7 +480,7 @@ fn force_release_is_refused_while_another_program_is_blocked_on_the_file() {
     for primitive in [Primitive::Mutex, Primitive::Read] {
         let directory = tempfile::tempdir().unwrap();
         let lock = lock_of(&backend(directory.path()), "a", primitive);
-        let force_release = || pollster::block_on(lock.backend.force_release(&lock.spec.target));
+        let force_release = || pollster::block_on(lock.backend.force_release(&lock.spec.target, None));
         let held = lock.take();
         let file = std::fs::File::open(lock.backend.physical_name(&lock.spec.target).unwrap()).unwrap();
         let inode = format!(":{} ", file.metadata().unwrap().ino());
@@ -508,14 +507,14 @@ fn partly_refused_force_release_returns_the_holds_that_it_ended() {
     let lock = lock_of(&backend, "a", permits(3));
     let held = [lock.take(), lock.take(), lock.take()];
     std::fs::write(directory.path().join("a.permits/1"), "gold").unwrap();
-    let force = || pollster::block_on(backend.force_release_of(&lock.spec.target, &inspect(&lock).holders));
+    let force = || pollster::block_on(backend.force_release(&lock.spec.target, Some(&inspect(&lock).holders)));
     assert_eq!(force().unwrap().len(), 2);
     assert_eq!(held.iter().filter(|held| backend.verify(&held.holding).is_some()).count(), 2);
     assert!(force().unwrap_err().has_no_effect());
     // A caller that names no holders has nothing to compare the result with, so it gets the error.
     let next = lock_of(&backend, "a", permits(4));
     let _next = [next.take(), next.take()];
-    assert!(!pollster::block_on(backend.force_release(&lock.spec.target)).unwrap_err().has_no_effect());
+    assert!(!pollster::block_on(backend.force_release(&lock.spec.target, None)).unwrap_err().has_no_effect());
     assert_eq!(inspect(&lock).holders.len(), 1);
 }
 
@@ -530,7 +529,7 @@ fn status_and_list_ignore_unrelated_files_named_like_those_of_other_primitives()
     let mutex = lock_of(&backend, "a", Primitive::Mutex);
     let _held = mutex.take();
     assert_eq!(inspect(&mutex).holders.len(), 1);
-    let list = pollster::block_on(backend.list()).unwrap();
+    let list = listing(&*backend).unwrap();
     assert_eq!(list.iter().map(|lock| lock.holders.len()).collect::<Vec<_>>(), [1], "{list:?}");
     for primitive in [Primitive::Read, permits(1)] {
         assert!(pollster::block_on(backend.inspect(&target("a", primitive))).is_err(), "{primitive}");
@@ -540,7 +539,7 @@ fn status_and_list_ignore_unrelated_files_named_like_those_of_other_primitives()
 #[test]
 fn list_omits_files_of_other_programs_unless_they_are_locked() {
     let directory = tempfile::tempdir().unwrap();
-    let list = || pollster::block_on(backend(directory.path()).list()).unwrap();
+    let list = || listing(&*backend(directory.path())).unwrap();
     for name in ["Cargo.lock", "CONTRIBUTING"] {
         std::fs::write(directory.path().join(name), "text").unwrap();
     }

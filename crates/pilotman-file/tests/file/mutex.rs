@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::*;
-use pilotman_core::backend::{Backend, LocalBackend, Released};
+use pilotman_core::backend::{Backend, Handles, LocalBackend, Released};
 use pilotman_core::{LossReason, NameRule, Primitive};
 use pilotman_file::{FileBackend, FileOptions};
 use rustix::fs::FlockOperation;

@@ -5,8 +5,9 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::sync::Arc;
 
+use crate::common::listing;
 use crate::common::*;
-use pilotman_core::backend::Backend;
+use pilotman_core::backend::{Backend, Diagnose};
 use pilotman_core::{ErrorKind, Primitive};
 use pilotman_file::{FileBackend, FileOptions};
 
@@ -35,7 +36,7 @@ fn regular_file_is_refused_as_lock_directory() {
     assert_refused(&lock(&file.path().join("below"), "a", MUTEX), "is a file");
     let backend = backend(file.path());
     assert_eq!(pollster::block_on(backend.check()).unwrap_err().kind(), ErrorKind::Misconfigured);
-    assert_eq!(pollster::block_on(backend.list()).unwrap_err().kind(), ErrorKind::Misconfigured);
+    assert_eq!(listing(&*backend).unwrap_err().kind(), ErrorKind::Misconfigured);
 }
 
 #[test]

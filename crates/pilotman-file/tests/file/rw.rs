@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::common::*;
 use pilotman_core::Primitive::{Mutex, Read, Write};
-use pilotman_core::backend::{Backend, Released};
+use pilotman_core::backend::{Backend, Inspect, Released};
 use pilotman_core::{LossReason, NameRule};
 use pilotman_file::{FileBackend, FileOptions};
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::common::*;
-use pilotman_core::backend::{Backend, Holder};
+use pilotman_core::backend::{Backend, ForceRelease, Holder, Inspect};
 use pilotman_core::{ErrorKind, Primitive};
 use pilotman_file::{FileBackend, FileOptions};
 use pilotman_testkit::harness::skip;
@@ -72,7 +72,7 @@ fn holders_are_found_on_a_file_system_with_several_device_numbers() {
         let list = std::fs::read_to_string("/proc/locks").unwrap();
         list.lines().any(|line| line.contains("->") && line.contains(&me[3..]) && line.contains(&inode))
     });
-    assert!(pollster::block_on(read.backend.force_release(&read.spec.target)).is_err());
+    assert!(pollster::block_on(read.backend.force_release(&read.spec.target, None)).is_err());
     for held in &held {
         _ = read.release(held);
     }
@@ -181,7 +181,7 @@ fn hold_through_a_bind_mount_is_lost_when_the_original_file_is_removed() {
     let guest = lock(&root.join("guest"), "a", Primitive::Mutex);
     let held = guest.take();
     assert!(!host.is_free() && guest.backend.verify(&held.holding).is_none());
-    assert_eq!(pollster::block_on(host.backend.force_release(&host.spec.target)).unwrap().len(), 1);
+    assert_eq!(pollster::block_on(host.backend.force_release(&host.spec.target, None)).unwrap().len(), 1);
     assert!(guest.backend.verify(&held.holding).is_some());
     guest.release(&held);
     assert!(guest.refusal().advice().unwrap().contains("bind mount"));
@@ -194,7 +194,8 @@ fn refused_force_release_of_a_shared_lock_points_to_the_owner() {
     let lock = lock_of(&backend.into(), "a", Primitive::Mutex);
     let _held = lock.take();
     // A sticky directory gives another user the same error.
-    let result = forbidding(libc::SYS_unlinkat, || pollster::block_on(lock.backend.force_release(&lock.spec.target)));
+    let result =
+        forbidding(libc::SYS_unlinkat, || pollster::block_on(lock.backend.force_release(&lock.spec.target, None)));
     assert!(result.as_ref().unwrap_err().advice().unwrap().contains("as the file's owner"), "{result:?}");
 }
 

@@ -70,7 +70,9 @@ async fn one_member_that_answers_is_found_among_hung_ones_in_real_time() {
         locks.check().await.unwrap();
     }
     let answers = async || {
-        let ask = async |index: usize| timeout(ANSWER_LIMIT, backends[index].any_member_answers()).await.ok();
+        let ask = async |index: usize| {
+            timeout(ANSWER_LIMIT, backends[index].extensions().failover.unwrap().any_member_answers()).await.ok()
+        };
         [ask(0).await, ask(1).await]
     };
 

@@ -43,7 +43,9 @@ fn connection_string_of_a_program_is_accepted_and_not_shown() {
 
 #[test]
 fn identity_depends_only_on_the_servers_and_the_collection() {
-    let identity = |url: &str| MongoDb::from_url(url).unwrap().into_backend().unwrap().identity(url).unwrap();
+    let identity = |url: &str| {
+        MongoDb::from_url(url).unwrap().into_backend().unwrap().extensions().describe.unwrap().identity(url).unwrap()
+    };
     assert_eq!(identity("mongodb://a,B"), identity("mongodb://app:pw@b:27017,a/pilotman?w=1"));
     assert_eq!(identity("mongodb://app:pw@a/admin"), identity("mongodb://app:pw@a/?authSource=admin"));
     assert_ne!(identity("mongodb://a,b"), identity("mongodb://a,b/shop"));

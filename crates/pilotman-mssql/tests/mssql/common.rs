@@ -63,7 +63,7 @@ pub(crate) fn has_holders_and_waiters(server: &StandIn, resource: &str, held: us
 /// Returns text that occurs only in the SQL batch that waits for this resource.
 pub(crate) fn wait_statement(resource: &str) -> String {
     let name: Vec<_> = resource.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    format!("CAST(0x{} AS", pilotman_session::hex(&name))
+    format!("CAST(0x{} AS", hex::encode(&name))
 }
 
 /// Returns the session that holds a resource.

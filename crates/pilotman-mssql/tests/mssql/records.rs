@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use pilotman_core::backend::{Backend, NewRecord, RecordKey, RecordKind, RecordVersion, Severity};
+use pilotman_core::unstable::JobExt;
 use pilotman_core::{ErrorKind, JobOutcome, LockOptions, Locks, Name, NameRule, Result};
 use pilotman_mssql::{MsSql, MsSqlBackend, SessionOptions, TlsMode};
 use pilotman_testkit_mssql::{Fault, Permissions, SqlError};
@@ -34,11 +35,11 @@ impl Writer {
 
     async fn write(&self, name: &str, token: u64, revision: u32) -> Result<bool> {
         let record = NewRecord { version: RecordVersion { token, revision }, value: "succeeded".into(), keep: None };
-        self.backend.records().unwrap().write(&key(name), &record).await
+        self.backend.extensions().records.unwrap().write(&key(name), &record).await
     }
 
     async fn read(&self, name: &str) -> pilotman_core::backend::Record {
-        self.backend.records().unwrap().read(&key(name)).await.unwrap().unwrap()
+        self.backend.extensions().records.unwrap().read(&key(name)).await.unwrap().unwrap()
     }
 }
 
@@ -106,7 +107,7 @@ async fn jobs_are_listed_and_pruned_across_pages_within_their_prefix() {
         assert!(writer.write(&name, 1, 0).await.unwrap());
     }
     assert!(other.write("Job 1", 1, 0).await.unwrap());
-    let listed = async |writer: &Writer| writer.backend.records().unwrap().list_jobs().await.unwrap().len();
+    let listed = async |writer: &Writer| writer.backend.extensions().records.unwrap().list_jobs().await.unwrap().len();
     assert_eq!((listed(&writer).await, listed(&other).await), (111, 1));
     let strict = locks_with(options(&server).prefix("app:").names(NameRule::Strict));
     let _guard = strict.mutex("Job 7").acquire().await.unwrap();

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use mysql_async::Conn;
-use pilotman_connect::{Host, Login, connect_any};
+use pilotman_connect::unstable::Login;
+use pilotman_connect::{Host, connect_any};
 use pilotman_core::Result;
 use pilotman_core::unstable::logs;
 use pilotman_session::Session;
-use pilotman_session::table::{MYSQL_CLUSTER, cluster_id};
+use pilotman_session::unstable::table::{MYSQL_CLUSTER, cluster_id};
 
 use super::{Connector, Identity, Server};
 use crate::failure;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
+use pilotman_session::unstable::SessionOptionsExt;
 use pilotman_session::{ConnectionLimit, Stop};
 use tokio::sync::oneshot;
 

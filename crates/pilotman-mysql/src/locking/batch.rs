@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use mysql_async::Row;
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, Result};
 use pilotman_session::{Attempted, Granted, Minted, Round, RoundResults, Session, UnlockReply};
 
@@ -66,7 +67,7 @@ impl MySqlSession {
         }
         // The grants end with the session.
         let error = answers.into_iter().rev().find_map(Result::err).unwrap_or_else(connection_failed);
-        requests.iter().map(|_| Err(error.clone().may_have_taken_effect())).collect()
+        requests.iter().map(|_| Err(error.clone().with_effect(Effect::Unknown))).collect()
     }
 
     /// Returns the results up to the first attempt that fails, because the server skips the rest.

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use pilotman_core::backend::Leftover;
+use pilotman_core::unstable::LocksExt;
 use pilotman_core::{Locks, NameRule, Primitive};
 use pilotman_mysql::{MySql, TlsMode};
 use tokio::sync::Notify;

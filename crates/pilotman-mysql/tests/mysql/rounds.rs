@@ -65,7 +65,7 @@ async fn one_request_carries_releases_a_check_tokens_and_attempts() {
         let (outcome, tokens, check, releases) = tokio::join!(
             backend.try_acquire(&attempt),
             join_all(holds[2..].iter().map(|hold| backend.mint(hold))),
-            backend.shared_reads().unwrap().confirm(&holds[2]),
+            backend.extensions().shared_reads.unwrap().confirm(&holds[2]),
             backend.release(&holds[..2]),
         );
         assert_eq!(requests.load(Ordering::SeqCst), 1);

@@ -54,7 +54,7 @@ async fn wait_starts_a_new_statement_long_before_the_limit() {
 
     let statement = format!(
         "SELECT QUERY_ID FROM information_schema.PROCESSLIST WHERE STATE='User lock' AND INFO LIKE '%{}%'",
-        pilotman_session::hex(name.as_bytes())
+        hex::encode(name.as_bytes())
     );
     let mut statements = std::collections::BTreeSet::new();
     until("the wait has had three statements", async || {

@@ -26,7 +26,7 @@ pub enum Value {
 
 /// A statement's bind parameter.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Bind {
+pub(crate) enum Bind {
     /// An input value.
     In(Value),
     /// An output value of the type `NUMBER`.
@@ -39,14 +39,14 @@ pub enum Bind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Call {
     /// The statement text.
-    pub text: Cow<'static, str>,
+    pub(crate) text: Cow<'static, str>,
     /// The binds and their names. A name doesn't include the leading colon.
-    pub binds: Vec<(Cow<'static, str>, Bind)>,
+    pub(crate) binds: Vec<(Cow<'static, str>, Bind)>,
 }
 
 impl Call {
     /// Creates a call without binds.
-    pub fn new(text: impl Into<Cow<'static, str>>) -> Self {
+    pub(crate) fn new(text: impl Into<Cow<'static, str>>) -> Self {
         Self { text: text.into(), binds: Vec::new() }
     }
 
@@ -57,32 +57,32 @@ impl Call {
 
     /// Adds a text input parameter.
     #[must_use]
-    pub fn text(self, name: impl Into<Cow<'static, str>>, value: impl Into<String>) -> Self {
+    pub(crate) fn text(self, name: impl Into<Cow<'static, str>>, value: impl Into<String>) -> Self {
         self.with(name, Bind::In(Value::Text(value.into())))
     }
 
     /// Adds a numeric input parameter.
     #[must_use]
-    pub fn number(self, name: impl Into<Cow<'static, str>>, value: i64) -> Self {
+    pub(crate) fn number(self, name: impl Into<Cow<'static, str>>, value: i64) -> Self {
         self.with(name, Bind::In(Value::Number(value)))
     }
 
     /// Adds a numeric output parameter.
     #[must_use]
-    pub fn out_number(self, name: impl Into<Cow<'static, str>>) -> Self {
+    pub(crate) fn out_number(self, name: impl Into<Cow<'static, str>>) -> Self {
         self.with(name, Bind::OutNumber)
     }
 
     /// Adds a text output parameter.
     #[must_use]
-    pub fn out_text(self, name: impl Into<Cow<'static, str>>) -> Self {
+    pub(crate) fn out_text(self, name: impl Into<Cow<'static, str>>) -> Self {
         self.with(name, Bind::OutText)
     }
 }
 
 /// The state of the connection after a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SessionState {
+pub(crate) enum SessionState {
     /// The server rejected the call, but the session is still usable.
     Usable,
     /// The session has ended, or its state is unknown.
@@ -95,25 +95,25 @@ pub enum SessionState {
 #[derive(Debug, Clone)]
 pub struct Failure {
     /// The error code of the server: 6550 for `ORA-06550`.
-    pub code: Option<u32>,
+    pub(crate) code: Option<u32>,
     /// The message, which contains no secret.
-    pub message: String,
+    pub(crate) message: String,
     /// The state of the connection after this failure.
-    pub after: SessionState,
+    pub(crate) after: SessionState,
     /// Whether a retry can't help, because the address, the certificate or another option is wrong.
-    pub is_permanent: bool,
+    pub(crate) is_permanent: bool,
     /// The advice for the caller.
-    pub advice: Option<&'static str>,
+    pub(crate) advice: Option<&'static str>,
 }
 
 impl Failure {
     /// Creates a failure that makes the connection unusable.
-    pub fn session_lost(message: impl Into<String>) -> Self {
+    pub(crate) fn session_lost(message: impl Into<String>) -> Self {
         Self { code: None, message: message.into(), after: SessionState::Lost, is_permanent: false, advice: None }
     }
 
     /// Creates a failure for a call that timed out.
-    pub fn timed_out() -> Self {
+    pub(crate) fn timed_out() -> Self {
         Self { after: SessionState::TimedOut, ..Self::session_lost("the database did not respond in time") }
     }
 
@@ -122,14 +122,14 @@ impl Failure {
     }
 
     /// Creates a failure from an error that the server returned.
-    pub fn server(code: u32, message: impl Into<String>) -> Self {
+    pub(crate) fn server(code: u32, message: impl Into<String>) -> Self {
         let after = if ends_session(code) { SessionState::Lost } else { SessionState::Usable };
         Self { code: Some(code), message: message.into(), after, is_permanent: false, advice: None }
     }
 
     /// Marks the failure as one that a retry can't fix.
     #[must_use]
-    pub fn permanent(mut self) -> Self {
+    pub(crate) fn permanent(mut self) -> Self {
         self.is_permanent = true;
         self
     }
@@ -165,7 +165,7 @@ fn ends_session(code: u32) -> bool {
 }
 
 /// Opens connections.
-pub trait Driver: fmt::Debug + Send + Sync + 'static {
+pub(crate) trait Driver: fmt::Debug + Send + Sync + 'static {
     /// Returns the name of the driver, as shown to users.
     fn name(&self) -> &'static str;
 
@@ -179,7 +179,7 @@ pub trait Driver: fmt::Debug + Send + Sync + 'static {
 
 /// A session with blocking calls. A call need not enforce its `limit` argument, because the caller abandons the session
 /// when that time is up.
-pub trait Connection: Send {
+pub(crate) trait Connection: Send {
     /// Runs a PL/SQL block, and returns its output values in the order of the binds.
     ///
     /// # Errors

@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Finding, Grant, Holder, Holding, Inspection, LocalBackend, Outcome,
-    Prepared, Released, Watch,
+    Attempt, Backend, BoxFuture, Describe, Diagnose, Environment, Extensions, Finding, ForceRelease, Grant, Holder,
+    Holding, Inspect, Inspection, List, ListFilter, LocalBackend, Outcome, Page, Prepared, Released, Tuning, Watch,
 };
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{Capabilities, Error, ErrorKind, Fencing, LockOptions, LossReason, Result, Target, Waiting};
 
 use super::doctor;
@@ -21,7 +21,6 @@ use super::second_table;
 use super::shared::Shared;
 use super::watch::{BUSY_RETRY_INTERVAL, OsWatch};
 use crate::OsOptions;
-use crate::sync::lock;
 
 /// A backend that uses operating system primitives to coordinate the processes on one machine.
 ///
@@ -89,7 +88,7 @@ impl Backend for OsBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         capabilities.mutex = true;
         capabilities.rw_lock = true;
         capabilities.semaphore = true;
@@ -102,14 +101,25 @@ impl Backend for OsBackend {
         capabilities.loss = true;
         capabilities.cross_process = true;
         capabilities.local = true;
-        capabilities.may_block = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(250);
-        capabilities.inspect = true;
-        capabilities.inspects_all_kinds = true;
-        capabilities.list = true;
-        capabilities.force_release = true;
         capabilities.physical_names = true;
         capabilities
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = Some(self);
+        extensions.force_release = Some(self);
+        extensions.diagnose = Some(self);
+        extensions.describe = Some(self);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.may_block = true;
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -118,12 +128,6 @@ impl Backend for OsBackend {
 
     fn prepare(&self, target: &Target, _: &LockOptions) -> Result<Prepared> {
         Ok(Arc::new(LockId::new(self.shared.options.names, &self.shared.location, target)?))
-    }
-
-    fn identity(&self, _: &str) -> Result<pilotman_core::backend::Identity> {
-        let mut identity = pilotman_core::backend::Identity::default();
-        identity.directories = vec![self.shared.location.directory.clone()];
-        Ok(identity)
     }
 
     fn physical_name(&self, target: &Target) -> Result<String> {
@@ -208,25 +212,45 @@ impl Backend for OsBackend {
             }
         }
     }
+}
 
+impl Inspect for OsBackend {
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move { inspect::inspect(&self.shared, target).await })
     }
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(async move { inspect::list(&self.shared).await })
+    fn shows_all_kinds(&self) -> bool {
+        true
     }
+}
 
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move { inspect::force_release(&self.shared, target, None).await })
+impl List for OsBackend {
+    fn list(&self, _: ListFilter, _: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(Page::whole(async move { inspect::list(&self.shared).await }))
     }
+}
 
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move { inspect::force_release(&self.shared, target, Some(holders)).await })
+impl ForceRelease for OsBackend {
+    fn force_release<'a>(
+        &'a self,
+        target: &'a Target,
+        only: Option<&'a [Holder]>,
+    ) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(async move { inspect::force_release(&self.shared, target, only).await })
     }
+}
 
+impl Diagnose for OsBackend {
     fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
         Box::pin(async move { doctor::diagnose(&self.shared) })
+    }
+}
+
+impl Describe for OsBackend {
+    fn identity(&self, _: &str) -> Result<pilotman_core::backend::Identity> {
+        let mut identity = pilotman_core::backend::Identity::default();
+        identity.directories = vec![self.shared.location.directory.clone()];
+        Ok(identity)
     }
 }
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pilotman_core::backend::AttemptId;
-use pilotman_core::unstable::logs;
+use pilotman_core::backend::{AttemptId, BackendError, Effect};
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{Error, Result};
 
 use super::latch::{ATTEMPT_TIMEOUT, Latched, RELEASE_TIMEOUT, RETRY_TIMEOUT};
@@ -17,7 +17,6 @@ use super::layout::{
 use super::lock_id::LockId;
 use super::process::{Liveness, Process, free_member, has_stopped, is_dead, now};
 use super::wait::TableWait;
-use crate::sync::lock;
 
 /// A waiter watches the processes that block it, to notice when one dies. This is the maximum number that it watches.
 /// If an unwatched process dies, the waiter finds out at its next periodic retry.
@@ -132,9 +131,8 @@ impl Process {
 
     fn table_full_error(&self) -> Error {
         let path = self.table.location.path.display();
-        Error::unavailable(format!("the lock table {path} is full: it has {ENTRIES} holds and waits"))
+        Error::rejected(format!("the lock table {path} is full: it has {ENTRIES} holds and waits"))
             .with_advice("hold fewer locks at a time, or use another directory for some of them")
-            .no_effect(true)
     }
 
     /// Adds a waiter to the table.
@@ -175,7 +173,7 @@ impl Process {
             }
             drop(pending);
             self.wake(self.member());
-            error.may_have_taken_effect()
+            error.with_effect(Effect::Unknown)
         })
     }
 

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use pilotman_core::Error;
+use pilotman_core::backend::{BackendError, Effect};
 use rustix::io::Errno;
 
 /// Returns the error for a failed call that changed nothing. `what` begins the message, such as "can't open".
@@ -39,7 +40,7 @@ pub(crate) fn failed(what: &str, path: &Path, errno: Errno) -> Error {
         ),
         _ => (Error::unavailable(message).retryable(false), "check the file system"),
     };
-    error.with_source(std::io::Error::from(errno)).with_advice(advice).no_effect(true)
+    error.with_source(std::io::Error::from(errno)).with_advice(advice).with_effect(Effect::None)
 }
 
 /// Returns the error for a file or directory that can't be used, though no call failed.

@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, OnceLock, Weak, mpsc};
 use std::time::Duration;
 
-use pilotman_core::unstable::logs;
+use pilotman_core::backend::BackendError;
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{Error, Result};
 use rustix::io::Errno;
 
@@ -18,7 +19,6 @@ use super::robust::Robust;
 use super::table::{Table, TablePath};
 use super::{dying, fork, thread};
 use crate::panics::runs_without_panic;
-use crate::sync::lock;
 
 /// How long the lock thread pauses after a panic.
 const PANIC_PAUSE: Duration = Duration::from_millis(10);
@@ -89,12 +89,11 @@ fn start(table: Arc<Table>, removed: RemovedTables) -> Result<Arc<Process>> {
     let (tid, index) = match receiver.recv() {
         Ok(Ok((tid, Some(index)))) => (tid, index),
         Ok(Ok((_, None))) => {
-            return Err(Error::unavailable(format!(
+            return Err(Error::rejected(format!(
                 "the lock table {} is full: {MEMBERS} processes use it",
                 table.location.path.display()
             ))
-            .with_advice("run fewer processes, or spread them over several directories")
-            .no_effect(true));
+            .with_advice("run fewer processes, or spread them over several directories"));
         }
         Ok(Err(errno)) => return Err(fail(errno)),
         Err(_) => return Err(fail(Errno::AGAIN)),

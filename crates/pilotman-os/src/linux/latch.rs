@@ -6,7 +6,8 @@ use std::sync::MutexGuard;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use pilotman_core::unstable::logs;
+use pilotman_core::backend::BackendError;
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{Error, Result};
 use rustix::fs::Timespec;
 use rustix::io::Errno;
@@ -15,7 +16,6 @@ use rustix::thread::futex;
 use super::layout::{Bucket, DIED, ENTRIES, TID, TableEntry, WAITERS};
 use super::process::Process;
 use super::stalled_owner::latch_timeout;
-use crate::sync::lock;
 
 // Latch timeouts. A latch is held only briefly, unless its owner is stopped or starved of CPU.
 
@@ -179,7 +179,7 @@ impl Latched<'_> {
         }
         // Only a write by another program can cause a cycle or a bad index.
         self.rebuild();
-        Err(Error::unavailable("the lock table was damaged, and has been repaired").no_effect(true))
+        Err(Error::rejected("the lock table was damaged, and has been repaired"))
     }
 
     /// Rebuilds the chain from the entries that name this bucket.

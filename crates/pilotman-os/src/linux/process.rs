@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use pilotman_core::backend::{AttemptId, Events};
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 
 use super::dying;
 use super::fork;
@@ -16,7 +16,6 @@ use super::robust::Robust;
 use super::stalled_owner::StalledOwners;
 use super::table::Table;
 use super::wait::TableWait;
-use crate::sync::lock;
 
 /// How often to check that the table still exists, in milliseconds.
 pub(super) const TABLE_CHECK_INTERVAL_MS: u64 = 1000;

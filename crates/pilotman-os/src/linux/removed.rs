@@ -8,11 +8,12 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use pilotman_core::unstable::lock;
+
 use super::entries::key_of;
 use super::layout::{HELD, TableEntry};
 use super::process::{Liveness, Process, TABLE_CHECK_INTERVAL_MS, now};
 use super::table::{Table, TablePath};
-use crate::sync::lock;
 
 /// For how long after its removal a table can grant locks. Its users check the path only once in each interval.
 const GRANTS_FOR_MS: u64 = TABLE_CHECK_INTERVAL_MS + 100;

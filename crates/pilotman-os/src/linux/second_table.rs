@@ -21,7 +21,7 @@ pub(super) fn check(process: &Process) -> Result<()> {
         return Ok(());
     }
     if let Some(other) = id_in_use(&process.table.location) {
-        return Err(Error::misconfigured(describe(other)).with_advice(ADVICE).no_effect(true));
+        return Err(Error::misconfigured(describe(other)).with_advice(ADVICE));
     }
     process.has_only_table.store(true, Ordering::Relaxed);
     Ok(())

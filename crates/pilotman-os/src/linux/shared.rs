@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use pilotman_core::backend::Environment;
+use pilotman_core::backend::{BackendError, Environment};
 use pilotman_core::clock::{Clock, SystemClock};
 use pilotman_core::random::{Random, SystemRandom};
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{Error, Result};
 
 use super::join::join;
@@ -18,7 +18,6 @@ use super::stalled_owner::StalledOwners;
 use super::table::TablePath;
 use crate::OsOptions;
 use crate::options::Scope;
-use crate::sync::lock;
 
 /// The default directory of the table.
 const DEFAULT_DIRECTORY: &str = "/dev/shm";
@@ -103,7 +102,7 @@ impl Shared {
             return if self.reset.record(0, 0, Instant::now()) { Ok(None) } else { Err(self.reset_error()) };
         };
         self.reset.clear(0);
-        if let Some(environment) = self.environment().filter(|environment| !environment.labels().is_empty()) {
+        if let Some(environment) = self.environment().filter(|environment| !environment.labels.as_str().is_empty()) {
             process.member().set_labels(environment.labelled("", LABEL_BYTES + 1).trim_start());
         }
         joined.push(process.clone());
@@ -124,7 +123,7 @@ impl Shared {
 
     fn reset_error(&self) -> Error {
         let path = self.location.path.display();
-        Error::unavailable(format!("another process is resetting {path}, or it has just been removed")).no_effect(true)
+        Error::rejected(format!("another process is resetting {path}, or it has just been removed"))
     }
 
     /// Calls `work` with each table that might contain holds, newest first, until `work` returns `Some`.

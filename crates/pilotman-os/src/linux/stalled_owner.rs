@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use pilotman_core::Error;
-
-use crate::sync::lock;
+use pilotman_core::backend::BackendError;
+use pilotman_core::unstable::lock;
 
 /// How long one thread may hold a latch before its process is considered stopped rather than merely slow.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -85,10 +85,7 @@ pub(super) fn latch_timeout(tid: u32) -> Error {
         0 => "a process died while updating the lock table",
         _ => "a process was stopped while updating the lock table",
     };
-    Error::unavailable(message)
-        .with_source(LatchTimeout(tid))
-        .with_advice("resume or kill that process")
-        .no_effect(true)
+    Error::rejected(message).with_source(LatchTimeout(tid)).with_advice("resume or kill that process")
 }
 
 /// Returns the thread that held the latch, if the error is a latch timeout.

@@ -10,6 +10,7 @@ use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use pilotman_core::backend::BackendError;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 use rustix::fs::{AtFlags, CWD, FallocateFlags, FlockOperation, Mode, OFlags};
@@ -166,7 +167,7 @@ impl Table {
                 }
             }
         }
-        Err(Error::unavailable(format!("{} keeps being replaced", location.path.display())).no_effect(true))
+        Err(Error::rejected(format!("{} keeps being replaced", location.path.display())))
     }
 
     /// Maps the file at `path`, without the lock that its users have. Returns `None` unless it is a table of this user

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pilotman_core::LossReason;
 use pilotman_core::backend::AttemptId;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use rustix::fs::Timespec;
 use rustix::io::Errno;
 use rustix::thread::futex::{self, WaitFlags, WaitvFlags};
@@ -21,7 +21,6 @@ use super::process::{Process, free_member};
 use super::table::Table;
 use super::wait::TableWait;
 use crate::panics::runs_without_panic;
-use crate::sync::lock;
 
 /// The maximum number of blockers watched at once. Must be below 128: `futex_waitv` accepts 128 futex words, and the
 /// inbox needs one of them.

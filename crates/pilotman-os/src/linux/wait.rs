@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Waker};
 
-use crate::sync::lock;
+use pilotman_core::unstable::lock;
 
 /// A waiter's table entry, waker and blockers.
 #[derive(Debug)]

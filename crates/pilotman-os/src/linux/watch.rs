@@ -8,7 +8,7 @@ use std::time::Duration;
 use pilotman_core::Result;
 use pilotman_core::backend::{AttemptId, BoxFuture, Watch};
 use pilotman_core::clock::Sleep;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 
 use super::latch::RETRY_TIMEOUT;
 use super::lock_id::LockId;
@@ -16,7 +16,6 @@ use super::process::Process;
 use super::shared::Shared;
 use super::stalled_owner::stalled_thread;
 use super::wait::TableWait;
-use crate::sync::lock;
 
 /// How often a waiter retries even if it isn't notified: the process that should notify it might be suspended.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -6,9 +6,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, AttemptId, Backend, BoxFuture, Grant, Holder, Holding, Inspection, LocalBackend, Outcome, Prepared,
-    Released,
+    Attempt, AttemptId, Backend, BoxFuture, Describe, Extensions, ForceRelease, Grant, Holder, Holding, Inspect,
+    Inspection, List, ListFilter, LocalBackend, Outcome, Page, Prepared, Released, Support, Tuning,
 };
+use pilotman_core::unstable::lock;
 use pilotman_core::{
     Capabilities, Error, ErrorKind, Fencing, LockOptions, LossReason, Primitive, Result, Target, Waiting,
 };
@@ -19,7 +20,6 @@ use super::physical::Physical;
 use super::security::Security;
 use super::token::Counter;
 use crate::options::{OsOptions, Scope};
-use crate::sync::lock;
 
 /// A backend that uses operating system primitives to coordinate the processes on one machine.
 pub struct OsBackend {
@@ -94,7 +94,7 @@ impl Backend for OsBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         capabilities.mutex = true;
         capabilities.semaphore = true;
         capabilities.fencing = Fencing::OnRequest;
@@ -103,24 +103,27 @@ impl Backend for OsBackend {
         capabilities.waiting = Waiting::Queue;
         capabilities.cross_process = true;
         capabilities.local = true;
-        capabilities.may_block = true;
         capabilities.frees_dead_holder_within =
             if self.options.dotnet_compatible { Duration::from_secs(5) } else { Duration::from_millis(250) };
-        capabilities.inspect = true;
         capabilities.physical_names = true;
-        capabilities.list = !self.options.dotnet_compatible;
         capabilities.unverified =
             Some("Tested only under Wine 8: not with the sessions, security descriptors and timing of Windows itself.");
         capabilities
     }
 
-    fn unsupported(&self, primitive: Primitive) -> Option<Error> {
-        matches!(primitive, Primitive::Read | Primitive::Write).then(|| {
-            Error::unsupported(
-                "Windows has no reader-writer lock between processes that survives the death of a holder",
-            )
-            .with_advice("use a mutex, or another backend")
-        })
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = Some(self);
+        extensions.force_release = Some(self);
+        extensions.describe = Some(self);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.may_block = true;
+        tuning
     }
 
     fn prepare(&self, target: &Target, _: &LockOptions) -> Result<Prepared> {
@@ -166,7 +169,9 @@ impl Backend for OsBackend {
     fn mint<'a>(&'a self, hold: &'a Holding) -> BoxFuture<'a, Result<u64>> {
         Box::pin(async move { LocalBackend::mint(self, hold) })
     }
+}
 
+impl Inspect for OsBackend {
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(async move {
             let mut inspection = Inspection::default();
@@ -176,15 +181,38 @@ impl Backend for OsBackend {
             Ok(inspection)
         })
     }
+}
 
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(async { inspect::list(&self.options) })
+impl List for OsBackend {
+    fn list(&self, _: ListFilter, _: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(Page::whole(async { inspect::list(&self.options) }))
     }
 
-    fn force_release<'a>(&'a self, _: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
+    fn support(&self) -> Support {
+        Support::from(!self.options.dotnet_compatible)
+    }
+}
+
+impl ForceRelease for OsBackend {
+    fn force_release<'a>(&'a self, _: &'a Target, _: Option<&'a [Holder]>) -> BoxFuture<'a, Result<Vec<Holder>>> {
         Box::pin(async {
             Err(Error::unsupported("on Windows, only the thread that owns a lock can release it")
                 .with_advice("terminate the process that holds it, which frees its locks"))
+        })
+    }
+
+    fn support(&self) -> Support {
+        Support::Never
+    }
+}
+
+impl Describe for OsBackend {
+    fn unsupported(&self, primitive: Primitive) -> Option<Error> {
+        matches!(primitive, Primitive::Read | Primitive::Write).then(|| {
+            Error::unsupported(
+                "Windows has no reader-writer lock between processes that survives the death of a holder",
+            )
+            .with_advice("use a mutex, or another backend")
         })
     }
 }

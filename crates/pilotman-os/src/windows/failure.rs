@@ -1,6 +1,7 @@
 //! Turns failed system calls into errors.
 
 use pilotman_core::Error;
+use pilotman_core::backend::{BackendError, Effect};
 use windows_sys::Win32::Foundation::{
     ERROR_ACCESS_DENIED, ERROR_INVALID_HANDLE, ERROR_NO_SYSTEM_RESOURCES, ERROR_NOT_ENOUGH_MEMORY,
     ERROR_PATH_NOT_FOUND, ERROR_PRIVILEGE_NOT_HELD, ERROR_TOO_MANY_OPEN_FILES,
@@ -33,5 +34,5 @@ pub(crate) fn failed(what: &str, name: &str, code: Code) -> Error {
         _ => (Error::unavailable(message).retryable(false), "look up the Windows error code"),
     };
     let source = std::io::Error::from_raw_os_error(i32::try_from(code).unwrap_or(i32::MAX));
-    error.with_source(source).with_advice(advice).no_effect(true)
+    error.with_source(source).with_advice(advice).with_effect(Effect::None)
 }

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Mutex};
 
-use pilotman_core::backend::AttemptId;
+use pilotman_core::backend::{AttemptId, BackendError};
+use pilotman_core::unstable::lock;
 use pilotman_core::{Error, Result};
 
 use super::failure::failed;
@@ -18,7 +19,6 @@ use super::object::{Class, MAX_WAIT_OBJECTS, Object};
 use super::physical::Physical;
 use super::security::Security;
 use super::wait_result::Cell;
-use crate::sync::lock;
 
 /// A lock thread and its queue of commands.
 #[derive(Debug)]
@@ -78,7 +78,7 @@ impl LockThread {
         std::thread::Builder::new()
             .name("pilotman-os".into())
             .spawn(move || LockLoop::new(for_thread).run())
-            .map_err(|error| Error::unavailable("can't start a lock thread").with_source(error).no_effect(true))?;
+            .map_err(|error| Error::unsent("can't start a lock thread").with_source(error))?;
         lock_threads.push(lock_thread.clone());
         Ok(lock_thread)
     }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use pilotman_core::backend::AttemptId;
+use pilotman_core::backend::{AttemptId, BackendError, Effect};
+use pilotman_core::unstable::lock;
 use pilotman_core::{Error, Result};
 
 use super::failure::failed;
@@ -14,7 +15,6 @@ use super::object::{self, Class, MAX_WAIT_OBJECTS, Object, Waited};
 use super::physical::{Layout, Physical};
 use super::wait_result::Cell;
 use crate::panics::runs_without_panic;
-use crate::sync::lock;
 
 /// How many permits of a semaphore are waited for at once. The others are scanned once per [`RESCAN_INTERVAL`].
 const MAX_WAITED_PERMITS: u32 = 32;
@@ -72,7 +72,7 @@ impl Drop for Waiting {
     fn drop(&mut self) {
         self.lock_thread.load.fetch_sub(wait_object_count(&self.physical) as usize, Ordering::SeqCst);
         // Keeps the waiter from hanging after a panic. Has no effect if the wait has already ended.
-        self.cell.complete(Err(Error::unavailable("a panic ended the wait").no_effect(true)));
+        self.cell.complete(Err(Error::rejected("a panic ended the wait")));
     }
 }
 
@@ -208,12 +208,12 @@ impl LockLoop {
 
     fn release(&mut self, id: AttemptId) -> Result<bool> {
         if let Some(index) = self.waits.iter().position(|waiting| waiting.id == id) {
-            self.waits.remove(index).end(Err(Error::unavailable("the wait was abandoned").no_effect(true)));
+            self.waits.remove(index).end(Err(Error::rejected("the wait was abandoned")));
             return Ok(false);
         }
         let Some(hold) = self.holds.remove(&id) else { return Ok(false) };
         self.owned.remove(&hold.name);
-        hold.object.release().map_err(|code| failed("can't release", &hold.name, code).may_have_taken_effect())?;
+        hold.object.release().map_err(|code| failed("can't release", &hold.name, code).with_effect(Effect::Unknown))?;
         Ok(true)
     }
 

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{Error, NameRule, Primitive, Result, Target};
 use sha2::{Digest, Sha512};
 use windows_sys::Win32::System::RemoteDesktop::ProcessIdToSessionId;
@@ -14,7 +14,6 @@ use super::object::{Class, Object, last_error};
 use super::security::Security;
 use crate::names::{self, GLOBAL};
 use crate::options::{OsOptions, Scope};
-use crate::sync::lock;
 
 /// The namespace prefix for session-local objects.
 pub(crate) const LOCAL: &str = r"Local\";
@@ -69,7 +68,7 @@ impl Physical {
             _ => return Err(Error::unsupported("Windows has no reader-writer lock between processes")),
         };
         // The hash keeps derived names within the length limit, however long `name` is.
-        let hash: String = Sha512::digest(name.as_bytes())[..24].iter().map(|byte| format!("{byte:02x}")).collect();
+        let hash = hex::encode(&Sha512::digest(name.as_bytes())[..24]);
         let prefix = if name.starts_with(LOCAL) { LOCAL } else { GLOBAL };
         let derived_prefix = match layout {
             Layout::Permits(_) if target.name.is_physical() => {
@@ -185,7 +184,7 @@ fn object_name(options: &OsOptions, name: &str, session: u32) -> Result<String> 
             Ok(format!("{prefix}{}", name.strip_prefix(GLOBAL).unwrap_or(&name)))
         }
         NameRule::Strict => {
-            let hash: String = Sha512::digest(name.as_bytes())[..32].iter().map(|byte| format!("{byte:02x}")).collect();
+            let hash = hex::encode(&Sha512::digest(name.as_bytes())[..32]);
             Ok(format!("{prefix}{STRICT_PREFIX}{hash}"))
         }
         NameRule::Exact => exact(name, session),

@@ -4,9 +4,9 @@ use std::sync::Mutex;
 use std::task::{Context, Poll, Waker};
 
 use pilotman_core::Result;
+use pilotman_core::unstable::lock;
 
 use crate::panics::runs_without_panic;
-use crate::sync::lock;
 
 /// A one-shot slot for the result of a wait.
 #[derive(Debug)]

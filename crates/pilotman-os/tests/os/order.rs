@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, LocalBackend, Outcome, Spec};
+use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, Inspect, LocalBackend, Outcome, Spec};
 use pilotman_core::{LockOptions, Name, Primitive, Target};
 use pilotman_os::{OsBackend, OsOptions};
 

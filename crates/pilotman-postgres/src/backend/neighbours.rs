@@ -6,7 +6,7 @@ use pilotman_core::backend::{BoxFuture, Finding, Neighbour, Neighbours};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Result, Target};
 use pilotman_session::sql::Rows;
-use pilotman_session::table::{BesideTable, Dialect, POSTGRES, TableCheck};
+use pilotman_session::unstable::table::{BesideTable, Dialect, POSTGRES, TableCheck};
 use tokio_postgres::Client;
 
 use super::PostgresBackend;

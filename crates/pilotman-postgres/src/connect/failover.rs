@@ -74,7 +74,7 @@ impl Connector {
     }
 }
 
-impl pilotman_connect::Login for Login {
+impl pilotman_connect::unstable::Login for Login {
     fn host(&self) -> &Host {
         &self.host
     }

@@ -9,8 +9,8 @@ use pilotman_connect::Host;
 use pilotman_core::backend::within;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
-use pilotman_session::sql::SERVER_KIND;
-use pilotman_session::sql::server_state::{MAY_READ_CATALOG, Sight, override_own_setting};
+use pilotman_session::unstable::SERVER_KIND;
+use pilotman_session::unstable::server_state::{MAY_READ_CATALOG, Sight, override_own_setting};
 use tokio_postgres::{Client, SimpleQueryMessage};
 
 use super::{Connection, Connector, Identity};

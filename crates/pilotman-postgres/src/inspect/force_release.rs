@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pilotman_core::backend::Holder;
+use pilotman_core::backend::{BackendError, Effect, Holder};
 use pilotman_core::{Error, Result};
 use pilotman_session::{Sessions, VisitKind};
 
@@ -32,7 +32,7 @@ pub(crate) async fn end_holders(
     for process in processes {
         let rows = sessions.query(VisitKind::Ordinary, move |session, _| Box::pin(end_holder(session, lock, process)));
         // Earlier holders may have been ended.
-        ended.extend(rows.await.map_err(Error::may_have_taken_effect)?);
+        ended.extend(rows.await.map_err(|error| error.with_effect(Effect::Unknown))?);
     }
     if !ended.is_empty() {
         until_released(sessions, lock, &ended).await?;

@@ -10,8 +10,8 @@ use futures_util::TryStreamExt;
 use pilotman_core::Result;
 use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
-use pilotman_session::SuccessorWatch;
-use pilotman_session::sql::server_state::{self, CHECK_INTERVAL, SERVER_ID, Sight};
+use pilotman_session::unstable::SuccessorWatch;
+use pilotman_session::unstable::server_state::{self, CHECK_INTERVAL, SERVER_ID, Sight};
 use tokio_postgres::{SimpleQueryMessage, SimpleQueryRow};
 
 use super::PostgresSession;
@@ -43,7 +43,7 @@ impl ServerState {
 
 impl Connector {
     fn operation_timeout(&self) -> Duration {
-        self.environment.get().map_or(Duration::MAX, pilotman_core::backend::Environment::operation_timeout)
+        self.environment.get().map_or(Duration::MAX, |environment| environment.operation_timeout)
     }
 
     /// Returns the query for a [`ServerState`].

@@ -228,7 +228,7 @@ async fn one_round_trip_carries_releases_a_check_tokens_and_attempts() {
         client.try_acquire(11, &name, permit, false),
         client.try_acquire(12, &name, Primitive::Mutex, true),
         client.mint_each(&holds),
-        client.backend.shared_reads().unwrap().confirm(&holds[0].hold),
+        client.backend.extensions().shared_reads.unwrap().confirm(&holds[0].hold),
         client.backend.release(&released),
     );
     assert_eq!(round_trips.count(), 1);

@@ -267,7 +267,7 @@ async fn readers_of_a_shared_hold_get_no_tokens_from_a_sequence_that_has_gone_ba
     let Outcome::Granted(grant) = backend.try_acquire(&attempt).await.unwrap() else { panic!("the lock is free") };
     let (first, hold) = (grant.token.unwrap(), Holding { attempt, state: grant.state });
 
-    let shared_reads = backend.shared_reads().unwrap();
+    let shared_reads = backend.extensions().shared_reads.unwrap();
     assert_eq!(shared_reads.mint_several(&hold, 3).await.unwrap(), [first + 1, first + 2, first + 3]);
     let admin = client(server.port()).await;
     for change in ["alter sequence pilotman_fencing_token restart with 5", "drop sequence pilotman_fencing_token"] {

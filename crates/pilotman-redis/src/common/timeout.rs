@@ -4,6 +4,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use pilotman_core::backend::BackendError;
 use pilotman_core::{Error, Result, backend};
 
 use crate::node::Node;
@@ -41,5 +42,5 @@ fn timed_out(node: &Arc<Node>, limit: Duration) -> Error {
 }
 
 pub(crate) fn no_answer(limit: Duration) -> Error {
-    Error::unavailable(format!("the Redis server gave no answer within {limit:?}")).silent()
+    Error::unanswered(format!("the Redis server gave no answer within {limit:?}"))
 }

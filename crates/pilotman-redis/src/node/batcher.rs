@@ -13,7 +13,7 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::FutureExt;
 use futures_util::task::AtomicWaker;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use redis::aio::MultiplexedConnection;
 use redis::{Cmd, ErrorKind, RedisError, RedisResult, Value};
 use tokio::sync::oneshot;
@@ -23,7 +23,6 @@ use super::batch::{self, Batch, BatchPart};
 use super::{ScriptCall, exchange};
 use crate::failure;
 use crate::scripts::BatchScript;
-use crate::sync::lock;
 
 /// The request queue of one connection. Dropping it ends its task.
 pub(super) struct Batcher {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use pilotman_core::Result;
-use pilotman_core::backend::{Attempt, Budget, before_timeout};
+use pilotman_core::backend::{Attempt, BackendError, Budget, Effect, before_timeout};
 use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
 use redis::{Cmd, RedisResult, Value};
@@ -89,7 +89,7 @@ impl Node {
         loop {
             // If this is a retry, the earlier request may have been executed.
             let live =
-                self.live().await.map_err(|error| if repeated { error.may_have_taken_effect() } else { error })?;
+                self.live().await.map_err(|error| if repeated { error.with_effect(Effect::Unknown) } else { error })?;
             let mut obstacle = None;
             if script.is_acquire && self.continuity.may_have_obstacle() {
                 // Boxed, because every request's future would contain it.
@@ -130,7 +130,7 @@ impl Node {
             if let (Conn::Cluster(cluster), Some((server, _))) = (&live.conn, error.redirect_node())
                 && let Some(cause) = cluster.commands.misconfiguration(server)
             {
-                return Err(cause.may_have_taken_effect());
+                return Err(cause.with_effect(Effect::Unknown));
             }
             self.record_failure(&live, call.slot, &error);
             if let Some(retry_until) = retry_until
@@ -139,7 +139,7 @@ impl Node {
                 // For redirections, the caller's timeout bounds this loop.
                 if *self.closed.borrow() || error.redirect_node().is_none() && self.now() >= retry_until {
                     // The driver may have repeated a request that had run.
-                    return Err(failure::failed(error).may_have_taken_effect());
+                    return Err(failure::failed(error).with_effect(Effect::Unknown));
                 }
                 // Boxed, because every request's future would contain it.
                 Box::pin(tokio::time::sleep(RETRY_PAUSE)).await;
@@ -155,7 +155,7 @@ impl Node {
                 }
             }
             let error = failure::failed(error);
-            return Err(if repeated { error.may_have_taken_effect() } else { error });
+            return Err(if repeated { error.with_effect(Effect::Unknown) } else { error });
         }
     }
 

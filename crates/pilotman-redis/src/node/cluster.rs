@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use pilotman_core::Result;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use redis::cluster_routing::{MultipleNodeRoutingInfo, Route, RoutingInfo, SingleNodeRoutingInfo, SlotAddr};
 use redis::{Arg, Cmd, ConnectionAddr, PushInfo, PushKind, RedisError, RedisResult, Value};
 use tokio::sync::{Semaphore, watch};
@@ -25,7 +25,6 @@ use super::survey::parse_ranges;
 use super::{CHECK_INTERVAL, Conn, Live, Node};
 use crate::failure::{self, connect_error};
 use crate::options::{RedisNode, Topology};
-use crate::sync::lock;
 use crate::{dotnet, scripts, slots};
 
 mod replace;

@@ -14,6 +14,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{PushInfo, RedisResult, Value};
@@ -66,7 +67,8 @@ impl Confirmer {
 
     pub(super) async fn confirm(&self) -> Result<()> {
         let (reply, result) = oneshot::channel();
-        let ended = || Error::unavailable("the connection for write confirmations has closed").may_have_taken_effect();
+        let ended =
+            || Error::unavailable("the connection for write confirmations has closed").with_effect(Effect::Unknown);
         self.queue.send(reply).map_err(|_| ended())?;
         result.await.unwrap_or_else(|_| Err(ended()))
     }
@@ -132,7 +134,7 @@ impl ConfirmRequest {
         let limit = self.wanted.within.saturating_add(self.operation_timeout);
         tokio::time::timeout(limit, work).await.map_err(|_| {
             Error::unavailable(format!("{} gave no answer within {limit:?}", self.connector.server))
-                .may_have_taken_effect()
+                .with_effect(Effect::Unknown)
         })
     }
 
@@ -144,7 +146,7 @@ impl ConfirmRequest {
             Some(identity) if !self.run_id.is_empty() && identity.run_id != self.run_id => {
                 Err(Error::unavailable(format!("another server has replaced {}", self.connector.server))
                     .with_advice("try again")
-                    .may_have_taken_effect())
+                    .with_effect(Effect::Unknown))
             }
             _ => Ok(connection),
         }
@@ -194,6 +196,6 @@ impl ConfirmRequest {
         };
         Err(Error::unavailable(format!("not confirmed within {within:?}: {what}"))
             .with_advice("check the replication, or allow it more time")
-            .may_have_taken_effect())
+            .with_effect(Effect::Unknown))
     }
 }

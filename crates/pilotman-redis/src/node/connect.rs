@@ -8,8 +8,9 @@ use futures_util::StreamExt;
 use futures_util::future::{join_all, select_ok};
 use futures_util::stream::FuturesUnordered;
 use pilotman_connect::Resolver;
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::clock::Time;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{Error, ErrorKind, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{ConnectionAddr, PushInfo, PushKind, RedisResult, Value};
@@ -27,7 +28,6 @@ use crate::failure::{CLUSTER_ADVICE, code, connect_error, failed, hide_doubtful_
 use crate::incident::IncidentKind;
 use crate::options::{RedisNode, Topology};
 use crate::scripts::Script;
-use crate::sync::lock;
 
 /// How long to wait for the other servers after finding a primary, in case one of them also claims to be the primary.
 const SECOND_PRIMARY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -153,15 +153,11 @@ impl Node {
                     return Err(part_of_cluster(&server));
                 }
                 (Ok(_), Some(first)) => {
-                    return Err(Error::unavailable(format!(
-                        "both {} and {server} claim to be the primary",
-                        first.server
-                    ))
-                    .with_advice(
-                        "both would grant locks; make one of them a replica of the other, or use redlock:// for a \
+                    return Err(Error::unsent(format!("both {} and {server} claim to be the primary", first.server))
+                        .with_advice(
+                            "both would grant locks; make one of them a replica of the other, or use redlock:// for a \
                          quorum of independent servers",
-                    )
-                    .no_effect(true));
+                        ));
                 }
             }
         }
@@ -184,9 +180,8 @@ impl Node {
                 Err(part_of_cluster(&reached.server))
             }
             Some(identity) if !identity.primary => {
-                Err(Error::unavailable(format!("the Redis at {} is a read-only replica", reached.server))
-                    .with_advice("connect to the primary, or name all servers of the set so that the primary is found")
-                    .no_effect(true))
+                Err(Error::unsent(format!("the Redis at {} is a read-only replica", reached.server))
+                    .with_advice("connect to the primary, or name all servers of the set so that the primary is found"))
             }
             _ => Ok(reached),
         }
@@ -228,7 +223,7 @@ impl Node {
         let silence = Silence::new(self.now().since(sent));
         let reached = self.check_role(NewConnection { identity: identity?, ..opened })?;
         let mark = usable_mark(mark)?;
-        let policy = policy.map_err(|error| failed(error).no_effect(true))?;
+        let policy = policy.map_err(|error| failed(error).with_effect(Effect::None))?;
         let run_id = reached.run_id().to_owned();
         let NewConnection { connection, server, identity, generation, connector } = reached;
         let ((), has_loaded_all) = tokio::join!(
@@ -243,7 +238,7 @@ impl Node {
             Ok(()) => true,
             // A full Redis 8 refuses subscriptions, but still renews and releases. Health checks subscribe later.
             Err(error) if code(&error) == Some("OOM") => false,
-            Err(error) => return Err(failed(error).no_effect(true)),
+            Err(error) => return Err(failed(error).with_effect(Effect::None)),
         };
         let confirmer = match self.spec.confirm {
             Some(wanted) => {
@@ -324,7 +319,7 @@ impl Node {
 /// Any other refusal of the mark is left to the requests, which explain it better.
 pub(super) fn usable_mark(mark: RedisResult<Option<Vec<u8>>>) -> Result<Option<Vec<u8>>> {
     match mark {
-        Err(error) if is_loading(&error) || is_broken(&error) => Err(failed(error).no_effect(true)),
+        Err(error) if is_loading(&error) || is_broken(&error) => Err(failed(error).with_effect(Effect::None)),
         mark => Ok(mark.unwrap_or_default()),
     }
 }
@@ -391,13 +386,11 @@ pub(super) async fn with_timeout<T>(
     // Errors show the limit.
     let limit = Duration::new(limit.as_secs(), limit.subsec_millis() * 1_000_000);
     resolver.connect_within(limit, Box::pin(work)).await.unwrap_or_else(|| {
-        Err(Error::unavailable(format!("can't connect to Redis within {limit:?}"))
-            .with_advice(match spec.tls {
-                // A server without TLS may mistake the TLS handshake for an incomplete command, and stay silent.
-                Some(_) => "check that the server runs and can be reached from here, and that its port speaks TLS",
-                None => "check that the server runs and can be reached from here",
-            })
-            .no_effect(true))
+        Err(Error::unsent(format!("can't connect to Redis within {limit:?}")).with_advice(match spec.tls {
+            // A server without TLS may mistake the TLS handshake for an incomplete command, and stay silent.
+            Some(_) => "check that the server runs and can be reached from here, and that its port speaks TLS",
+            None => "check that the server runs and can be reached from here",
+        }))
     })
 }
 
@@ -407,8 +400,8 @@ pub(super) fn no_primary(message: &str, advice: &'static str, failures: &[(Strin
     if let [(_, first), ..] = failures
         && failures.iter().all(|(_, error)| error.kind() == ErrorKind::Misconfigured)
     {
-        return first.clone().no_effect(true);
+        return first.clone().with_effect(Effect::None);
     }
     let reasons: Vec<_> = failures.iter().map(|(server, error)| format!("{server}: {error}")).collect();
-    Error::unavailable(format!("{message}: {}", reasons.join("; "))).with_advice(advice).no_effect(true)
+    Error::unsent(format!("{message}: {}", reasons.join("; "))).with_advice(advice)
 }

@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::lock;
 use tokio::sync::Notify;
 
 use super::identity::ServerIdentity;
 use crate::lease::DEFAULT_LEASE;
-use crate::sync::lock;
 
 /// How long acquires pause. Holders try to connect five times in that time.
 const PAUSE: Duration = Duration::from_secs(1);

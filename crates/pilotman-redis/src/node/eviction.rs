@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, Result, Waiver};
 use redis::RedisResult;
 
@@ -105,7 +106,7 @@ impl Use {
             }
         };
         let advice = "set its maxmemory-policy to volatile-lru or noeviction, or accept the risk with allow=eviction";
-        Error::misconfigured(message).with_advice(advice).no_effect(true)
+        Error::misconfigured(message).with_advice(advice)
     }
 }
 
@@ -133,7 +134,7 @@ impl Node {
         }
         // No check runs while every request is refused, so ask whether the server has been mended.
         let primary = Primary { node: self, live: &live, slot: 0 };
-        let policy = Box::pin(policy(&primary)).await.map_err(|error| failed(error).no_effect(true))?;
+        let policy = Box::pin(policy(&primary)).await.map_err(|error| failed(error).with_effect(Effect::None))?;
         self.eviction.record(policy);
         if self.accepts_policy(wanted) { Ok(()) } else { Err(wanted.refusal()) }
     }

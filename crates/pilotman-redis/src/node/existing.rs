@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::OptionFuture;
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, ErrorKind, Result};
 use redis::{Cmd, RedisError, RedisResult, Value};
 use tokio::runtime::Handle;
@@ -50,9 +51,8 @@ impl Node {
         let started = self.now();
         let (forwarder, identity) = existing.connect().await?;
         if identity.as_ref().is_some_and(|identity| !identity.primary) {
-            return Err(Error::unavailable("the existing connection leads to a read-only replica")
-                .with_advice("connect it to the primary")
-                .no_effect(true));
+            return Err(Error::unsent("the existing connection leads to a read-only replica")
+                .with_advice("connect it to the primary"));
         }
         let run_id = identity.as_ref().map(|identity| identity.run_id.clone()).unwrap_or_default();
         if self.spec.checks_server() && run_id.is_empty() {
@@ -70,7 +70,12 @@ impl Node {
         let has_scripts = load_scripts(&forwarder, &missing_scripts).await;
         let sighting =
             Sighting { identity: identity.clone(), client_id: client_id.flatten(), mark: usable_mark(mark)? };
-        self.record_connection(&server, sighting, policy.map_err(|error| failed(error).no_effect(true))?, started);
+        self.record_connection(
+            &server,
+            sighting,
+            policy.map_err(|error| failed(error).with_effect(Effect::None))?,
+            started,
+        );
         let expected_server = identity.filter(|_| self.spec.checks_server()).map(|identity| identity.for_scripts());
         Ok(Arc::new(Live {
             conn: Conn::Existing { forwarder, expected_server, has_scripts },
@@ -101,9 +106,9 @@ impl Existing {
                 Err(error) if is_broken(&error) && !self.reconnects() => {
                     let ended = Error::unavailable("the MultiplexedConnection has ended, and it never reconnects")
                         .with_advice("use a ConnectionManager or RedisNode::connection_from");
-                    return Err(with_source(ended, error).retryable(false).no_effect(true));
+                    return Err(with_source(ended, error).retryable(false).with_effect(Effect::None));
                 }
-                Err(error) => return Err(failed(error).no_effect(true)),
+                Err(error) => return Err(failed(error).with_effect(Effect::None)),
             }
         }
     }

@@ -4,13 +4,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use pilotman_core::clock::Time;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use redis::Value;
 
 use super::identity::ServerIdentity;
 use super::{Conn, Node, Notice};
 use crate::incident::{Incident, IncidentKind};
-use crate::sync::lock;
 
 /// A clock that deviates from its expected time by more than this has been stepped.
 const CLOCK_STEP_THRESHOLD: Duration = Duration::from_millis(100);

@@ -12,6 +12,8 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use pilotman_connect::Resolver;
+use pilotman_core::backend::BackendError;
+use pilotman_core::unstable::lock;
 use pilotman_core::{Error, ErrorKind, Result};
 use redis::aio::{AsyncPushSender, ConnectionLike, MultiplexedConnection};
 use redis::cluster::{ClusterClientBuilder, ClusterConfig};
@@ -27,7 +29,6 @@ use tokio::task::JoinSet;
 use super::connect::{set_name, with_timeout};
 use super::connector::Connector;
 use crate::options::{RedisNode, Topology};
-use crate::sync::lock;
 
 static DIALERS: Mutex<BTreeMap<String, Weak<Dialer>>> = Mutex::new(BTreeMap::new());
 

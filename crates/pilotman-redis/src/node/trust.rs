@@ -12,9 +12,9 @@ use std::time::Duration;
 use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
-use pilotman_core::backend::within;
+use pilotman_core::backend::{BackendError, Effect, within};
 use pilotman_core::clock::Time;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{Error, Result};
 use redis::aio::MultiplexedConnection;
 use redis::{ConnectionAddr, Value};
@@ -26,7 +26,6 @@ use super::identity::Replicas;
 use super::watcher::RECONNECT_INTERVAL;
 use super::{Exchange, Live, Node, Notice, exchange, sentinel};
 use crate::options::Topology;
-use crate::sync::lock;
 
 /// How long a check vouches for the primary. Checks come once a second while it is in use.
 const VALIDITY: Duration = Duration::from_secs(3);
@@ -76,11 +75,10 @@ impl Node {
         if replicas.is_some_and(|replicas| self.has_all_replicas(server, replicas)) {
             self.trust.close();
         } else if !self.is_confirmed(sentinels, server, replicas.is_none().then_some(connection)).await {
-            return Err(Error::unavailable(format!(
+            return Err(Error::unsent(format!(
                 "the primary {server} may have been replaced: it lacks replicas, and most Sentinels don't confirm it"
             ))
-            .with_advice("check the network between this machine, the Sentinels and the replicas")
-            .no_effect(true));
+            .with_advice("check the network between this machine, the Sentinels and the replicas"));
         }
         self.trust.passed_at.store(self.now().as_nanos(), Ordering::Release);
         Ok(())
@@ -210,7 +208,7 @@ impl Node {
         if self.is_trust_stale() || self.generation() != Some(live.generation) {
             return Err(Error::unavailable(format!("the primary {} may have been replaced", live.server))
                 .with_advice("check the network between this machine, the Sentinels and the replicas")
-                .may_have_taken_effect());
+                .with_effect(Effect::Unknown));
         }
         Ok(())
     }

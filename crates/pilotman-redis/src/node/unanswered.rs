@@ -11,14 +11,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use foldhash::HashMap;
-use pilotman_core::backend::{Attempt, AttemptId};
+use pilotman_core::backend::{Attempt, AttemptId, BackendError, Effect};
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::lock;
 use pilotman_core::{Error, Result};
 
 use super::{Answer, Conn, Live, Node, ScriptCall};
 use crate::failure::unexpected_reply;
 use crate::lease::DEFAULT_LEASE;
-use crate::sync::lock;
 use crate::values::number;
 
 /// The attempts that have an acquire without a reply.
@@ -135,6 +135,6 @@ impl Node {
         };
         Err(Error::unavailable("an acquire is stuck in an old connection to Redis, and may still take the lock")
             .with_advice(advice)
-            .may_have_taken_effect())
+            .with_effect(Effect::Unknown))
     }
 }

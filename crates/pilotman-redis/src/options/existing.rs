@@ -4,7 +4,7 @@ use std::any::TypeId;
 use std::sync::Arc;
 
 use futures_util::TryFutureExt;
-use pilotman_core::backend::BoxFuture;
+use pilotman_core::backend::{BackendError, BoxFuture};
 use pilotman_core::{Error, Result};
 use redis::aio::{ConnectionLike, MultiplexedConnection};
 use redis::cluster_async::ClusterConnection;
@@ -86,10 +86,9 @@ impl RedisNode {
     {
         Self::from_source(true, move || {
             connect().map_err(|cause| {
-                Error::unavailable("the program can't provide a connection to Redis")
+                Error::unsent("the program can't provide a connection to Redis")
                     .with_advice("check that the server runs, and that the pool has a free connection")
                     .with_source(std::io::Error::other(cause))
-                    .no_effect(true)
             })
         })
     }

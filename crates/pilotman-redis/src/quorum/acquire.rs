@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, Grant, Outcome};
+use pilotman_core::backend::{Attempt, BackendError, Effect, Grant, Outcome};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, ErrorKind, Result};
 
@@ -112,7 +112,7 @@ impl<'a> QuorumAcquire<'a> {
 
     /// Marks the attempt's final error as having no effect if no node was sent a request.
     fn with_effect(&self, error: Error) -> Error {
-        error.no_effect(self.requests.stop() == 0)
+        error.with_effect(Effect::none_if(self.requests.stop() == 0))
     }
 
     /// Releases the grants of an attempt that didn't win. After an error, the engine abandons the attempt instead.
@@ -155,7 +155,7 @@ impl<'a> QuorumAcquire<'a> {
                     Err(Error::new(ErrorKind::Unavailable, "the nodes took longer to grant the lock than a hold lasts")
                         .with_advice("use a longer lease")
                         .with_votes(self.tally())
-                        .may_have_taken_effect())
+                        .with_effect(Effect::Unknown))
                 }
             };
         }

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, DirectBackend, Environment, Finding, FreeTurns, Grant, Holder, Holding, Inspection,
-    Leftover, Outcome, Prepared, RecordStore, Released, Renewal, SharedReads, Spec, confirm_by_renewal,
+    Attempt, Backend, BoxFuture, Describe, Diagnose, DirectBackend, Environment, Extensions, Finding, ForceRelease,
+    FreeTurns, Grant, Holder, Holding, Inspect, Inspection, LeaveFree, Leftover, List, ListFilter, Outcome, Page,
+    Prepared, Prune, Purpose, Released, Renewal, SharedReads, Spec, Support, Tuning, Voting, confirm_by_renewal,
 };
 use pilotman_core::unstable::logs;
 use pilotman_core::{
@@ -110,6 +111,13 @@ fn hold_of(holding: &Holding) -> Option<&Arc<QuorumHold>> {
     holding.state::<Arc<QuorumHold>>()
 }
 
+impl RedlockBackend {
+    /// No client scans the keys of a whole Redis Cluster.
+    fn scan_support(&self) -> Support {
+        Support::from(!self.quorum.options.nodes.iter().any(|node| node.is_clustered()))
+    }
+}
+
 impl Backend for RedlockBackend {
     fn kind(&self) -> &'static str {
         "redlock"
@@ -117,7 +125,7 @@ impl Backend for RedlockBackend {
 
     fn capabilities(&self) -> Capabilities {
         let longest = self.quorum.options.longest_lease;
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         capabilities.mutex = true;
         capabilities.rw_lock = true;
         capabilities.semaphore = self.quorum.options.semaphores;
@@ -133,22 +141,37 @@ impl Backend for RedlockBackend {
         capabilities.polls_queue = self.quorum.options.has_existing_connections();
         capabilities.needs_runtime = self.quorum.options.has_existing_connections();
         capabilities.lease = Some(LeaseBounds::new(SHORTEST_LEASE, longest, Some(DEFAULT_LEASE.min(longest))));
-        capabilities.long_lease_advice = Some(
+        capabilities.loss = true;
+        capabilities.cross_process = true;
+        capabilities.frees_dead_holder_within = Duration::from_millis(250);
+        capabilities.physical_names = true;
+        capabilities
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = Some(self);
+        extensions.force_release = Some(self);
+        extensions.prune = Some(self);
+        extensions.diagnose = Some(self);
+        extensions.describe = Some(self);
+        extensions.records = Some(self);
+        extensions.shared_reads = Some(self);
+        extensions.leave_free = Some(self);
+        extensions.voting = Some(self);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.long_lease_advice = Some(
             "shorten the lease, which is renewed while the lock is held, or raise longest-lease in the URL of all \
              programs, which also lengthens the quarantine of a restarted node",
         );
-        capabilities.loss = true;
-        capabilities.bounds_attempts = true;
-        capabilities.cross_process = true;
-        capabilities.frees_dead_holder_within = Duration::from_millis(250);
-        capabilities.inspect = true;
-        capabilities.force_release = true;
-        capabilities.records = true;
-        capabilities.prune = !self.quorum.options.nodes.iter().any(|node| node.is_clustered());
-        capabilities.list = capabilities.prune;
-        capabilities.physical_names = true;
-        capabilities.pipelines_attempts = true;
-        capabilities
+        tuning.bounds_attempts = true;
+        tuning.pipelines_attempts = true;
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -159,25 +182,6 @@ impl Backend for RedlockBackend {
         Ok(Arc::new(self.prepare_lock(target)?))
     }
 
-    fn unsupported(&self, primitive: Primitive) -> Option<Error> {
-        let Primitive::Permit(permits) = primitive else { return None };
-        let nodes = self.quorum.members.len();
-        let quorum = needed(nodes, primitive);
-        Some(
-            Error::unsupported(format!(
-                "a semaphore of {permits} permits needs {quorum} of {nodes} nodes, so it tolerates {} failed nodes \
-                 where a mutex tolerates {}",
-                nodes - quorum,
-                nodes - self.quorum.majority()
-            ))
-            .with_advice("allow it with semaphores=true in the URL, or use a single Redis"),
-        )
-    }
-
-    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
-        crate::url::quorum_identity(url)
-    }
-
     fn physical_name(&self, target: &Target) -> Result<String> {
         Ok(self.lock_for(target)?.keys[0].lock.clone())
     }
@@ -186,15 +190,7 @@ impl Backend for RedlockBackend {
         Box::pin(self.quorum.check())
     }
 
-    fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
-        let nodes: Vec<_> =
-            self.quorum.members.iter().map(|member| (member.label.clone(), member.node.clone())).collect();
-        let Redlock { longest_lease, quarantine, .. } = self.quorum.options;
-        let membership = crate::doctor::Membership { set: &self.quorum.set, longest_lease, quarantine };
-        Box::pin(async move { crate::doctor::diagnose_quorum(&nodes, &membership).await })
-    }
-
-    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
+    fn ready(&self, _: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
         if self.quorum.is_ready() {
             return None;
         }
@@ -203,10 +199,6 @@ impl Backend for RedlockBackend {
 
     fn direct(&self) -> Option<&dyn DirectBackend> {
         self.quorum.allows_direct_requests().then_some(self)
-    }
-
-    fn shared_reads(&self) -> Option<&dyn SharedReads> {
-        Some(self)
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
@@ -247,6 +239,90 @@ impl Backend for RedlockBackend {
         })
     }
 
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.quorum.close())
+    }
+}
+
+impl Inspect for RedlockBackend {
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        Box::pin(async move { inspect::inspect(&self.quorum, &self.lock_for(target)?, target).await })
+    }
+}
+
+impl List for RedlockBackend {
+    fn list(&self, _: ListFilter, _: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(Page::whole(inspect::list(&self.quorum)))
+    }
+
+    fn support(&self) -> Support {
+        self.scan_support()
+    }
+}
+
+impl ForceRelease for RedlockBackend {
+    fn force_release<'a>(
+        &'a self,
+        target: &'a Target,
+        only: Option<&'a [Holder]>,
+    ) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(async move { inspect::force_release(&self.quorum, &self.lock_for(target)?, target, only).await })
+    }
+}
+
+impl Prune for RedlockBackend {
+    fn prune(
+        &self,
+        older_than: Duration,
+        is_dry_run: bool,
+        _: Option<String>,
+    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(Page::whole(self.quorum.prune(older_than, is_dry_run)))
+    }
+
+    fn support(&self) -> Support {
+        self.scan_support()
+    }
+}
+
+impl Diagnose for RedlockBackend {
+    fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
+        let nodes: Vec<_> =
+            self.quorum.members.iter().map(|member| (member.label.clone(), member.node.clone())).collect();
+        let Redlock { longest_lease, quarantine, .. } = self.quorum.options;
+        let membership = crate::doctor::Membership { set: &self.quorum.set, longest_lease, quarantine };
+        Box::pin(async move { crate::doctor::diagnose_quorum(&nodes, &membership).await })
+    }
+}
+
+impl Describe for RedlockBackend {
+    fn unsupported(&self, primitive: Primitive) -> Option<Error> {
+        let Primitive::Permit(permits) = primitive else { return None };
+        let nodes = self.quorum.members.len();
+        let quorum = needed(nodes, primitive);
+        Some(
+            Error::unsupported(format!(
+                "a semaphore of {permits} permits needs {quorum} of {nodes} nodes, so it tolerates {} failed nodes \
+                 where a mutex tolerates {}",
+                nodes - quorum,
+                nodes - self.quorum.majority()
+            ))
+            .with_advice("allow it with semaphores=true in the URL, or use a single Redis"),
+        )
+    }
+
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::quorum_identity(url)
+    }
+}
+
+impl LeaveFree for RedlockBackend {
+    fn is_left_free(&self, spec: &Spec) -> bool {
+        spec.prepared::<QuorumLock>().turns.is_left_free(self.quorum.now())
+    }
+}
+
+impl Voting for RedlockBackend {
     fn votes(&self, hold: &Holding) -> Option<Votes> {
         // `votes` polls the requests whose replies were late. That needs a runtime, and the caller's thread may have
         // none.
@@ -254,42 +330,8 @@ impl Backend for RedlockBackend {
         Some(hold_of(hold)?.votes(self.quorum.members.iter().map(|member| member.label.clone())))
     }
 
-    fn is_left_free(&self, spec: &Spec) -> bool {
-        spec.prepared::<QuorumLock>().turns.is_left_free(self.quorum.now())
-    }
-
     fn refusal(&self, spec: &Spec) -> Option<Votes> {
         spec.prepared::<QuorumLock>().refusal()
-    }
-
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
-    }
-
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(async move { inspect::inspect(&self.quorum, &self.lock_for(target)?, target).await })
-    }
-
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(inspect::list(&self.quorum))
-    }
-
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(self.quorum.prune(older_than, is_dry_run))
-    }
-
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move { inspect::force_release(&self.quorum, &self.lock_for(target)?, target, None).await })
-    }
-
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(
-            async move { inspect::force_release(&self.quorum, &self.lock_for(target)?, target, Some(holders)).await },
-        )
-    }
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(self.quorum.close())
     }
 }
 

@@ -9,11 +9,9 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::unstable::logs;
-use pilotman_core::{Error, ErrorKind, Result};
+use pilotman_core::{Error, ErrorKind, Result, unstable};
 use tokio::runtime::{EnterGuard, Handle};
 use tokio::sync::{Notify, oneshot};
-
-use crate::sync;
 
 /// The number of running tasks beyond which deferred work is dropped.
 const MAX_TASKS: usize = 4096;
@@ -94,7 +92,7 @@ impl Background {
     /// Runs `work` in a batch after [`BATCH_DELAY`]. If [`MAX_TASKS`] tasks are running by then, the work is dropped,
     /// and its keys are left to expire.
     pub(super) fn defer(&self, work: BoxFuture<'static, ()>) {
-        let mut deferred = sync::lock(&self.state.deferred);
+        let mut deferred = unstable::lock(&self.state.deferred);
         deferred.push(work);
         let is_first = deferred.len() == 1;
         drop(deferred);
@@ -102,7 +100,7 @@ impl Background {
             let state = self.state.clone();
             self.run(async move {
                 tokio::time::sleep(BATCH_DELAY).await;
-                let due = std::mem::take(&mut *sync::lock(&state.deferred));
+                let due = std::mem::take(&mut *unstable::lock(&state.deferred));
                 // Dropping the work any earlier would cancel its unsent requests, even those to healthy nodes.
                 if state.count.load(Ordering::Acquire) >= MAX_TASKS {
                     logs::debug!(lock.backend = "redlock", "too many background jobs; releases are not retried");

@@ -10,10 +10,9 @@ use foldhash::HashMap;
 use futures_util::StreamExt;
 use pilotman_core::backend::{Attempt, AttemptId, Events};
 use pilotman_core::clock::Time;
-use pilotman_core::{LossReason, Vote, Votes};
+use pilotman_core::{LossReason, Vote, Votes, unstable};
 
 use super::lock::{NodeReply, NodeSet, PendingReplies, Reply, bit};
-use crate::sync;
 
 /// A recent hold that some nodes may still lack.
 pub(super) struct NewHold {
@@ -148,7 +147,7 @@ impl QuorumHold {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        sync::lock(&self.state)
+        unstable::lock(&self.state)
     }
 
     /// Returns the token that the holder uses; `None` if it has none, or while a local hand-off replaces it.
@@ -252,7 +251,7 @@ impl QuorumHold {
     /// Counts the acquire replies that arrived after the quorum was reached. A late grant is a full vote, because no
     /// other client can have had a quorum in between.
     pub(super) fn count_late_replies(&self) {
-        let late = || sync::lock(&self.late);
+        let late = || unstable::lock(&self.late);
         // Polling may call the user's callbacks, so it happens outside the mutex.
         let Some(mut pending) = late().take() else { return };
         // Polling resends a request that got `NOSCRIPT`, and that acquire must not run after the release.
@@ -292,7 +291,7 @@ impl QuorumHold {
     /// Ends the hold. Returns the nodes that may have a queue entry.
     pub(super) fn end(&self) -> NodeSet {
         // Dropping the acquires records them as unanswered, which the release must know.
-        drop(sync::lock(&self.late).take());
+        drop(unstable::lock(&self.late).take());
         let mut state = self.state();
         state.is_ended = true;
         state.queued
@@ -346,11 +345,11 @@ struct Registry {
 
 impl HoldRegistry {
     pub(super) fn report_to(&self, events: Events) {
-        *sync::lock(&self.0.events) = Some(events);
+        *unstable::lock(&self.0.events) = Some(events);
     }
 
     fn holds(&self) -> MutexGuard<'_, HashMap<AttemptId, Weak<QuorumHold>>> {
-        sync::lock(&self.0.holds)
+        unstable::lock(&self.0.holds)
     }
 
     /// Handles a forced release on one node.
@@ -368,7 +367,7 @@ impl HoldRegistry {
 
     /// Reports that a hold has lost its quorum.
     pub(super) fn report_loss(&self, id: AttemptId) {
-        let events = sync::lock(&self.0.events).clone();
+        let events = unstable::lock(&self.0.events).clone();
         if let Some(events) = events {
             events.lost(id, LossReason::Gone);
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, AttemptId, before_timeout};
 use pilotman_core::clock::Time;
-use pilotman_core::{Primitive, Result, Target, Votes};
+use pilotman_core::{Primitive, Result, Target, Votes, unstable};
 use redis::Value;
 
 use super::in_flight::InFlight;
@@ -13,12 +13,12 @@ use super::member::Member;
 use super::scripts::{Layout, Scripts};
 use crate::common::free_turns::LockTurns;
 use crate::common::kind::{HolderKind, Kind};
+use crate::dotnet;
 use crate::keys::Keys;
 use crate::lease::DEFAULT_LEASE;
 use crate::push::{HoldId, format_quorum_id, with_mode};
 use crate::scripts::ScriptWords;
 use crate::values::number;
-use crate::{dotnet, sync};
 
 /// A set of nodes, with one bit for each.
 pub(super) type NodeSet = u64;
@@ -183,11 +183,11 @@ impl QuorumLock {
     }
 
     pub(super) fn set_refusal(&self, votes: Option<Votes>) {
-        *sync::lock(&self.refusal) = votes;
+        *unstable::lock(&self.refusal) = votes;
     }
 
     pub(super) fn refusal(&self) -> Option<Votes> {
-        sync::lock(&self.refusal).clone()
+        unstable::lock(&self.refusal).clone()
     }
 }
 

@@ -8,12 +8,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use pilotman_core::Error;
 use pilotman_core::clock::Time;
+use pilotman_core::{Error, unstable};
 
 use super::status::NodeStatus;
 use crate::node::{Answer, Live, Node};
-use crate::sync;
 
 /// How long a clock reading or check stays valid. Both expire because the clock can be stepped (jump) later.
 const CLOCK_VALIDITY: Duration = Duration::from_secs(5);
@@ -85,7 +84,7 @@ impl Member {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        sync::lock(&self.state)
+        unstable::lock(&self.state)
     }
 
     pub(super) fn quarantine_until(&self, end: Time) {

@@ -10,10 +10,10 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use pilotman_core::backend::Environment;
+use pilotman_core::backend::{BackendError, Effect, Environment};
 use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::unstable::logs;
-use pilotman_core::{Error, ErrorKind, Result, Vote, Votes};
+use pilotman_core::{Error, ErrorKind, Result, Vote, Votes, unstable};
 
 use super::background::Background;
 use super::hold::{HoldRegistry, NewHold};
@@ -24,7 +24,7 @@ use super::status::QuorumStatus;
 use crate::common::timeout::{with_admin_timeout, within};
 use crate::incident::IncidentKind;
 use crate::node::{Live, Node, Notice, Use};
-use crate::{process, sync};
+use crate::process;
 
 mod clocks;
 mod duplicates;
@@ -122,7 +122,7 @@ impl Quorum {
 
     /// Returns the new holds that may still have to be copied to further nodes; see `follow_up.rs`.
     pub(super) fn new_holds(&self) -> MutexGuard<'_, Vec<NewHold>> {
-        sync::lock(&self.new_holds)
+        unstable::lock(&self.new_holds)
     }
 
     pub(super) fn now(&self) -> Time {
@@ -299,8 +299,7 @@ impl Quorum {
         node.ensure_safe_from_eviction(Use::Locks).await?;
         if self.options.quarantine && self.members[index].lacks_run_id() {
             return Err(Error::misconfigured("a quorum can't detect a restart of this node without INFO")
-                .with_advice("allow its Redis user +info")
-                .no_effect(true));
+                .with_advice("allow its Redis user +info"));
         }
         Ok(())
     }
@@ -449,5 +448,5 @@ pub(super) fn no_quorum(votes: Votes) -> Error {
         "check the nodes that failed"
     };
     let error = Error::new(kind, "too few nodes can vote").with_advice(advice).retryable(is_retryable);
-    error.with_votes(votes).may_have_taken_effect()
+    error.with_votes(votes).with_effect(Effect::Unknown)
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::FreeTurns;
+use pilotman_core::backend::{BackendError, FreeTurns};
 use pilotman_core::{Error, Result};
 
 use super::status::QuorumStatus;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use pilotman_core::backend::Renewal;
+use pilotman_core::backend::{BackendError, Effect, Renewal};
 use pilotman_core::clock::Time;
 use pilotman_core::unstable::logs;
-use pilotman_core::{Error, LossReason, Result};
+use pilotman_core::{Error, LossReason, Result, unstable};
 use redis::Value;
 use tokio::sync::Notify;
 
@@ -19,7 +19,6 @@ use super::{fill, release, tokens};
 use crate::common::timeout::within;
 use crate::failure::unexpected_reply;
 use crate::push::HoldId;
-use crate::sync;
 use crate::values::{millis, number};
 
 /// The maximum number of holds per script call. A larger batch would delay other clients.
@@ -36,7 +35,7 @@ struct Renewals {
 
 impl Renewals {
     fn rounds(&self) -> MutexGuard<'_, Vec<(Round, RoundResult)>> {
-        sync::lock(&self.rounds)
+        unstable::lock(&self.rounds)
     }
 }
 
@@ -61,7 +60,7 @@ pub(super) async fn renew(quorum: &Arc<Quorum>, holds: &[Arc<QuorumHold>]) -> Ve
         let unfinished_nodes = unfinished_nodes.clone();
         quorum.background.run(async move {
             renew_on_node(&task_quorum, index, &shared, limit).await;
-            *sync::lock(&unfinished_nodes) -= 1;
+            *unstable::lock(&unfinished_nodes) -= 1;
             shared.changed.notify_one();
         });
         quorum.record_use(index, renewals.sent);
@@ -70,7 +69,7 @@ pub(super) async fn renew(quorum: &Arc<Quorum>, holds: &[Arc<QuorumHold>]) -> Ve
         loop {
             let changed = renewals.changed.notified();
             let open = renewals.rounds().iter().any(|(_, result)| *result == RoundResult::Open);
-            if !open || *sync::lock(&unfinished_nodes) == 0 {
+            if !open || *unstable::lock(&unfinished_nodes) == 0 {
                 return Ok(());
             }
             changed.await;
@@ -111,7 +110,9 @@ fn conclude(
         }
         RoundResult::Open => {
             let votes = hold.votes_in(round, quorum.members.iter().map(|member| member.label.clone()));
-            Err(Error::unavailable("too few nodes have renewed the lease").with_votes(votes).may_have_taken_effect())
+            Err(Error::unavailable("too few nodes have renewed the lease")
+                .with_votes(votes)
+                .with_effect(Effect::Unknown))
         }
     }
 }

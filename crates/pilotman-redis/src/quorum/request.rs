@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, BoxFuture};
+use pilotman_core::backend::{Attempt, BackendError, BoxFuture, Effect};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result};
 
@@ -122,9 +122,8 @@ impl Broadcast {
             }
             Box::pin(quorum.join(index)).await?;
         }
-        Err(Error::unavailable("the node keeps losing its membership record")
-            .with_advice("check whether a program flushes it")
-            .no_effect(true))
+        Err(Error::rejected("the node keeps losing its membership record")
+            .with_advice("check whether a program flushes it"))
     }
 
     async fn exchange(&self, index: usize, number: u64, entry: Option<QueueEntry>) -> Result<(Reply, u64)> {
@@ -155,7 +154,7 @@ impl Broadcast {
             arguments.push("");
         }
         if is_stopped.load(Ordering::Acquire) {
-            return Err(Error::unavailable("the attempt ended before the node was ready").no_effect(true));
+            return Err(Error::unsent("the attempt ended before the node was ready"));
         }
         reached.fetch_or(bit(index), Ordering::AcqRel);
         let sent = quorum.now();
@@ -166,7 +165,7 @@ impl Broadcast {
             parse_reply(&answer.value, self.proposal).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;
         if let Reply::Contended { holder_kind, .. } = reply {
             refuse_data(&node.spec, &attempt.spec.target.name, &keys.lock, holder_kind)
-                .map_err(|error| error.no_effect(entry.is_none()))?;
+                .map_err(|error| error.with_effect(Effect::none_if(entry.is_none())))?;
         }
         match reply {
             Reply::NotMember => return Ok((reply, 0)),

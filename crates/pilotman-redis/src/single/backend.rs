@@ -7,11 +7,14 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use pilotman_core::backend::{
-    Attempt, AttemptId, Backend, BoxFuture, Budget, DirectBackend, Environment, Finding, FreeTurns, Grant, Holder,
-    Holding, Inspection, Leftover, Outcome, Prepared, RecordStore, Released, Renewal, SharedReads, Spec,
+    Attempt, AttemptId, Backend, BoxFuture, Budget, Describe, Detach, Diagnose, DirectBackend, Environment, Extensions,
+    Failover, Finding, ForceRelease, FreeTurns, Grant, Holder, Holding, Inspect, Inspection, LeaveFree, Leftover, List,
+    ListFilter, Outcome, Page, Prepared, Prune, Purpose, Released, Renewal, SharedReads, Spec, Support, Tuning,
     confirm_by_renewal,
 };
-use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
+use pilotman_core::{
+    Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, TokenPolicy, Waiting,
+};
 
 use super::lock::{AcquireMode, RedisLock, Reply};
 use super::{hold, inspect, waiting};
@@ -80,7 +83,7 @@ impl RedisBackend {
         }
         // Free turns (the periods in which `leave-free` keeps a mutex free) are scheduled from the time of the last
         // grant, which the token contains. So they need a token.
-        lock.needs_token = !options.declines_token() || lock.turns.arguments().next().is_some();
+        lock.needs_token = options.token_policy() != TokenPolicy::Declined || lock.turns.arguments().next().is_some();
         Ok(lock)
     }
 
@@ -160,7 +163,7 @@ impl Backend for RedisBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         capabilities.mutex = true;
         capabilities.rw_lock = true;
         capabilities.semaphore = true;
@@ -176,19 +179,33 @@ impl Backend for RedisBackend {
         capabilities.lease =
             Some(LeaseBounds::new(Self::SHORTEST_LEASE, Self::LONGEST_LEASE, Some(Self::DEFAULT_LEASE)));
         capabilities.loss = true;
-        capabilities.bounds_attempts = true;
         capabilities.cross_process = true;
         capabilities.frees_dead_holder_within = Duration::from_millis(250);
-        capabilities.failover = self.node.failover();
-        capabilities.inspect = true;
-        capabilities.list = !self.node.spec.is_clustered();
-        capabilities.force_release = true;
-        capabilities.records = true;
-        capabilities.detach = true;
-        capabilities.prune = capabilities.list;
         capabilities.physical_names = true;
-        capabilities.pipelines_attempts = true;
         capabilities
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.list = Some(self);
+        extensions.force_release = Some(self);
+        extensions.prune = Some(self);
+        extensions.diagnose = Some(self);
+        extensions.describe = Some(self);
+        extensions.records = Some(self);
+        extensions.detach = Some(self);
+        extensions.shared_reads = Some(self);
+        extensions.leave_free = Some(self);
+        extensions.failover = self.node.failover().map(|_| self as _);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.bounds_attempts = true;
+        tuning.pipelines_attempts = true;
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -213,10 +230,6 @@ impl Backend for RedisBackend {
         Ok(Arc::new(self.prepared(target, options)?))
     }
 
-    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
-        crate::url::identity(url)
-    }
-
     fn physical_name(&self, target: &Target) -> Result<String> {
         Ok(self.lock_for(target)?.keys.lock)
     }
@@ -228,35 +241,23 @@ impl Backend for RedisBackend {
         }))
     }
 
-    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
+    fn ready(&self, purpose: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
         // In a cluster, a pause depends on the lock's slot, so the attempt itself waits for it.
-        if self.node.spec.is_clustered() || self.node.is_connected() && !self.node.is_paused() {
-            return self.ready_to_read();
+        let awaits_pause = purpose == Purpose::Hold && !self.node.spec.is_clustered();
+        if self.node.is_connected() && !(awaits_pause && self.node.is_paused()) {
+            return None;
         }
-        Some(Box::pin(async {
+        Some(Box::pin(async move {
             self.node.live().await?;
-            self.node.end_of_pause(0).await;
+            if awaits_pause {
+                self.node.end_of_pause(0).await;
+            }
             Ok(())
         }))
     }
 
-    fn ready_to_read(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        if self.node.is_connected() {
-            return None;
-        }
-        Some(Box::pin(async { self.node.live().await.map(drop) }))
-    }
-
-    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
-        Box::pin(self.node.any_member_answers())
-    }
-
     fn direct(&self) -> Option<&dyn DirectBackend> {
         (self.node.runs_on_any_thread() && self.node.is_connected() && !self.node.is_paused()).then_some(self)
-    }
-
-    fn shared_reads(&self) -> Option<&dyn SharedReads> {
-        Some(self)
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
@@ -298,6 +299,71 @@ impl Backend for RedisBackend {
         })
     }
 
+    fn close(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async { self.node.close() })
+    }
+}
+
+impl Inspect for RedisBackend {
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        Box::pin(async move {
+            let lock = self.lock_for(target)?;
+            with_admin_timeout(&self.node, inspect::inspect(&self.node, lock, target)).await
+        })
+    }
+}
+
+impl List for RedisBackend {
+    fn list(&self, _: ListFilter, _: Option<String>) -> BoxFuture<'_, Result<Page<Inspection>>> {
+        Box::pin(Page::whole(inspect::list(&self.node)))
+    }
+
+    fn support(&self) -> Support {
+        Support::from(!self.node.spec.is_clustered())
+    }
+}
+
+impl ForceRelease for RedisBackend {
+    fn force_release<'a>(
+        &'a self,
+        target: &'a Target,
+        only: Option<&'a [Holder]>,
+    ) -> BoxFuture<'a, Result<Vec<Holder>>> {
+        Box::pin(async move {
+            let lock = self.lock_for(target)?;
+            with_admin_timeout(&self.node, inspect::force_release(&self.node, lock, target, only)).await
+        })
+    }
+}
+
+impl Prune for RedisBackend {
+    fn prune(
+        &self,
+        older_than: Duration,
+        is_dry_run: bool,
+        _: Option<String>,
+    ) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(Page::whole(super::prune::prune(&self.node, older_than, is_dry_run)))
+    }
+
+    fn support(&self) -> Support {
+        Support::from(!self.node.spec.is_clustered())
+    }
+}
+
+impl Diagnose for RedisBackend {
+    fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
+        Box::pin(doctor::diagnose(&self.node))
+    }
+}
+
+impl Describe for RedisBackend {
+    fn identity(&self, url: &str) -> Result<pilotman_core::backend::Identity> {
+        crate::url::identity(url)
+    }
+}
+
+impl Detach for RedisBackend {
     fn detach<'a>(&'a self, hold: &'a Holding, id: AttemptId, duration: Duration) -> BoxFuture<'a, Result<bool>> {
         let attempt = &hold.attempt;
         Box::pin(async move {
@@ -324,50 +390,21 @@ impl Backend for RedisBackend {
             Ok(if was_held { Released::Free { others_wait: false } } else { Released::Gone(LossReason::Gone) })
         })
     }
+}
 
+impl LeaveFree for RedisBackend {
     fn is_left_free(&self, spec: &Spec) -> bool {
         spec.prepared::<RedisLock>().turns.is_left_free(self.node.now())
     }
+}
 
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
+impl Failover for RedisBackend {
+    fn longest_failover(&self) -> Duration {
+        self.node.failover().unwrap_or_default()
     }
 
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        Box::pin(async move {
-            let lock = self.lock_for(target)?;
-            with_admin_timeout(&self.node, inspect::inspect(&self.node, lock, target)).await
-        })
-    }
-
-    fn list(&self) -> BoxFuture<'_, Result<Vec<Inspection>>> {
-        Box::pin(inspect::list(&self.node))
-    }
-
-    fn prune(&self, older_than: Duration, is_dry_run: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(super::prune::prune(&self.node, older_than, is_dry_run))
-    }
-
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move {
-            let lock = self.lock_for(target)?;
-            with_admin_timeout(&self.node, inspect::force_release(&self.node, lock, target, None)).await
-        })
-    }
-
-    fn force_release_of<'a>(&'a self, target: &'a Target, holders: &'a [Holder]) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        Box::pin(async move {
-            let lock = self.lock_for(target)?;
-            with_admin_timeout(&self.node, inspect::force_release(&self.node, lock, target, Some(holders))).await
-        })
-    }
-
-    fn diagnose(&self) -> BoxFuture<'_, Result<Vec<Finding>>> {
-        Box::pin(doctor::diagnose(&self.node))
-    }
-
-    fn close(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async { self.node.close() })
+    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
+        Box::pin(self.node.any_member_answers())
     }
 }
 

@@ -6,7 +6,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, AttemptId};
+use pilotman_core::backend::{Attempt, AttemptId, BackendError, Effect};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result, Target};
 use redis::{Cmd, Value};
@@ -186,7 +186,7 @@ impl RedisLock {
             Ok([Value::Nil | Value::ServerError(_), _]) => return Ok(None),
             replies => logs::debug!(?replies, "undoing an acquire that may have overtaken a waiter"),
         }
-        Box::pin(self.undo(node, attempt.id)).await.map_err(|error| error.may_have_taken_effect())?;
+        Box::pin(self.undo(node, attempt.id)).await.map_err(|error| error.with_effect(Effect::Unknown))?;
         Ok(None)
     }
 
@@ -247,7 +247,7 @@ impl RedisLock {
         if let Reply::Contended { holder, .. } = reply {
             // If the request joined the queue, it had an effect, and the caller must remove the entry.
             refuse_data(&node.spec, &attempt.spec.target.name, &self.keys.lock, holder)
-                .map_err(|error| error.no_effect(entry.is_empty()))?;
+                .map_err(|error| error.with_effect(Effect::none_if(entry.is_empty())))?;
         }
         match &reply {
             Reply::Contended { holder: HolderKind::Nobody, left: Some(free), .. } | Reply::Granted { free, .. } => {

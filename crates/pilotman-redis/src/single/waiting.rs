@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, Budget, Grant, next_pause};
+use pilotman_core::backend::{Attempt, BackendError, Budget, Effect, Grant, next_pause};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
@@ -74,7 +74,7 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
     loop {
         let mut trust_check = None;
         if let Some(preparation) = node.prepare_acquire(lock.keys.slot) {
-            trust_check = preparation.await.map_err(|error| error.no_effect(!may_have_state))?;
+            trust_check = preparation.await.map_err(|error| error.with_effect(Effect::none_if(!may_have_state)))?;
         }
         let sent = clock.now();
         let resets = node.resets();
@@ -138,7 +138,7 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
                 let (since, pause) = outage.unwrap_or((sent, RETRY_FIRST));
                 // The engine must learn of a rejection, or the wait would time out as if it had waited behind a holder.
                 if clock.now().since(since) >= RETRY_PERIOD || failure::is_rejection(&error) {
-                    return Err(error.no_effect(!may_have_state));
+                    return Err(error.with_effect(Effect::none_if(!may_have_state)));
                 }
                 if error.has_no_effect() {
                     node.environment()?.events.request_failed(attempt.id);
@@ -147,7 +147,7 @@ pub(crate) async fn wait(node: &Arc<Node>, lock: &RedisLock, attempt: &Attempt) 
                 outage = Some((since, (pause * 2).min(RETRY_LONGEST)));
                 Sleep::new(clock.clone(), pause).await;
             }
-            Err(error) if may_have_state => return Err(error.may_have_taken_effect()),
+            Err(error) if may_have_state => return Err(error.with_effect(Effect::Unknown)),
             Err(error) => return Err(error),
         }
     }

@@ -1,6 +1,6 @@
 //! A client's errors, and what they mean on the user's connection.
 
-use pilotman_core::backend::printable;
+use pilotman_core::backend::{BackendError, printable};
 use pilotman_core::{Error, ErrorKind};
 
 /// MySQL's error for a deadlock between `GET_LOCK`s, which has no SQLSTATE of its own.
@@ -57,15 +57,11 @@ impl Failure {
                     .with_advice("run the transaction again, and take locks in the same order everywhere")
             }
             ("25P01", ..) => no_transaction(),
-            ("25001", ..) => {
-                Error::unavailable("the connection was inside a transaction; closing it has rolled that back")
-                    .with_advice("begin each transaction after you lock its connection, and end it before finish")
-                    .no_effect(true)
-            }
-            ("25P02", ..) => Error::unavailable("the transaction is aborted")
+            ("25001", ..) => Error::unsent("the connection was inside a transaction; closing it has rolled that back")
+                .with_advice("begin each transaction after you lock its connection, and end it before finish"),
+            ("25P02", ..) => Error::rejected("the transaction is aborted")
                 .with_advice("roll it back and begin a new one")
-                .retryable(false)
-                .no_effect(true),
+                .retryable(false),
             ("25006", ..) => Error::misconfigured(with_cause("the transaction is read-only"))
                 .with_advice("use a read-write transaction on the primary"),
             // A feature, database, schema, column or permission is missing.

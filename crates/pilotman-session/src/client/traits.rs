@@ -83,7 +83,6 @@ pub trait Pool: Send + Sync + 'static {
     fn max_size(&self) -> usize;
 
     /// Returns the database in the pool's options, which its connections must not leave.
-    #[doc(hidden)]
     fn configured_database(&self) -> Option<String> {
         None
     }

@@ -1,5 +1,6 @@
 //! Fenced writes on PostgreSQL, without a driver: the SQL, its parameters and its errors.
 
+use pilotman_core::backend::BackendError;
 use pilotman_core::{Error, Fence, Result};
 
 use super::{check_length, missing_table, signed_token};
@@ -43,9 +44,8 @@ pub fn error_for(sqlstate: &str) -> Option<Error> {
     match sqlstate {
         "42P01" => Some(missing_table("postgres")),
         "40001" => Some(
-            Error::unavailable("another transaction fenced by this lock has committed since this one began")
-                .with_advice("roll back, and run the transaction again")
-                .no_effect(true),
+            Error::rejected("another transaction fenced by this lock has committed since this one began")
+                .with_advice("roll back, and run the transaction again"),
         ),
         _ => None,
     }

@@ -62,7 +62,7 @@ impl LockName {
 
 /// Returns the start of the name with which a session marks itself with these facts. Its connection id follows.
 pub fn mark(facts: &[&str]) -> String {
-    format!("{MARK_START}{}.", crate::hex(&Sha256::digest(facts.join("\0"))[..8]))
+    format!("{MARK_START}{}.", hex::encode(&Sha256::digest(facts.join("\0"))[..8]))
 }
 
 /// Maps a name as the .NET library does.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pilotman_core::backend::BoxFuture;
+use pilotman_core::backend::{BackendError, BoxFuture, Effect};
 use pilotman_core::{Error, Result};
 
 use crate::driver::Driver;
@@ -40,10 +40,10 @@ impl<D: Driver> Sessions<D> {
             // Read the clock first. Otherwise a slow answer from before the deadline could count as the last check.
             let is_last_check = environment.now() >= deadline;
             let check = self.visit(find_holder.clone());
-            let Some(holder) = check.await.map_err(Error::may_have_taken_effect)? else { return Ok(()) };
+            let Some(holder) = check.await.map_err(|error| error.with_effect(Effect::Unknown))? else { return Ok(()) };
             if is_last_check {
                 let summary = format!("{holder} was killed, but still holds the lock after {KILL_TIMEOUT:?}");
-                return Err(Error::unavailable(summary).with_advice(advice).may_have_taken_effect());
+                return Err(Error::unavailable(summary).with_advice(advice).with_effect(Effect::Unknown));
             }
             environment.sleep(KILL_CHECK_INTERVAL)?.await;
         }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use pilotman_connect::catch_connect_panic;
-use pilotman_core::backend::Budget;
+use pilotman_core::backend::{BackendError, Budget, Cause};
 use pilotman_core::clock::Sleep;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
@@ -72,7 +72,7 @@ impl<D: Driver> Pool<D> {
                 permit.admit_next();
             }
 
-            let connect = async { pool.driver.connect_unless_queued(pool.queue_timer()).await };
+            let connect = async { pool.driver.connect(pool.queue_timer()).await };
             match pool.lookups.count(catch_connect_panic(connect)).await {
                 Ok(session) => pool.add(session).map(|()| None),
                 Err(error) => {
@@ -101,7 +101,7 @@ impl<D: Driver> Pool<D> {
     /// Implements [`QueueTimer`]. If no other session answers, the silence may be an outage, and this never completes.
     async fn until_login_is_queued(self: Arc<Self>) {
         let Ok(environment) = self.environment.get() else { return std::future::pending().await };
-        let patience = QUEUED_LOGIN_AFTER.min(environment.operation_timeout() / 4);
+        let patience = QUEUED_LOGIN_AFTER.min(environment.operation_timeout / 4);
         Sleep::new(environment.clock.clone(), patience).await;
 
         let mut answers = 0;
@@ -234,13 +234,12 @@ impl<D: Driver> Pool<D> {
         if self.room() > 0
             && let Some(refusal) = self.registry.shortage.latest_error()
         {
-            return refusal.pool_full();
+            return refusal.with_cause(Cause::PoolFull);
         }
-        Error::unavailable("can't open another session")
+        Error::unsent("can't open another session")
             .with_source(PoolFull(self.options.max_sessions))
             .with_advice("raise max-sessions, or hold fewer locks at the same time")
-            .no_effect(true)
-            .pool_full()
+            .with_cause(Cause::PoolFull)
     }
 
     fn add(self: &Arc<Self>, session: D::Session) -> Result<()> {

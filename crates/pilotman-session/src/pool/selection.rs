@@ -176,7 +176,7 @@ impl<D: Driver> Pool<D> {
 
     /// Waits for a session for a visit. Also returns whether that session is free of holds.
     pub(crate) async fn session_to_visit(self: &Arc<Self>) -> Result<(HandleOf<D>, bool)> {
-        let timeout = self.environment.get()?.operation_timeout();
+        let timeout = self.environment.get()?.operation_timeout;
         let patience = SHARE_SESSION_AFTER.min(timeout / 4);
         let began = self.environment.now();
         let waited = || self.environment.now().since(began);

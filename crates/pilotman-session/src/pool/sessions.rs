@@ -2,6 +2,7 @@
 
 mod direct;
 mod shared_reads;
+mod upgrade;
 mod visit;
 
 use std::fmt;
@@ -10,7 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use pilotman_core::backend::{
-    Attempt, BoxFuture, Budget, DirectBackend, Environment, Events, Grant, Holding, Outcome, Released, before_timeout,
+    Attempt, BackendError, BoxFuture, Budget, DirectBackend, Environment, Events, Grant, Holding, Outcome, Released,
+    before_timeout,
 };
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, ErrorKind, LossReason, Primitive, Result};
@@ -182,9 +184,8 @@ impl<D: Driver> Sessions<D> {
                 Ok(Attempted::Contended) => return Ok(Outcome::Contended { retry_after: None }),
                 // A session that can make no attempts at all is closed. If new ones are too, more logins won't help.
                 Ok(Attempted::Elsewhere) if opened >= MAX_USELESS_LOGINS && handle.is_over() => {
-                    return Err(Error::unavailable("no session could make the attempt")
-                        .with_advice("check whether a proxy sends statements to a read-only server")
-                        .no_effect(true));
+                    return Err(Error::unsent("no session could make the attempt")
+                        .with_advice("check whether a proxy sends statements to a read-only server"));
                 }
                 Ok(Attempted::Elsewhere) => {}
                 Err(error) if tried.len() >= max_tries || !is_session_failure(&error, &handle) => return Err(error),
@@ -459,55 +460,6 @@ impl<D: Driver> Sessions<D> {
     /// One statement.
     pub async fn mint(&self, hold: &Holding) -> Result<u64> {
         Self::ask_holder(hold, |reply| Command::Mint { id: hold.attempt.id, reply }).await
-    }
-
-    /// Implements [`Backend::upgrade`](pilotman_core::backend::Backend::upgrade).
-    ///
-    /// # Errors
-    ///
-    /// `Lost` if the hold is gone; otherwise the error that ended the wait.
-    ///
-    /// # Cancel safety
-    ///
-    /// Dropping the future ends the wait on the server. If the server grants the upgrade just then, the session keeps
-    /// the write lock until the hold is released.
-    ///
-    /// # Cost
-    ///
-    /// One wait on the server.
-    pub async fn upgrade(&self, hold: &Holding) -> Result<()> {
-        if self.request_upgrade(hold, true).await? {
-            Ok(())
-        } else {
-            // A wait stops early only if its caller is gone or the session ends.
-            Err(Error::lost(LossReason::SessionEnded))
-        }
-    }
-
-    /// Implements [`Backend::try_upgrade`](pilotman_core::backend::Backend::try_upgrade).
-    ///
-    /// # Errors
-    ///
-    /// `Lost` if the hold is gone; otherwise the driver's error.
-    ///
-    /// # Cancel safety
-    ///
-    /// The session completes the attempt even if the future is dropped.
-    ///
-    /// # Cost
-    ///
-    /// One statement.
-    pub async fn try_upgrade(&self, hold: &Holding) -> Result<bool> {
-        self.request_upgrade(hold, false).await
-    }
-
-    async fn request_upgrade(&self, hold: &Holding, waits: bool) -> Result<bool> {
-        let is_upgraded =
-            Self::ask_holder(hold, |reply| Command::Upgrade { id: hold.attempt.id, waits, reply }).await?;
-        if is_upgraded && let Some(sent) = self.0.registry.attempts().get_mut(&hold.attempt.id) {
-            sent.primitive = Primitive::Write;
-        }
-        Ok(is_upgraded)
     }
 
     /// Implements [`Backend::verify`](pilotman_core::backend::Backend::verify): returns a reason if the session has

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-use pilotman_connect::PoolLookups;
+use pilotman_connect::unstable::PoolLookups;
 use pilotman_core::backend::{AttemptId, Budget, Record, RecordKey, next_pause};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::{Error, ErrorKind, Primitive, Result};

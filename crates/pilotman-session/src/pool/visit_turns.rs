@@ -9,7 +9,6 @@ use tokio::sync::Semaphore;
 use crate::pool::limits::{EXTRA_VISITED_SESSIONS, ORDINARY_VISIT_TURNS, VISIT_TURNS};
 
 /// Decides how many sessions the pool opens for such visits.
-#[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum VisitKind {
     /// A write, a listing, or any query of a job.

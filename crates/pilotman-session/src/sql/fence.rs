@@ -8,7 +8,6 @@ use crate::client::failure::{no_transaction, unexpected_reply};
 use crate::client::request::REQUIRE_TRANSACTION;
 use crate::client::{Client, Database, Failure, Request};
 use crate::fence::{missing_table, mysql, postgres};
-use crate::hex;
 
 /// Creates the table `pilotman_fence` for [`admit`], unless it exists: in the first schema of the `search_path`, or in
 /// MySQL's current database. Several processes can call this at once. Call it outside a transaction.
@@ -58,7 +57,7 @@ pub async fn admit<C: Client>(transaction: &mut C, fence: &Fence) -> Result<()> 
 
 async fn admit_on_postgres(client: &mut impl Client, fence: &Fence) -> Result<()> {
     let (epoch, token) = postgres::parameters(fence)?;
-    let text = |text: &str| format!(r"pg_catalog.convert_from(E'\\x{}','UTF8')", hex(text.as_bytes()));
+    let text = |text: &str| format!(r"pg_catalog.convert_from(E'\\x{}','UTF8')", hex::encode(text.as_bytes()));
     let values = [text(fence.lock()), text(fence.source()), epoch.to_string(), token.to_string()];
     let bind =
         |sql: &str| (1..).zip(&values).fold(sql.to_owned(), |sql, (n, value)| sql.replace(&format!("${n}"), value));
@@ -73,7 +72,7 @@ async fn admit_on_mysql(client: &mut impl Client, fence: &Fence) -> Result<()> {
         "1305" | "42000" => no_transaction(),
         _ => failure.into_error(),
     })?;
-    let text = |text: &str| format!("X'{}'", hex(text.as_bytes()));
+    let text = |text: &str| format!("X'{}'", hex::encode(text.as_bytes()));
     let values = [text(fence.lock()), text(fence.source()), fence.epoch().to_string(), fence.token().to_string()];
     let bind = |sql: &str| values.iter().fold(sql.to_owned(), |sql, value| sql.replacen('?', value, 1));
     mysql::ensure_current(fence, store(client, &bind(mysql::ADMIT), &bind(mysql::NEWEST)).await?)

@@ -11,16 +11,12 @@
 //! The crates `pilotman-sqlx`, `pilotman-sqlx08` and `pilotman-diesel` do this for their clients. The repository's
 //! `examples/clients` does it for sea-orm and deadpool-postgres.
 
-mod advisory;
+pub(crate) mod advisory;
 mod fence;
-#[doc(hidden)]
-pub mod server_state;
+pub(crate) mod server_state;
 
+pub use crate::Wait;
 pub use crate::client::{Client, Connection, Database, Failure, Pool, Rows};
 pub use crate::table::user_pool::{table_backend, table_backend_named};
-pub use advisory::{AdvisoryGuard, AdvisoryLock, Wait, advisory_lock_in, advisory_lock_on};
-#[doc(hidden)]
-pub use advisory::{
-    ON_PRIMARY, SERVER_KIND, cockroach_error, connection_refusal, lock_key_in, read_only_error, repeatable_read_error,
-};
+pub use advisory::{AdvisoryGuard, AdvisoryLock, advisory_lock_in, advisory_lock_on};
 pub use fence::{admit, create_table};

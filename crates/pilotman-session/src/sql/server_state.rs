@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use pilotman_core::Error;
+use pilotman_core::backend::{BackendError, Cause};
 
 use crate::table::MISSING_STANDBY_ADVICE;
 
@@ -105,5 +106,5 @@ pub fn is_stuck_commit(message: &str) -> bool {
 
 /// Returns the error for a write that was not sent because of a stuck commit.
 pub fn stuck_commit_error() -> Error {
-    Error::unavailable(STUCK_COMMIT).with_advice(MISSING_STANDBY_ADVICE).stuck_commit().no_effect(true)
+    Error::unsent(STUCK_COMMIT).with_advice(MISSING_STANDBY_ADVICE).with_cause(Cause::StuckCommit)
 }

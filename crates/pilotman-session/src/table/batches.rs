@@ -5,7 +5,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use pilotman_core::backend::BoxFuture;
+use pilotman_core::backend::{BackendError, BoxFuture, Effect};
 use pilotman_core::{Error, Result};
 use pilotman_store::{BatchOutcome, BatchPut, BatchReads, BatchWrites, Put, PutOutcome, RowWait, Snapshot};
 
@@ -103,7 +103,8 @@ fn outcome_of_lone_update(row: &NewRow<'_>, reply: &Reply) -> BatchOutcome<u128>
 
 /// Finds each write's outcome in the reply, which lists the positions of the written rows, and then of the locked ones.
 fn outcomes(rows: &[NewRow<'_>], reply: &Reply) -> Result<Vec<BatchOutcome<u128>>> {
-    let unreadable = || Error::unavailable("the server didn't say which rows it has written").may_have_taken_effect();
+    let unreadable =
+        || Error::unavailable("the server didn't say which rows it has written").with_effect(Effect::Unknown);
     let [lists] = &reply.rows[..] else { return Err(unreadable()) };
     let positions = |column: usize| -> Result<HashSet<usize>> {
         let words = lists.get(column).into_iter().flat_map(|list| list.split_whitespace());

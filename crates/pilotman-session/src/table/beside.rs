@@ -13,12 +13,13 @@ use pilotman_core::backend::{
 };
 use pilotman_core::unstable::logs;
 use pilotman_core::{Name, Primitive, Result, Target};
-use pilotman_store::{Family, unexpired_holders};
+use pilotman_store::Family;
+use pilotman_store::unstable::unexpired_holders;
 
 use super::{Dialect, key};
 use crate::client::Rows;
 use crate::record_table::RecordTable;
-use crate::{Driver, Session, Sessions, from_hex, hex};
+use crate::{Driver, Session, Sessions};
 
 /// The time limit for reading one row. Only MySQL waits this long for a locked table.
 const READ_TIMEOUT: Duration = Duration::from_millis(250);
@@ -76,7 +77,6 @@ pub trait BesideTable: Driver<Session: RecordTable> {
     fn read_table(session: &mut Self::Session, sql: String) -> BoxFuture<'_, Result<Rows>>;
 }
 
-#[doc(hidden)]
 impl<D: BesideTable> Sessions<D> {
     /// Like [`Self::direct`], but leaves a grant that needs the check to the engine's task.
     pub fn direct_beside_table(&self) -> Option<&dyn DirectBackend> {
@@ -200,7 +200,7 @@ async fn find_holder<D: BesideTable>(session: &mut D::Session, target: &Target) 
 
 /// Returns the held locks with this client's prefix, latest first.
 async fn find_all_holders<D: BesideTable>(session: &mut D::Session) -> Result<Vec<(Name, Neighbour)>> {
-    let digits = hex(NO_HOLDS.as_bytes());
+    let digits = hex::encode(NO_HOLDS.as_bytes());
     let is_held = if D::DIALECT.is_postgres {
         format!("position(pg_catalog.decode('{digits}','hex') in body)=0")
     } else {
@@ -238,7 +238,7 @@ fn select(dialect: &Dialect, condition: &str, limit: Duration) -> String {
 /// Returns `None` for a row that is no lock, because it is no evidence.
 fn parse_row(row: &[String]) -> Option<Inspection> {
     let [id, written, now, body] = row else { return None };
-    let body = String::from_utf8(from_hex(body)?).ok()?;
+    let body = String::from_utf8(hex::decode(body).ok()?).ok()?;
     unexpired_holders(id, &body, written.parse().ok()?, now.parse().ok()?).ok()
 }
 

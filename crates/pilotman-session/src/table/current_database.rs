@@ -6,12 +6,11 @@
 
 use std::sync::OnceLock;
 
-use pilotman_core::backend::printable;
+use pilotman_core::backend::{BackendError, Effect, printable};
 use pilotman_core::{Error, Result};
 
 use super::reply::Reply;
 use crate::client::{Failure, Request};
-use crate::hex;
 
 /// The SQLSTATE for a subquery with several rows. No other statement of the table can cause it.
 const HAS_LEFT: &str = "21000";
@@ -35,7 +34,7 @@ impl CurrentDatabase {
     pub(super) fn guard(&self, request: Request) -> Request {
         let Some(expected) = self.expected.get() else { return request };
         // With `lower_case_table_names`, the server's spelling can differ from the URL's.
-        let has_left = format!("HEX(LOWER(DATABASE()))<>HEX(LOWER(_utf8mb4 0x{}))", hex(expected.as_bytes()));
+        let has_left = format!("HEX(LOWER(DATABASE()))<>HEX(LOWER(_utf8mb4 0x{}))", hex::encode(expected.as_bytes()));
         // `SIGNAL` has no condition, and MariaDB's `DO` ignores errors.
         let fails_if_left = format!("(SELECT 1 UNION ALL SELECT 1 FROM DUAL WHERE {has_left})");
         request.after(&format!("SELECT 1 FROM DUAL WHERE {fails_if_left}=0 LIMIT 1"))
@@ -44,14 +43,18 @@ impl CurrentDatabase {
     /// Returns the error for a failure of the [guard](Self::guard), or `None` for any other failure.
     pub(super) fn explain(&self, failure: &Failure) -> Option<Error> {
         let expected = self.expected.get().filter(|_| is_guard_failure(failure))?;
-        Some(self.refusal(expected).no_effect(true))
+        Some(self.refusal(expected).with_effect(Effect::None))
     }
 
     /// Notes the database of the first reply, and fails for another one. The requests before that reply have no guard.
     pub(super) fn check(&self, reply: &Reply) -> Result<()> {
         let Some(found) = reply.status.as_ref().and_then(|status| status.database.as_deref()) else { return Ok(()) };
         let expected = self.expected.get_or_init(|| found.to_owned());
-        if found.eq_ignore_ascii_case(expected) { Ok(()) } else { Err(self.refusal(expected).may_have_taken_effect()) }
+        if found.eq_ignore_ascii_case(expected) {
+            Ok(())
+        } else {
+            Err(self.refusal(expected).with_effect(Effect::Unknown))
+        }
     }
 
     fn refusal(&self, expected: &str) -> Error {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pilotman_connect::STANDBY_ADVICE;
 use pilotman_core::Error;
-use pilotman_core::backend::printable;
+use pilotman_core::backend::{BackendError, Cause, Effect, printable};
 
 use crate::ObjectNames;
 use crate::client::{Database, Request};
@@ -201,9 +201,9 @@ pub(super) fn refusal_error(refusal: Refusal, code: &str, message: &str, create:
     let error = match refusal {
         Refusal::InTransaction => Error::unavailable("the pool returns only connections that are inside a transaction")
             .with_advice("end each transaction before its connection returns, or give the locks a pool of their own"),
-        Refusal::ReadOnly => {
-            Error::unavailable(with_cause("the server is read-only")).with_advice(STANDBY_ADVICE).read_only()
-        }
+        Refusal::ReadOnly => Error::unavailable(with_cause("the server is read-only"))
+            .with_advice(STANDBY_ADVICE)
+            .with_cause(Cause::ReadOnly),
         // MySQL also denies access to a table that doesn't exist, so one advice covers both cases.
         Refusal::Denied => Error::misconfigured(with_cause("the user lacks a permission for the lock table"))
             .with_advice(format!(
@@ -216,8 +216,9 @@ pub(super) fn refusal_error(refusal: Refusal, code: &str, message: &str, create:
         }
         // A pooler also sends an error when it gives up on a statement, which the server can still commit.
         Refusal::Transient | Refusal::Duplicate => {
-            return Error::unavailable(with_cause("the server didn't complete the statement")).may_have_taken_effect();
+            return Error::unavailable(with_cause("the server didn't complete the statement"))
+                .with_effect(Effect::Unknown);
         }
     };
-    error.no_effect(true)
+    error.with_effect(Effect::None)
 }

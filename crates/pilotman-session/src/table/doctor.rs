@@ -4,7 +4,7 @@
 use pilotman_core::Result;
 use pilotman_core::backend::Finding;
 use pilotman_core::unstable::logs;
-use pilotman_store::BLOCKED_WRITES;
+use pilotman_store::unstable::BLOCKED_WRITES;
 
 use super::dialect::{LOCKED, LOCKED_ADVICE, Refusal, refusal_error};
 use super::requests::{Connections, RequestError, Table};
@@ -20,13 +20,12 @@ const MANY_ROWS: u64 = 100_000;
 
 /// Asks PostgreSQL whether fewer synchronous standbys are connected than a commit needs. A standby whose state this role
 /// can't see is assumed to be synchronous.
-#[doc(hidden)]
 pub const LACKS_STANDBY_QUERY: &str = "select wanted<>'' and \
                                coalesce(substring(wanted from '^[A-Za-z ]*([0-9]+) *[(]')::int8,1)>\
                                (select count(*) from pg_catalog.pg_stat_replication \
                                where sync_state is null or sync_state in('sync','quorum')) \
                              from pg_catalog.current_setting('synchronous_standby_names') wanted";
-#[doc(hidden)]
+/// What to do if a synchronous standby is missing.
 pub const MISSING_STANDBY_ADVICE: &str = "start the standby, or change synchronous_standby_names at the server";
 
 impl<C: Connections> Table<C> {

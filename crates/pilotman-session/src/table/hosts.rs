@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use pilotman_connect::{Host, RIVALS_ADVICE, Resolver, connect_timed_out, describe_rivals};
+use pilotman_connect::unstable::{RIVALS_ADVICE, describe_rivals};
+use pilotman_connect::{Host, Resolver, connect_timed_out};
 use pilotman_core::backend::{Finding, printable, within};
 use pilotman_core::clock::Clock;
 use pilotman_core::{Error, Result};

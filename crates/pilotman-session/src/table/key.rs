@@ -3,16 +3,18 @@
 //! An id is printable ASCII without quotes and backslashes. So it needs no escaping in SQL, fits every database
 //! encoding, and has no trailing space that a comparison could ignore.
 
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use pilotman_core::{Error, Name, Result};
 use pilotman_store::Family;
 use sha2::{Digest, Sha256};
-
-use crate::hex;
 
 /// The length of the column on MySQL.
 const MAX_LENGTH: usize = 255;
 /// How much of a longer id stays readable before its hash.
 const READABLE_LENGTH: usize = 190;
+
+/// The bytes that aren't [plain](is_plain), and those that mark an escape or a hash.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'\'').add(b'\\').add(b'%').add(b'#');
 
 fn is_plain(byte: u8) -> bool {
     byte.is_ascii_graphic() && !b"'\\".contains(&byte)
@@ -23,16 +25,9 @@ pub(super) fn for_lock(name: &Name, family: Family) -> Result<String> {
     if name.is_physical() {
         return check(name.as_str()).map(str::to_owned);
     }
-    let mut id = format!("{}:", family.as_str());
-    for byte in name.as_str().bytes() {
-        if is_plain(byte) && !b"%#".contains(&byte) {
-            id.push(char::from(byte))
-        } else {
-            id.push_str(&format!("%{byte:02X}"))
-        }
-    }
+    let mut id = format!("{}:{}", family.as_str(), utf8_percent_encode(name.as_str(), ESCAPED));
     if id.len() > MAX_LENGTH {
-        id = format!("{}#{}", &id[..READABLE_LENGTH], hex(&Sha256::digest(name.as_str())));
+        id = format!("{}#{}", &id[..READABLE_LENGTH], hex::encode(Sha256::digest(name.as_str())));
     }
     Ok(id)
 }
@@ -60,7 +55,7 @@ mod tests {
         assert_eq!(id("Invoice:42"), "mutex:Invoice:42");
         assert_eq!(id("é '\\%#"), "mutex:%C3%A9%20%27%5C%25%23");
         assert_eq!(id(&"x".repeat(249)), format!("mutex:{}", "x".repeat(249)));
-        let hash = hex(&Sha256::digest("x".repeat(250)));
+        let hash = hex::encode(Sha256::digest("x".repeat(250)));
         assert_eq!(id(&"x".repeat(250)), format!("mutex:{}#{hash}", "x".repeat(184)));
     }
 

@@ -2,8 +2,9 @@
 
 use std::net::SocketAddr;
 
-use pilotman_connect::{Host, Login};
-use pilotman_core::backend::printable;
+use pilotman_connect::Host;
+use pilotman_connect::unstable::Login;
+use pilotman_core::backend::{BackendError, Effect, printable};
 use pilotman_core::{Error, Result};
 
 use super::hosts::cluster_of;
@@ -37,9 +38,12 @@ impl<C: Connect> TableLogin<C> {
             Ok(()) => login.server = rows.into_iter().flatten().next(),
             // A standby refuses this. A read-only primary is no rival, so it needs no id.
             Err(error) if allows_read_only && dialect.is_postgres && !connector.skips_read_only() => {
-                login.ask(Request::execute(format!("{READ_WRITE};SELECT"))).await.map_err(|_| error.no_effect(true))?;
+                login
+                    .ask(Request::execute(format!("{READ_WRITE};SELECT")))
+                    .await
+                    .map_err(|_| error.with_effect(Effect::None))?;
             }
-            Err(error) => return Err(error.no_effect(true)),
+            Err(error) => return Err(error.with_effect(Effect::None)),
         }
         Ok(login)
     }
@@ -53,7 +57,7 @@ impl<C: Connect> TableLogin<C> {
             }
             Err(Failure::Broken(error)) => error,
         };
-        Err(error.no_effect(true))
+        Err(error.with_effect(Effect::None))
     }
 }
 

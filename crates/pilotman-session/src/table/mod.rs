@@ -36,8 +36,6 @@ mod write_guards;
 
 pub use beside::{BesideTable, TableCheck};
 pub use dialect::{Dialect, MYSQL, POSTGRES};
-#[doc(hidden)]
 pub use doctor::{LACKS_STANDBY_QUERY, MISSING_STANDBY_ADVICE};
-#[doc(hidden)]
 pub use hosts::{MYSQL_CLUSTER, cluster_id, compare_hosts};
 pub use own_pool::{Connect, driver_backend};

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use pilotman_connect::{ConnectTimeout, Host, PoolLookups, Rivals};
+use pilotman_connect::unstable::{PoolLookups, Rivals};
+use pilotman_connect::{ConnectTimeout, Host};
 use pilotman_core::backend::{Backend, BoxFuture, Budget, Environment, Finding};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, Result, Waiver};
@@ -36,7 +37,6 @@ pub trait Connect: Send + Sync + 'static {
     fn hosts(&self) -> (&[Host], Duration);
 
     /// Returns the time limit of [`Self::hosts`], in a form that can exclude DNS lookups.
-    #[doc(hidden)]
     fn connect_timeout(&self) -> ConnectTimeout {
         self.hosts().1.into()
     }
@@ -45,13 +45,11 @@ pub trait Connect: Send + Sync + 'static {
     fn database(&self) -> String;
 
     /// Returns the problem of the options for which locks are refused, if any.
-    #[doc(hidden)]
     fn problem(&self) -> Option<Finding> {
         None
     }
 
     /// Returns whether to skip a primary on which the role is read-only.
-    #[doc(hidden)]
     fn skips_read_only(&self) -> bool {
         false
     }

@@ -6,7 +6,7 @@
 
 use std::sync::atomic::Ordering;
 
-use pilotman_core::backend::Finding;
+use pilotman_core::backend::{BackendError, Effect, Finding};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
 
@@ -45,7 +45,7 @@ impl<C: Connections> Table<C> {
         let query = format!("{},{}", C::DIALECT.status(), C::DIALECT.text(&self.statements.lacks_key()));
         match self.read(Request::query(query)).await {
             Ok(reply) => Ok(reply.rows.concat() == ["1"]),
-            Err(RequestError::NoConnection(error)) => Err(error.no_effect(true)),
+            Err(RequestError::NoConnection(error)) => Err(error.with_effect(Effect::None)),
             Err(RequestError::Refused(_, error)) => {
                 logs::debug!(%error, "can't check the key of the lock table");
                 Ok(false)
@@ -59,7 +59,7 @@ impl<C: Connections> Table<C> {
             return Ok(());
         }
         let (harm, way_out) = self.statements.missing_key();
-        Err(Error::misconfigured(harm).with_advice(way_out).no_effect(true))
+        Err(Error::misconfigured(harm).with_advice(way_out))
     }
 
     pub(super) async fn find_missing_key(&self) -> Result<Option<Finding>> {

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pilotman_connect::STANDBY_ADVICE;
+use pilotman_core::backend::{BackendError, Cause};
 use pilotman_core::{Error, Result};
 
 use crate::client::Rows;
@@ -86,7 +87,9 @@ impl Status {
 }
 
 fn read_only_error(server: &str) -> Error {
-    Error::unavailable(format!("{server} is read-only or a replica")).with_advice(STANDBY_ADVICE).read_only()
+    Error::unavailable(format!("{server} is read-only or a replica"))
+        .with_advice(STANDBY_ADVICE)
+        .with_cause(Cause::ReadOnly)
 }
 
 /// Reads a time in microseconds since 1970.

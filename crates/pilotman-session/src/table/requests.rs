@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use pilotman_core::backend::{BoxFuture, Budget, Environment, Finding};
+use pilotman_core::backend::{BackendError, BoxFuture, Budget, Effect, Environment, Finding};
 use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
@@ -145,8 +145,8 @@ impl RequestError {
     /// Marks the failure of a request that changes no lock.
     pub(super) fn without_effect(self) -> Self {
         match self {
-            Self::NoConnection(error) => Self::NoConnection(error.no_effect(true)),
-            Self::Refused(refusal, error) => Self::Refused(refusal, error.no_effect(true)),
+            Self::NoConnection(error) => Self::NoConnection(error.with_effect(Effect::None)),
+            Self::Refused(refusal, error) => Self::Refused(refusal, error.with_effect(Effect::None)),
         }
     }
 }
@@ -183,7 +183,7 @@ impl<C: Connections> Table<C> {
     async fn take(&self) -> Result<(C::Connection, OwnedSemaphorePermit)> {
         let permit = Budget::current().wait_in_line(self.permits.clone().acquire_owned()).await?;
         let connection = self.connections.take(self.environment.get()?).await;
-        Ok((connection.map_err(|error| error.no_effect(true))?, permit.map_err(|_| runtime_ended())?))
+        Ok((connection.map_err(|error| error.with_effect(Effect::None))?, permit.map_err(|_| runtime_ended())?))
     }
 
     /// Sends a request from a task of its own, so that dropping this future never interrupts a driver.
@@ -212,7 +212,7 @@ impl<C: Connections> Table<C> {
             // If the caller has gone, the protocol finds out what became of its write.
             let _ = reply.send(answer);
         });
-        receiver.await.map_err(|_| runtime_ended().may_have_taken_effect())
+        receiver.await.map_err(|_| runtime_ended().with_effect(Effect::Unknown))
     }
 
     fn leaves_connection_usable(answer: &Result<Reply, Failure>) -> bool {
@@ -254,7 +254,7 @@ impl<C: Connections> Table<C> {
         let answer = self.request(sql, row_wait).await.map_err(RequestError::NoConnection)?;
         let reply = answer.map_err(|failure| self.classify(failure))?;
         // The state follows the write, which an administrator can make even on a read-only server.
-        reply.check().map_err(|error| RequestError::Refused(Refusal::ReadOnly, error.may_have_taken_effect()))?;
+        reply.check().map_err(|error| RequestError::Refused(Refusal::ReadOnly, error.with_effect(Effect::Unknown)))?;
         if let Some(database) = &self.current_database {
             database.check(&reply).map_err(|error| RequestError::Refused(Refusal::Permanent, error))?;
         }
@@ -272,7 +272,7 @@ impl<C: Connections> Table<C> {
                 RequestError::Refused(refusal, refusal_error(refusal, &code, &message, &self.statements.create()))
             }
             // The server may have committed the statement before the connection broke.
-            Failure::Broken(error) => RequestError::Refused(Refusal::Transient, error.may_have_taken_effect()),
+            Failure::Broken(error) => RequestError::Refused(Refusal::Transient, error.with_effect(Effect::Unknown)),
         }
     }
 }

@@ -6,7 +6,6 @@ use pilotman_store::TextFilter;
 
 use super::Dialect;
 use crate::client::Request;
-use crate::hex;
 
 /// The rows of a page, which are also deleted together. MariaDB turns a longer `IN` list into a subquery.
 pub(super) const PAGE_SIZE: usize = 999;
@@ -106,7 +105,7 @@ impl Statements {
 
     /// Returns a hexadecimal literal, which doesn't depend on the connection's encoding and escaping.
     fn bytes(&self, text: &str) -> String {
-        let digits = hex(text.as_bytes());
+        let digits = hex::encode(text.as_bytes());
         if self.dialect.is_postgres { format!(r"E'\\x{digits}'") } else { format!("X'{digits}'") }
     }
 
@@ -272,7 +271,7 @@ impl Statements {
 fn new_columns(rows: &[NewRow<'_>]) -> String {
     let ids = array(rows.iter().map(|row| row.id));
     let versions = array(rows.iter().map(|row| digits(row.version)));
-    let bodies = array(rows.iter().map(|row| hex(row.body.as_bytes())));
+    let bodies = array(rows.iter().map(|row| hex::encode(row.body.as_bytes())));
     format!("{ids},{versions},{bodies}")
 }
 

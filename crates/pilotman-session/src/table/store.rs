@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use pilotman_core::backend::{Backend, BoxFuture, Environment, Finding, Page, within};
+use pilotman_core::backend::{Backend, BackendError, BoxFuture, Effect, Environment, Finding, Purpose, within};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Name, Result};
 use pilotman_store::{
-    BatchReads, BatchWrites, Family, Object, Put, PutOutcome, RowWait, Snapshot, Store, StoreBackend, TextFilter,
+    BatchDeletes, Batches, Family, Object, Put, PutOutcome, RowWait, Settings, Snapshot, Store, StoreBackend,
+    TextFilter,
 };
 
 use super::dialect::Refusal;
@@ -19,7 +20,6 @@ use super::requests::RequestError::{self, Refused};
 use super::requests::{Connections, Table};
 use super::statements::{NewRow, digits};
 use crate::client::{Request, Rows};
-use crate::from_hex;
 
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -45,9 +45,9 @@ impl<C: Connections> Table<C> {
             }
             reply => reply,
         };
-        let Reply { status, mut rows } = reply.map_err(|error| error.into_error().no_effect(true))?;
+        let Reply { status, mut rows } = reply.map_err(|error| error.into_error().with_effect(Effect::None))?;
         let now = status.and_then(|status| status.now);
-        let now = now.ok_or_else(|| Error::unavailable("the server didn't return its time").no_effect(true))?;
+        let now = now.ok_or_else(|| Error::rejected("the server didn't return its time"))?;
         // A row without an id only carries the status.
         rows.retain(|row| row.first().is_some_and(|id| !id.is_empty()));
         Ok((now, rows))
@@ -126,24 +126,47 @@ pub(super) fn parse(row: &[String]) -> Option<(String, Object<u128>)> {
     let [id, spelling, written, body] = row else { return None };
     // With another spelling of the version, no update would ever match.
     let version = u128::from_str_radix(spelling, 16).ok().filter(|version| digits(*version) == *spelling)?;
-    let body = String::from_utf8(from_hex(body)?).ok().filter(|body| !body.is_empty())?;
+    let body = String::from_utf8(hex::decode(body).ok()?).ok().filter(|body| !body.is_empty())?;
     Some((key::check(id).ok()?.to_owned(), Object::new(body, version, Some(time(written)?))))
+}
+
+impl<C: Connections> Table<C> {
+    async fn set_up_reads(&self) -> Result<()> {
+        // Each caller decides how long it waits for the program's pool, so that wait can't be shared.
+        if C::IS_USERS_POOL { Ok(()) } else { self.connect().await }
+    }
+
+    fn setup_for_writes(&self) -> Option<BoxFuture<'_, Result<()>>> {
+        if self.schema_problem.initialized() || !self.follows_search_path() {
+            return self.connections.recheck_rivals(self.environment.get().ok()?);
+        }
+        Some(Box::pin(async {
+            let environment = self.environment.get()?;
+            // The locks work without the catalog, so a failure refuses nothing.
+            let find = || async {
+                let found = environment.within(environment.operation_timeout, self.find_schema_problem()).await;
+                found.inspect_err(|error| logs::warn!(%error, "can't check the lock table's schema")).ok()?
+            };
+            self.schema_problem.get_or_init(find).await;
+            Ok(())
+        }))
+    }
 }
 
 impl<C: Connections> Store for Table<C> {
     /// A random number. A counter would repeat after a delete or a restore.
     type Version = u128;
 
-    const KIND: &'static str = C::DIALECT.kind;
-    const CLOCK_RESOLUTION: Duration = Duration::from_millis(1);
-    const HAS_ONE_CLOCK: bool = true;
-    const POLL: Option<(Duration, Duration)> = Some((Duration::from_millis(10), Duration::from_millis(500)));
-    const DELETES: bool = true;
-    const PHYSICAL_NAMES: bool = true;
-    const NEEDS_RUNTIME: bool = C::NEEDS_RUNTIME;
-
-    fn max_requests(&self) -> usize {
-        self.connections.limit()
+    fn settings(&self) -> Settings {
+        let mut settings = Settings::new(C::DIALECT.kind);
+        settings.clock_resolution = Duration::from_millis(1);
+        settings.has_one_clock = true;
+        settings.poll = Some((Duration::from_millis(10), Duration::from_millis(500)));
+        settings.can_delete = true;
+        settings.physical_names = true;
+        settings.needs_runtime = C::NEEDS_RUNTIME;
+        settings.max_requests = self.connections.limit();
+        settings
     }
 
     fn expect_requests(&self) -> Option<Box<dyn Send + Sync>> {
@@ -171,31 +194,21 @@ impl<C: Connections> Store for Table<C> {
         self.write_row(id, put, None).await
     }
 
-    fn batch_reads(&self) -> Option<&dyn BatchReads<u128>> {
-        Some(self)
+    fn batches(&self) -> Batches<'_, u128> {
+        let mut batches = Batches::default();
+        batches.reads = Some(self);
+        batches.writes = C::DIALECT.is_postgres.then_some(self as _);
+        batches.deletes = Some(self);
+        batches
     }
 
-    fn batch_writes(&self) -> Option<&dyn BatchWrites<u128>> {
-        C::DIALECT.is_postgres.then_some(self)
-    }
-
-    async fn list(&self) -> Result<Vec<(String, Snapshot<u128>)>> {
-        Page::collect(|cursor| self.list_page(cursor)).await
-    }
-
-    async fn list_page(&self, cursor: Option<String>) -> Result<RowPage> {
-        self.page(self.statements.select_after(key::check(&cursor.unwrap_or_default())?)).await
-    }
-
-    async fn list_page_filtered(&self, cursor: Option<String>, filter: TextFilter) -> Result<RowPage> {
-        self.filtered_page(key::check(&cursor.unwrap_or_default())?, filter).await
-    }
-
-    async fn delete_batch(&self, rows: &[(String, u128)]) -> Result<Option<Vec<bool>>> {
-        let kept =
-            self.run_guarded(self.statements.delete_batch(rows), None).await.map_err(RequestError::into_error)?;
-        let kept: BTreeSet<_> = kept.rows.iter().filter_map(|row| row.first()).collect();
-        Ok(Some(rows.iter().map(|(id, _)| !kept.contains(id)).collect()))
+    async fn list(&self, cursor: Option<String>, filter: Option<TextFilter>) -> Result<RowPage> {
+        let cursor = cursor.unwrap_or_default();
+        let after = key::check(&cursor)?;
+        match filter {
+            Some(filter) => self.filtered_page(after, filter).await,
+            None => self.page(self.statements.select_after(after)).await,
+        }
     }
 
     async fn delete(&self, id: &str, expected: &u128) -> Result<bool> {
@@ -207,25 +220,11 @@ impl<C: Connections> Store for Table<C> {
         self.connections.start(environment);
     }
 
-    async fn ready(&self) -> Result<()> {
-        // Each caller decides how long it waits for the program's pool, so that wait can't be shared.
-        if C::IS_USERS_POOL { Ok(()) } else { self.connect().await }
-    }
-
-    fn ready_to_write(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        if self.schema_problem.initialized() || !self.follows_search_path() {
-            return self.connections.recheck_rivals(self.environment.get().ok()?);
+    fn ready(&self, purpose: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
+        match purpose {
+            Purpose::Read => Some(Box::pin(self.set_up_reads())),
+            Purpose::Hold => self.setup_for_writes(),
         }
-        Some(Box::pin(async {
-            let environment = self.environment.get()?;
-            // The locks work without the catalog, so a failure refuses nothing.
-            let find = || async {
-                let found = environment.within(environment.operation_timeout(), self.find_schema_problem()).await;
-                found.inspect_err(|error| logs::warn!(%error, "can't check the lock table's schema")).ok()?
-            };
-            self.schema_problem.get_or_init(find).await;
-            Ok(())
-        }))
     }
 
     fn check_exclusion(&self) -> Result<()> {
@@ -251,5 +250,16 @@ impl<C: Connections> Store for Table<C> {
         if let Ok(environment) = self.environment.get() {
             within(&environment.clock, CLOSE_TIMEOUT, self.connections.close()).await;
         }
+    }
+}
+
+impl<C: Connections> BatchDeletes<u128> for Table<C> {
+    fn delete_batch<'a>(&'a self, rows: &'a [(String, u128)]) -> BoxFuture<'a, Result<Vec<bool>>> {
+        Box::pin(async move {
+            let kept =
+                self.run_guarded(self.statements.delete_batch(rows), None).await.map_err(RequestError::into_error)?;
+            let kept: BTreeSet<_> = kept.rows.iter().filter_map(|row| row.first()).collect();
+            Ok(rows.iter().map(|(id, _)| !kept.contains(id)).collect())
+        })
     }
 }

@@ -69,7 +69,7 @@ impl<C: Connections> Table<C> {
             return self.run_keeping(sql, row_wait).await;
         }
         let read_only = if self.allows_read_only() { String::new() } else { read_only_guard(Sight::Catalog) };
-        let guarded = sql.clone().after(&stuck_commit_guard(environment.operation_timeout())).after(&read_only);
+        let guarded = sql.clone().after(&stuck_commit_guard(environment.operation_timeout)).after(&read_only);
         match self.run_keeping(guarded, row_wait.clone()).await {
             Ok(reply) => {
                 self.write_guards.state().next_check = now.after(CHECK_INTERVAL);

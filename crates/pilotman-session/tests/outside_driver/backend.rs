@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, Backend, BoxFuture, Environment, Grant, Holding, Outcome, Prepared, Released};
+use pilotman_core::backend::{
+    Attempt, Backend, BoxFuture, Environment, Grant, Holding, Outcome, Prepared, Purpose, Released,
+};
 use pilotman_core::{Capabilities, Fencing, LockOptions, LossReason, Result, Target, Waiting};
 use pilotman_session::{SessionOptions, Sessions};
 
@@ -31,7 +33,7 @@ impl Backend for TableBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         capabilities.mutex = true;
         capabilities.fencing = Fencing::OnRequest;
         capabilities.fencing_scope = "as long as the process lives";
@@ -57,7 +59,7 @@ impl Backend for TableBackend {
         Box::pin(self.0.visit(|session| Box::pin(async move { pilotman_session::Session::ping(session).await })))
     }
 
-    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
+    fn ready(&self, _: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
         self.0.ready()
     }
 

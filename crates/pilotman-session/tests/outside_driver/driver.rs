@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pilotman_core::backend::BoxFuture;
 use pilotman_core::{Error, Result};
-use pilotman_session::{Attempted, Driver, Granted, Request, Session, Stop};
+use pilotman_session::{Attempted, Driver, Granted, QueueTimer, Request, Session, Stop};
 
 use crate::database::Database;
 
@@ -26,7 +26,7 @@ pub(crate) struct TableSession {
 impl Driver for TableDriver {
     type Session = TableSession;
 
-    fn connect(&self) -> BoxFuture<'_, Result<TableSession>> {
+    fn connect(&self, _: QueueTimer) -> BoxFuture<'_, Result<TableSession>> {
         Box::pin(async { Ok(TableSession { database: self.0.clone(), id: self.0.begin() }) })
     }
 }

@@ -12,12 +12,6 @@ use database::Database;
 use pilotman_conformance::UnderTest;
 
 fn main() -> ExitCode {
-    // Outside this repository, the suite checks only what the interface promises.
-    // SAFETY: no other thread has started yet.
-    #[allow(unsafe_code)]
-    unsafe {
-        std::env::remove_var("PILOTMAN_TEST_OWN_BACKENDS");
-    }
     let under_test = UnderTest::new("table", |place| TableBackend::new(Database::at(place)))
         .set_up(|| {
             let place = "table";

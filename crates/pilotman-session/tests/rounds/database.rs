@@ -5,13 +5,15 @@ use std::future::{pending, ready};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use pilotman_core::backend::{Backend, BoxFuture, Environment, Holder, Inspection, NewRecord, Prepared, RecordStore};
+use pilotman_core::backend::{
+    Backend, BoxFuture, Environment, Extensions, Holder, Inspect, Inspection, NewRecord, Prepared, Tuning,
+};
 use pilotman_core::clock::{Clock, ManualClock, Sleep, Time};
 use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Locks, Primitive, Result, Target, Waiting};
 use pilotman_session::record_table::{OldRecord, RecordTable, Row, Selection, Upserted};
 use pilotman_session::{
-    Attempted, Driver, Granted, Lookups, Minted, Request, Round, RoundResults, Session, SessionOptions, Sessions, Stop,
-    UnlockReply, VisitKind,
+    Attempted, Driver, Granted, Lookups, Minted, QueueTimer, Request, Round, RoundResults, Session, SessionOptions,
+    Sessions, Stop, UnlockReply, VisitKind,
 };
 
 pub(crate) const ROUND_TRIP: Duration = Duration::from_millis(20);
@@ -118,7 +120,7 @@ struct Client(Arc<Database>);
 impl Driver for Client {
     type Session = Self;
 
-    fn connect(&self) -> BoxFuture<'_, Result<Self>> {
+    fn connect(&self, _: QueueTimer) -> BoxFuture<'_, Result<Self>> {
         Box::pin(async {
             self.0.run(|state| state.logins += 1).await;
             Ok(self.clone())
@@ -291,12 +293,25 @@ impl Backend for Distant {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         (capabilities.mutex, capabilities.rw_lock, capabilities.semaphore) = (true, true, true);
-        (capabilities.loss, capabilities.inspect, capabilities.records) = (true, true, true);
+        capabilities.loss = true;
         (capabilities.fencing, capabilities.waiting) = (Fencing::OnRequest, Waiting::Queue);
-        (capabilities.bounds_attempts, capabilities.queues_single_attempts) = (true, true);
         capabilities
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        (tuning.bounds_attempts, tuning.queues_single_attempts) = (true, true);
+        tuning
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.records = Some(self);
+        extensions.shared_reads = Some(&self.sessions);
+        extensions
     }
 
     fn start(&self, environment: Environment) {
@@ -315,13 +330,11 @@ impl Backend for Distant {
     fn check(&self) -> BoxFuture<'_, Result<()>> {
         Box::pin(self.sessions.visit(|_| Box::pin(ready(Ok(())))))
     }
+}
 
+impl Inspect for Distant {
     fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
         Box::pin(self.find_holders(target, VisitKind::Lookup))
-    }
-
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
     }
 }
 

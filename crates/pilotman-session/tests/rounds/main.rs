@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, Outcome, RecordKey, RecordKind, Released, Spec};
+use pilotman_core::backend::{
+    Attempt, AttemptId, Backend, Holding, Inspect, Outcome, RecordKey, RecordKind, Released, Spec,
+};
 use pilotman_core::clock::Clock;
 use pilotman_core::{ErrorKind, Lock, LockOptions, Locks, Name, Primitive, Target};
 use pilotman_session::record_id;
@@ -173,7 +175,7 @@ async fn one_round_trip_carries_a_release_a_check_a_token_and_an_attempt() {
     let kept = simulation.hold(2, "kept", Primitive::Mutex).await;
     let attempt = simulation.attempt(3, "new", Primitive::Mutex);
     let backend = &simulation.backend;
-    let shared_reads = backend.shared_reads().unwrap();
+    let shared_reads = backend.extensions().shared_reads.unwrap();
     let calls = async {
         tokio::join!(
             backend.try_acquire(&attempt),
@@ -195,7 +197,7 @@ async fn failed_release_ends_the_session_and_confirms_nothing_else_of_its_round(
     let stuck = [simulation.hold(1, "stuck", Primitive::Mutex).await];
     let kept = simulation.hold(2, "kept", Primitive::Mutex).await;
     let backend = &simulation.backend;
-    let shared_reads = backend.shared_reads().unwrap();
+    let shared_reads = backend.extensions().shared_reads.unwrap();
     let calls = async { tokio::join!(backend.mint(&kept), shared_reads.confirm(&kept), backend.release(&stuck)) };
     let (token, check, _) = simulation.drive(calls).await;
     assert_eq!([token.unwrap_err().kind(), check.unwrap_err().kind()], [ErrorKind::Lost; 2]);
@@ -277,7 +279,7 @@ async fn hold_whose_release_overtakes_its_tokens_gets_none() {
     let released = [simulation.hold(1, "released", Primitive::Read).await];
     let kept = simulation.hold(2, "kept", Primitive::Read).await;
     let backend = &simulation.backend;
-    let shared_reads = backend.shared_reads().unwrap();
+    let shared_reads = backend.extensions().shared_reads.unwrap();
     let calls = async {
         tokio::join!(
             backend.mint(&released[0]),
@@ -297,7 +299,7 @@ async fn tokens_of_all_holds_share_a_statement_and_differ() {
     let one = simulation.hold(1, "one", Primitive::Read).await;
     let two = simulation.hold(2, "two", Primitive::Read).await;
     let backend = &simulation.backend;
-    let shared_reads = backend.shared_reads().unwrap();
+    let shared_reads = backend.extensions().shared_reads.unwrap();
     let calls = async {
         tokio::join!(
             shared_reads.mint_several(&one, 2),

@@ -1,7 +1,8 @@
 //! An advisory lock in the caller's transaction, under the key that a `Locks` gives its name.
 
 use pilotman_core::{Error, Locks, Primitive, Result};
-use pilotman_session::sql::{Wait, lock_key_in};
+use pilotman_session::sql::Wait;
+use pilotman_session::unstable::lock_key_in;
 use sqlx::{Postgres, Transaction};
 
 use crate::client::Borrowed;

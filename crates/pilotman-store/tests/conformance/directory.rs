@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use pilotman_core::{Error, Name, Result};
-use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store};
+use pilotman_store::{Family, KeyPage, Object, Put, PutOutcome, Settings, Snapshot, Store, TextFilter};
 use sha2::{Digest, Sha256};
 
 /// Keeps each key in a file. Every text is new, so the text serves as its own version.
@@ -13,8 +13,12 @@ pub(crate) struct Directory(pub(crate) PathBuf);
 
 impl Store for Directory {
     type Version = String;
-    const KIND: &'static str = "directory";
-    const CLOCK_RESOLUTION: Duration = Duration::from_millis(10);
+
+    fn settings(&self) -> Settings {
+        let mut settings = Settings::new("directory");
+        settings.clock_resolution = Duration::from_millis(10);
+        settings
+    }
 
     fn key(&self, name: &Name, family: Family) -> Result<String> {
         let hash: String = Sha256::digest(name.as_str()).iter().map(|byte| format!("{byte:02x}")).collect();
@@ -42,7 +46,7 @@ impl Store for Directory {
         .await
     }
 
-    async fn list(&self) -> Result<Vec<(String, Snapshot<String>)>> {
+    async fn list(&self, _: Option<String>, _: Option<TextFilter>) -> Result<KeyPage<String>> {
         let directory = self.0.clone();
         unblocked(move || {
             let mut found = Vec::new();
@@ -52,7 +56,7 @@ impl Store for Directory {
                     found.push((key.clone(), read(&directory.join(key))?));
                 }
             }
-            Ok(found)
+            Ok(KeyPage::new(found, None))
         })
         .await
     }

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use pilotman_core::backend::Severity;
 use pilotman_core::clock::{Clock, ManualClock};
+use pilotman_core::unstable::LocksExt;
 use pilotman_core::{JobOutcome, JobStart, Locks, Primitive};
 use pilotman_store::StoreBackend;
 

@@ -6,7 +6,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use pilotman_core::clock::ManualClock;
 use pilotman_core::{Error, Locks, Name, Result};
-use pilotman_store::{Family, ForeignHold, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
+use pilotman_store::{
+    Family, ForeignHold, KeyPage, Object, Put, PutOutcome, Settings, Snapshot, Store, StoreBackend, TextFilter,
+};
 
 #[derive(Debug, Default)]
 pub(crate) struct Server {
@@ -118,11 +120,12 @@ impl Memory {
 
 impl Store for Memory {
     type Version = u64;
-    const KIND: &'static str = "test";
-    const DELETES: bool = true;
 
-    fn max_requests(&self) -> usize {
-        if self.has_many_requests { 64 } else { 1 }
+    fn settings(&self) -> Settings {
+        let mut settings = Settings::new("test");
+        settings.can_delete = true;
+        settings.max_requests = if self.has_many_requests { 64 } else { 1 };
+        settings
     }
 
     fn key(&self, name: &Name, family: Family) -> Result<String> {
@@ -170,10 +173,10 @@ impl Store for Memory {
         self.request("put", write).await
     }
 
-    async fn list(&self) -> Result<Vec<(String, Snapshot<u64>)>> {
+    async fn list(&self, _: Option<String>, _: Option<TextFilter>) -> Result<KeyPage<u64>> {
         let list =
             |server: &mut Server| server.objects.keys().map(|key| (key.clone(), self.snapshot(server, key))).collect();
-        Ok(self.request("list", list).await)
+        Ok(KeyPage::new(self.request("list", list).await, None))
     }
 
     async fn delete(&self, key: &str, expected: &u64) -> Result<bool> {
@@ -191,8 +194,12 @@ pub(crate) struct Watched(pub(crate) Memory);
 
 impl Store for Watched {
     type Version = u64;
-    const KIND: &'static str = "test";
-    const POLL: Option<(Duration, Duration)> = None;
+
+    fn settings(&self) -> Settings {
+        let mut settings = Settings::new("test");
+        settings.poll = None;
+        settings
+    }
 
     fn key(&self, name: &Name, family: Family) -> Result<String> {
         self.0.key(name, family)
@@ -206,8 +213,8 @@ impl Store for Watched {
         self.0.put(key, put).await
     }
 
-    async fn list(&self) -> Result<Vec<(String, Snapshot<u64>)>> {
-        self.0.list().await
+    async fn list(&self, cursor: Option<String>, filter: Option<TextFilter>) -> Result<KeyPage<u64>> {
+        self.0.list(cursor, filter).await
     }
 
     async fn changed(&self, key: &str, seen: &u64) -> Result<Option<Object<u64>>> {

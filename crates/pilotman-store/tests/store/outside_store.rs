@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use pilotman_core::{JobOutcome, LockOptions, Locks, Name, Result};
-use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
+use pilotman_store::{Family, KeyPage, Object, Put, PutOutcome, Settings, Snapshot, Store, StoreBackend, TextFilter};
 
 use crate::{HOUR, LIMIT};
 
@@ -39,7 +39,9 @@ impl Map {
 impl Store for Map {
     type Version = u64;
 
-    const KIND: &'static str = "map";
+    fn settings(&self) -> Settings {
+        Settings::new("map")
+    }
 
     fn key(&self, name: &Name, family: Family) -> Result<String> {
         Ok(format!("{}:{}", family.as_str(), name.as_str()))
@@ -59,9 +61,12 @@ impl Store for Map {
         Ok(PutOutcome::Written { version, time })
     }
 
-    async fn list(&self) -> Result<Vec<(String, Snapshot<u64>)>> {
+    async fn list(&self, _: Option<String>, _: Option<TextFilter>) -> Result<KeyPage<u64>> {
         let objects = self.objects.lock().unwrap().clone();
-        Ok(objects.into_iter().map(|(key, object)| (key, Snapshot { object: Some(object), now: self.now })).collect())
+        Ok(KeyPage::new(
+            objects.into_iter().map(|(key, object)| (key, Snapshot { object: Some(object), now: self.now })).collect(),
+            None,
+        ))
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::clock::ManualClock;
 use pilotman_core::{Error, LockOptions, Locks, Primitive, Release};
 use pilotman_store::StoreBackend;
@@ -10,7 +11,7 @@ use crate::memory::Memory;
 use crate::{HOUR, LIMIT, leave_a_hold, requests};
 
 fn throttled(pause: Duration) -> Error {
-    Error::unavailable("slow down").no_effect(true).with_retry_after(Some(pause))
+    Error::rejected("slow down").with_retry_after(Some(pause))
 }
 
 pub(crate) async fn until(mut condition: impl FnMut() -> bool) {
@@ -25,7 +26,7 @@ pub(crate) async fn until(mut condition: impl FnMut() -> bool) {
 #[tokio::test]
 async fn each_failed_write_is_followed_by_a_read() {
     let store = Memory::default();
-    store.server().put_errors = vec![throttled(Duration::ZERO).may_have_taken_effect(); 2];
+    store.server().put_errors = vec![throttled(Duration::ZERO).with_effect(Effect::Unknown); 2];
     let _guard = store.locks().mutex("x").try_acquire().await.unwrap().unwrap();
     assert_eq!(requests(&store), ["get", "put", "get", "put", "get", "put"]);
 }
@@ -119,7 +120,7 @@ async fn a_release_by_id_reports_an_expired_lease_after_a_write_with_an_unknown_
     let id = store.locks().mutex("x").acquire().await.unwrap().detach(HOUR).await.unwrap();
     store.server().time = 2 * HOUR;
     store.server().overtaking_text = Some(r#"{"pilotman":1,"nonce":"rival"}"#.into());
-    store.server().put_errors = vec![throttled(Duration::ZERO).may_have_taken_effect()];
+    store.server().put_errors = vec![throttled(Duration::ZERO).with_effect(Effect::Unknown)];
     let release = store.locks().mutex("x").release_lease(&id).await;
     assert!(matches!(release, Ok(Release::AlreadyLost(_))), "{release:?}");
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use pilotman_core::clock::{Clock, ManualClock, Sleep, Time};
 use pilotman_core::random::{Random, SeededRandom};
 use pilotman_core::{Error, Locks, Name, Result};
-use pilotman_store::{Family, Put, PutOutcome, Snapshot, Store, StoreBackend};
+use pilotman_store::{Family, KeyPage, Put, PutOutcome, Settings, Snapshot, Store, StoreBackend, TextFilter};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
 
@@ -98,10 +98,14 @@ impl Table {
 
 impl Store for Table {
     type Version = u64;
-    const KIND: &'static str = "test";
-    const CLOCK_RESOLUTION: Duration = ms(1);
-    const HAS_ONE_CLOCK: bool = true;
-    const POLL: Option<(Duration, Duration)> = Some((ms(10), ms(500)));
+
+    fn settings(&self) -> Settings {
+        let mut settings = Settings::new("test");
+        settings.clock_resolution = ms(1);
+        settings.has_one_clock = true;
+        settings.poll = Some((ms(10), ms(500)));
+        settings
+    }
 
     fn key(&self, name: &Name, family: Family) -> Result<String> {
         self.memory.key(name, family)
@@ -125,7 +129,7 @@ impl Store for Table {
         outcome.await
     }
 
-    async fn list(&self) -> Result<Vec<(String, Snapshot<u64>)>> {
-        self.memory.list().await
+    async fn list(&self, cursor: Option<String>, filter: Option<TextFilter>) -> Result<KeyPage<u64>> {
+        self.memory.list(cursor, filter).await
     }
 }

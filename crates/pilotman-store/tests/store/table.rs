@@ -10,7 +10,8 @@ use pilotman_core::backend::{BoxFuture, Budget};
 use pilotman_core::clock::{Clock, ManualClock, Sleep, Time};
 use pilotman_core::{Error, LockOptions, Locks, Name, Result};
 use pilotman_store::{
-    BatchOutcome, BatchPut, BatchReads, BatchWrites, Family, Put, PutOutcome, RowWait, Snapshot, Store, StoreBackend,
+    BatchOutcome, BatchPut, BatchReads, BatchWrites, Batches, Family, KeyPage, Put, PutOutcome, RowWait, Settings,
+    Snapshot, Store, StoreBackend, TextFilter,
 };
 
 use crate::memory::Memory;
@@ -186,12 +187,13 @@ impl BatchWrites<u64> for Table {
 
 impl Store for Table {
     type Version = u64;
-    const KIND: &'static str = "test";
-    const CLOCK_RESOLUTION: Duration = ms(1);
-    const HAS_ONE_CLOCK: bool = true;
 
-    fn max_requests(&self) -> usize {
-        self.connections
+    fn settings(&self) -> Settings {
+        let mut settings = Settings::new("test");
+        settings.clock_resolution = ms(1);
+        settings.has_one_clock = true;
+        settings.max_requests = self.connections;
+        settings
     }
 
     async fn has_connection(&self) -> Result<()> {
@@ -199,12 +201,11 @@ impl Store for Table {
         Budget::current().wait_for_pool(connection).await
     }
 
-    fn batch_reads(&self) -> Option<&dyn BatchReads<u64>> {
-        Some(self)
-    }
-
-    fn batch_writes(&self) -> Option<&dyn BatchWrites<u64>> {
-        (!self.faults().writes_alone).then_some(self)
+    fn batches(&self) -> Batches<'_, u64> {
+        let mut batches = Batches::default();
+        batches.reads = Some(self);
+        batches.writes = (!self.faults().writes_alone).then_some(self as _);
+        batches
     }
 
     fn key(&self, name: &Name, _: Family) -> Result<String> {
@@ -223,8 +224,8 @@ impl Store for Table {
         }
     }
 
-    async fn list(&self) -> Result<Vec<(String, Snapshot<u64>)>> {
-        self.memory.list().await
+    async fn list(&self, cursor: Option<String>, filter: Option<TextFilter>) -> Result<KeyPage<u64>> {
+        self.memory.list(cursor, filter).await
     }
 }
 

@@ -4,7 +4,7 @@
 //! node, which costs no request. Other holds, and local hand-offs, get one by a write to their own node, unless a
 //! reader's creation was itself that last change.
 
-use pilotman_core::backend::{Attempt, Grant};
+use pilotman_core::backend::{Attempt, BackendError, Effect, Grant};
 use pilotman_core::{Error, Result};
 use zookeeper_client::Error as DriverError;
 
@@ -28,7 +28,7 @@ pub(crate) enum GrantSource {
 pub(crate) async fn grant(node: &AttemptNode, attempt: &Attempt, source: GrantSource) -> Result<Grant> {
     let token = token(node, source).await?;
     let lease = attempt.spec.lease.unwrap_or(node.session.requested_timeout());
-    let from = node.session.confirmed_valid_from(lease).await.map_err(|error| error.may_have_taken_effect())?;
+    let from = node.session.confirmed_valid_from(lease).await.map_err(|error| error.with_effect(Effect::Unknown))?;
     node.state.set_held(lease, from);
     Ok(Grant { token: Some(token), valid_from: Some(from), lease: None, state: Some(Box::new(node.downgrade())) })
 }
@@ -49,14 +49,14 @@ async fn token(node: &AttemptNode, source: GrantSource) -> Result<u64> {
         (Kind::Read, _) => write(node, false).await?,
     };
     u64::try_from(zxid)
-        .map_err(|_| Error::unavailable("the server returned no transaction number").may_have_taken_effect())
+        .map_err(|_| Error::unavailable("the server returned no transaction number").with_effect(Effect::Unknown))
 }
 
 /// Returns a new token for a local hand-off.
 pub(crate) async fn next_token(node: &AttemptNode) -> Result<u64> {
     let zxid = write(node, node.may_be_replaced()).await?;
     u64::try_from(zxid)
-        .map_err(|_| Error::unavailable("the server returned no transaction number").may_have_taken_effect())
+        .map_err(|_| Error::unavailable("the server returned no transaction number").with_effect(Effect::Unknown))
 }
 
 /// Rewrites the node of an exclusive hold, so that `status` shows when the lock was granted, not when the wait began.
@@ -108,5 +108,5 @@ async fn write(node: &AttemptNode, mut must_check: bool) -> Result<i64> {
 pub(crate) fn node_deleted() -> Error {
     Error::unavailable("another client deleted the node of this attempt")
         .with_advice("try again, and check which client deletes the nodes of locks")
-        .may_have_taken_effect()
+        .with_effect(Effect::Unknown)
 }

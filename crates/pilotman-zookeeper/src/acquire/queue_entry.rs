@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join};
 use pilotman_core::Result;
-use pilotman_core::backend::within;
+use pilotman_core::backend::{BackendError, Effect, within};
 use pilotman_core::clock::Sleep;
 use zookeeper_client::{Error as DriverError, EventType, OneshotWatcher};
 
@@ -70,7 +70,9 @@ impl<'a> QueueEntry<'a> {
                     return Err(node_deleted());
                 }
                 _ if reservation.is_none() => {
-                    self.reject_if_persistent(position.blocker()).await.map_err(|error| error.no_effect(false))?;
+                    self.reject_if_persistent(position.blocker())
+                        .await
+                        .map_err(|error| error.with_effect(Effect::Unknown))?;
                     Sleep::new(session.clock().clone(), poll_interval).await;
                     poll_interval = MAX_POLL_INTERVAL.min(poll_interval * 2);
                 }
@@ -89,7 +91,7 @@ impl<'a> QueueEntry<'a> {
     /// wait, so it adds no delay.
     async fn wait_behind(&self, name: Option<&str>) -> Result<()> {
         let waited = try_join(self.reject_if_persistent(name), self.wait_for_change()).await;
-        waited.map(drop).map_err(|error| error.may_have_taken_effect())
+        waited.map(drop).map_err(|error| error.with_effect(Effect::Unknown))
     }
 
     fn sibling_path(&self, name: &str) -> String {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join;
-use pilotman_core::backend::{Attempt, Grant, Outcome};
+use pilotman_core::backend::{Attempt, BackendError, Effect, Grant, Outcome};
 use pilotman_core::clock::Sleep;
 use pilotman_core::unstable::logs;
 use pilotman_core::{LossReason, Result};
@@ -111,7 +111,7 @@ async fn wait_behind_gate(gate: &Arc<AttemptNode>, attempt: &Attempt) -> Result<
     }
     // The gate's node exists, so the engine must abandon the attempt after an error.
     let node = AttemptNode::register(&gate.session, attempt.id, lock_of(attempt))
-        .map_err(|error| error.may_have_taken_effect())?
+        .map_err(|error| error.with_effect(Effect::Unknown))?
         .ok_or_else(failure::retry_in_new_session)?;
     let source = wait_in_queue(&node).await;
     // Release the gate before the grant, so that a slow deletion of the gate's node doesn't use up the lease.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use pilotman_core::Result;
-use pilotman_core::backend::{Finding, OPERATION_LIMIT, printable, within};
+use pilotman_core::backend::{BackendError, Effect, Finding, OPERATION_LIMIT, printable, within};
 use pilotman_core::clock::Clock;
 use zookeeper_client::{Client, Error as DriverError};
 
@@ -30,7 +30,7 @@ const TRIAL_LOCK: &str = "pilotman-doctor";
 /// Checks the ensemble's members, session limits and permissions, and returns the findings.
 pub(crate) async fn diagnose(sessions: &Arc<SessionManager>, node_options: &NodeOptions) -> Result<Vec<Finding>> {
     let session = sessions.session().await?;
-    session.ping_leader().await.map_err(|error| failure::map_request_error(error, "/").no_effect(true))?;
+    session.ping_leader().await.map_err(|error| failure::map_request_error(error, "/").with_effect(Effect::None))?;
     let zookeeper = &sessions.zookeeper;
     let mut findings = vec![Finding::fine("use", "the ensemble is reachable, and its leader accepts writes")];
     if zookeeper.tls.is_some() {

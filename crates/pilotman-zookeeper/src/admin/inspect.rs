@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
-use pilotman_core::backend::{Holder, Inspection};
+use pilotman_core::backend::{BackendError, Effect, Holder, Inspection};
 use pilotman_core::{Error, NameRule, Result, Target};
 use zookeeper_client::{Error as DriverError, Stat};
 
@@ -32,7 +32,7 @@ struct Queue {
 }
 
 fn request_error(error: DriverError, path: &str) -> Error {
-    failure::map_request_error(error, path).no_effect(true)
+    failure::map_request_error(error, path).with_effect(Effect::None)
 }
 
 /// Returns the holders and waiters of one primitive. `names` are the children of `path`.

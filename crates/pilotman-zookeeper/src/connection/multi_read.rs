@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::join;
 use pilotman_core::Result;
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::clock::{Clock, Sleep};
 use zookeeper_client::{Client, Error as DriverError, MultiReadResult, Stat};
 
@@ -46,7 +47,7 @@ pub(crate) async fn check_servers(client: &Client, clock: &Arc<dyn Clock>) -> Re
             Ok(None) => return Err(failure::missing_chroot_error()),
             // Wait for the driver to reconnect, so that the caller's next request doesn't fail.
             Err(DriverError::ConnectionLoss | DriverError::Custom(_)) => Sleep::new(clock.clone(), RETRY_PAUSE).await,
-            Err(error) => return Err(failure::map_request_error(error, "/").no_effect(true)),
+            Err(error) => return Err(failure::map_request_error(error, "/").with_effect(Effect::None)),
         }
         root = client.check_stat("/").await;
     }

@@ -8,6 +8,7 @@ use std::io::pipe;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use pilotman_core::backend::BackendError;
 use pilotman_core::{Error, Result};
 use spawns_core::{Spawn, Task};
 
@@ -35,9 +36,8 @@ pub(crate) fn ensure_driver_can_start() -> Result<()> {
 
 /// Returns the error for a driver that can't get a thread or a descriptor.
 pub(crate) fn start_error() -> Error {
-    Error::unavailable("can't start the ZooKeeper driver")
+    Error::unsent("can't start the ZooKeeper driver")
         .with_advice("check the process's limits on threads and open files")
-        .no_effect(true)
 }
 
 /// Runs `work`. Tasks that the driver spawns during `work` run on the current runtime.

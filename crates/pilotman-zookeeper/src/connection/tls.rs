@@ -9,7 +9,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use pilotman_connect::{CertificateCheck, crypto_provider, install_crypto_provider, tls_cause, tls_error};
 use pilotman_core::address::normalize_pem;
-use pilotman_core::backend::{OPERATION_LIMIT, within};
+use pilotman_core::backend::{BackendError, OPERATION_LIMIT, within};
 use pilotman_core::clock::Clock;
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
@@ -180,7 +180,7 @@ fn explain(error: io::Error, host: &Host) -> Error {
     match tls_cause(&error) {
         // Whether the port speaks TLS at all is for the caller to find out, with a request in plain text.
         None | Some(rustls::Error::InvalidMessage(_)) => {
-            Error::unavailable(format!("TLS with {host} failed")).with_source(error).no_effect(true)
+            Error::unsent(format!("TLS with {host} failed")).with_source(error)
         }
         Some(cause) => tls_error(host, cause),
     }

@@ -13,7 +13,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::within;
+use pilotman_core::backend::{BackendError, within};
 use pilotman_core::clock::{Clock, Sleep};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, Result};
@@ -143,7 +143,7 @@ impl Route {
 }
 
 fn tunnel_error(error: impl std::error::Error + Send + Sync + 'static) -> Error {
-    Error::unavailable("the TLS tunnel failed").with_source(error).no_effect(true)
+    Error::unsent("the TLS tunnel failed").with_source(error)
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, Holding, Renewal, before_timeout};
+use pilotman_core::backend::{AttemptId, BackendError, Holding, Renewal, before_timeout};
 use pilotman_core::clock::Time;
 use pilotman_core::{Error, LossReason, Result};
 use zookeeper_client::Error as DriverError;
@@ -65,7 +65,7 @@ pub(crate) async fn renew(holds: &[Arc<Holding>]) -> Vec<Result<Renewal>> {
             return Err(error.clone());
         }
         if node.session.is_at_risk() {
-            return Err(Error::unavailable("no server of the ensemble answers heartbeats").no_effect(true));
+            return Err(Error::unsent("no server of the ensemble answers heartbeats"));
         }
         let Some(lease) = node.state.held_lease() else { return Ok(Renewal::Gone(LossReason::Gone)) };
         let from = node.session.valid_from(lease);

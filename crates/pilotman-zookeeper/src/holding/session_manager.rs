@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use pilotman_core::backend::{AttemptId, Budget, Environment, within};
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{Error, ErrorKind, Result};
 
 use crate::connection::tasks;
@@ -19,7 +19,6 @@ use crate::options::ZooKeeper;
 use crate::session::connect;
 use crate::session::node_state::NodeState;
 use crate::session::state::Session;
-use crate::sync::lock;
 
 /// How long `close` waits for the servers to end the session. If they don't, it ends after its timeout.
 const END_TIMEOUT: Duration = Duration::from_millis(250);

@@ -72,7 +72,7 @@ fn strict(name: &str) -> String {
     if name.len() <= MAX_UNHASHED_LEN && !is_reserved && name.chars().all(is_safe) {
         return name.to_owned();
     }
-    let hash: String = Sha512::digest(name.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash = hex::encode(Sha512::digest(name.as_bytes()));
     format!("{HASH_PREFIX}{hash}")
 }
 

@@ -4,7 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::{OptionFuture, join, join3};
-use pilotman_core::backend::{AttemptId, Budget, Holding, printable};
+use pilotman_core::backend::{AttemptId, BackendError, Budget, Effect, Holding, printable};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, LossReason, Result};
 use zookeeper_client::{CreateMode, Error as DriverError, Stat};
@@ -119,9 +119,9 @@ impl AttemptNode {
         // The checks of a new session share the round trip, and end before the node can become a hold.
         let (checked, created) = join(self.session.check_servers(), created).await;
         let created = created.unwrap_or_else(|_| {
-            Err(Error::unavailable("the runtime of the session has ended").may_have_taken_effect())
+            Err(Error::unavailable("the runtime of the session has ended").with_effect(Effect::Unknown))
         })?;
-        checked.map(|()| created).map_err(Error::may_have_taken_effect)
+        checked.map(|()| created).map_err(|error| error.with_effect(Effect::Unknown))
     }
 
     async fn create_node(&self) -> Result<Option<NewNode>> {
@@ -189,8 +189,7 @@ impl AttemptNode {
                         && dry_run::is_lock_denied(client, node_options, &lock.queue_path).await =>
                 {
                     return Err(Error::misconfigured("the option acl lets nobody release a new lock")
-                        .with_advice("grant the permissions cdrw in that option")
-                        .no_effect(true));
+                        .with_advice("grant the permissions cdrw in that option"));
                 }
                 DriverError::NoNode => is_parent_missing = true,
                 DriverError::NodeExists => return Ok(None),
@@ -218,7 +217,9 @@ impl AttemptNode {
                 Err(DriverError::NoNode) => return Ok(None),
                 // No retry can find the node. If it exists, it ends with the session.
                 Err(error @ DriverError::NoAuth) => {
-                    return Err(failure::map_request_error(error, &self.state.lock.queue_path).may_have_taken_effect());
+                    return Err(
+                        failure::map_request_error(error, &self.state.lock.queue_path).with_effect(Effect::Unknown)
+                    );
                 }
                 // Retry after any other error, because giving up would leak the node.
                 Err(error) => {
@@ -288,7 +289,7 @@ impl AttemptNode {
                 Err(error) => {
                     self.state.set_deleting(is_retry);
                     // The node still exists.
-                    return Err(failure::map_deletion_error(error, path).may_have_taken_effect());
+                    return Err(failure::map_deletion_error(error, path).with_effect(Effect::Unknown));
                 }
             }
         }

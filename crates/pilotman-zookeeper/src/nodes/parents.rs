@@ -8,12 +8,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use pilotman_core::Result;
 use pilotman_core::clock::Time;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use zookeeper_client::{Client, CreateOptions, Error as DriverError};
 
 use crate::failure;
 use crate::naming::path;
-use crate::sync::lock;
 
 /// How long a lock's node stays after its last use, so that the next acquire needn't recreate it.
 const LINGER: Duration = Duration::from_secs(1);

@@ -1,6 +1,6 @@
 //! Names and creates the nodes of election and job records, and reads the server's clock.
 
-use pilotman_core::backend::RecordKind;
+use pilotman_core::backend::{BackendError, RecordKind};
 use pilotman_core::{Error, ErrorKind, Result};
 use zookeeper_client::{Client, CreateMode, Error as DriverError};
 
@@ -89,7 +89,7 @@ pub(crate) async fn undo_if_denied(client: &Client, error: &DriverError, created
 }
 
 pub(crate) fn contention_error(node: &str) -> Error {
-    Error::unavailable(format!("other clients keep changing {node}")).no_effect(true)
+    Error::rejected(format!("other clients keep changing {node}"))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, select_all};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use pilotman_core::backend::Environment;
+use pilotman_core::backend::{BackendError, Effect, Environment};
 use pilotman_core::clock::{Clock, Sleep, Time};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};
@@ -34,11 +34,9 @@ const MIN_SILENCE_LIMIT: Duration = Duration::from_millis(750);
 /// Returns the error for a session that didn't open within the connect timeout.
 pub(crate) fn timeout_error(zookeeper: &ZooKeeper) -> Error {
     let limit = zookeeper.connect_timeout;
-    Error::unavailable(format!("can't open a session within {limit:?} at {}", members(zookeeper)))
-        .with_advice(
-            "check that the servers are reachable, a majority is running, and this host is within maxClientCnxns",
-        )
-        .no_effect(true)
+    Error::unsent(format!("can't open a session within {limit:?} at {}", members(zookeeper))).with_advice(
+        "check that the servers are reachable, a majority is running, and this host is within maxClientCnxns",
+    )
 }
 
 fn members(zookeeper: &ZooKeeper) -> String {
@@ -67,7 +65,7 @@ pub(crate) async fn open_session(zookeeper: &ZooKeeper, environment: &Environmen
         if zookeeper.tls.is_some() && addresses.iter().any(Option::is_some) {
             rules = CertificateRules::Tunnel;
         }
-        let mut connector = connector(zookeeper, environment.operation_timeout());
+        let mut connector = connector(zookeeper, environment.operation_timeout);
         match (&zookeeper.tls, rules) {
             (None, _) => {}
             (Some(tls), CertificateRules::Driver) => connector = connector.with_tls(tls::options(tls)?),
@@ -100,9 +98,7 @@ pub(crate) async fn open_session(zookeeper: &ZooKeeper, environment: &Environmen
                     }
                     None => "check that the servers support the scheme; if they require SASL, set auth=sasl-digest-md5",
                 };
-                return Err(Error::misconfigured("ZooKeeper rejected the authentication")
-                    .with_advice(advice)
-                    .no_effect(true));
+                return Err(Error::misconfigured("ZooKeeper rejected the authentication").with_advice(advice));
             }
             Err(DriverError::BadArguments(why)) => {
                 return Err(Error::misconfigured(format!("the connection options are invalid: {why}")));
@@ -195,9 +191,8 @@ async fn probe(zookeeper: &ZooKeeper, rules: CertificateRules, clock: &Arc<dyn C
     if let Some(config_error) = config_error {
         return Err(config_error);
     }
-    Err(Error::unavailable(format!("no member of the ZooKeeper ensemble can be reached ({})", reasons.join("; ")))
-        .with_advice("check the hosts and ports, and that the servers are running")
-        .no_effect(true))
+    Err(Error::unsent(format!("no member of the ZooKeeper ensemble can be reached ({})", reasons.join("; ")))
+        .with_advice("check the hosts and ports, and that the servers are running"))
 }
 
 /// Returns the configuration error that makes a member unusable, if any. Fails if the member is unreachable.
@@ -221,7 +216,7 @@ async fn probe_member(
         None => (!plain_reply().await.contains("zookeeper") && tls::is_offered(host, stream, clock).await)
             .then(|| Error::misconfigured(format!("{host} requires TLS")).with_advice("use zookeeper+tls://")),
     };
-    Ok(error.map(|error| error.no_effect(true)))
+    Ok(error.map(|error| error.with_effect(Effect::None)))
 }
 
 /// Checks the timeout of a new session.
@@ -239,8 +234,7 @@ fn init_session(
         return Err(Error::misconfigured(format!(
             "the servers keep a session for {granted:?} at most, not for {requested:?}"
         ))
-        .with_advice("lower session-timeout, or raise maxSessionTimeout on the servers")
-        .no_effect(true));
+        .with_advice("lower session-timeout, or raise maxSessionTimeout on the servers"));
     }
     // Rely only on the requested timeout, even if the servers granted more.
     Ok(Session::new(client, tunnel, watches, requested, environment.clone(), connect_started))

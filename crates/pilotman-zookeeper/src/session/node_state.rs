@@ -6,11 +6,11 @@ use std::time::Duration;
 use pilotman_core::LossReason;
 use pilotman_core::backend::AttemptId;
 use pilotman_core::clock::Time;
+use pilotman_core::unstable::lock;
 use tokio::sync::Notify;
 use zookeeper_client::Stat;
 
 use crate::naming::zk_lock::ZkLock;
-use crate::sync::lock;
 
 /// Tracks a node from creation to deletion, including its lease while it is held.
 #[derive(Debug)]

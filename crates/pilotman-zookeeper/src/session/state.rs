@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pilotman_core::backend::{AttemptId, Environment, within};
+use pilotman_core::backend::{AttemptId, BackendError, Effect, Environment, within};
 use pilotman_core::clock::{Clock, Sleep, Time};
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{Error, LossReason, Result};
 use tokio::sync::{Notify, OnceCell};
 use zookeeper_client::{Client, Error as DriverError, MultiWriteError};
@@ -21,7 +21,6 @@ use crate::options::host::Host;
 use crate::session::node_state::NodeState;
 use crate::session::session_deadline::SessionDeadline;
 use crate::session::watch_budget::WatchBudget;
-use crate::sync::lock;
 
 /// The delay before retrying a request after a lost connection.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -179,7 +178,7 @@ impl Session {
             return Err(failure::retry_in_new_session());
         }
         if !failure::is_uncertain(&error) {
-            return Err(failure::map_request_error(error, path).may_have_taken_effect());
+            return Err(failure::map_request_error(error, path).with_effect(Effect::Unknown));
         }
         self.pause().await;
         Ok(())
@@ -232,9 +231,8 @@ impl Session {
         }
         let path_bytes = nodes.path_bytes + self.path_bytes(node);
         if path_bytes > MAX_PATH_BYTES {
-            return Err(Error::unavailable("the session has too many locks: their paths would exceed 2 MB")
-                .with_advice("release some locks, use shorter names, or spread the locks over several clients")
-                .no_effect(true));
+            return Err(Error::unsent("the session has too many locks: their paths would exceed 2 MB")
+                .with_advice("release some locks, use shorter names, or spread the locks over several clients"));
         }
         if nodes.by_id.insert((node.id, node.lock.kind), node.clone()).is_none() {
             nodes.path_bytes = path_bytes;

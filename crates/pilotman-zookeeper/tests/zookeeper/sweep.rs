@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{join_all, ready};
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Grant, Holding, Outcome, Prepared, Released, Renewal,
+    Attempt, Backend, BoxFuture, Environment, Grant, Holding, Outcome, Prepared, Purpose, Released, Renewal, Tuning,
 };
 use pilotman_core::{Capabilities, Error, Guard, LockOptions, LossReason, Release, Result, Target};
 use pilotman_testkit::proxy::{Cut, Flow, Proxy};
@@ -39,6 +39,10 @@ impl Backend for NoRenewals {
         self.0.start(environment);
     }
 
+    fn tuning(&self) -> Tuning {
+        self.0.tuning()
+    }
+
     fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
         self.0.prepare(target, options)
     }
@@ -51,8 +55,8 @@ impl Backend for NoRenewals {
         self.0.check()
     }
 
-    fn ready(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        self.0.ready()
+    fn ready(&self, purpose: Purpose) -> Option<BoxFuture<'_, Result<()>>> {
+        self.0.ready(purpose)
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {

@@ -7,6 +7,7 @@ mod example;
 use std::time::Duration;
 
 use pilotman::{BackendInfo, Locks};
+use pilotman_core::unstable::MutexExt;
 
 use crate::server::{Server, with_options};
 

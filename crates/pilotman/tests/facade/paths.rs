@@ -36,5 +36,6 @@ async fn types_in_signatures_have_names() {
     assert!(matches!(votes.nodes[..], [NodeVote { vote: Vote::Granted, .. }]));
     assert_eq!(votes.verdict(), Verdict::Acquired);
 
-    let _: fn(&pilotman::backend::Spec) -> (&Target, Primitive) = |spec| (&spec.target, spec.target.primitive);
+    let _: fn(&pilotman::pilotman_core::backend::Spec) -> (&Target, Primitive) =
+        |spec| (&spec.target, spec.target.primitive);
 }

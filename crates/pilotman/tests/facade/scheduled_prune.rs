@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use pilotman::{Job, Locks};
+use pilotman_core::unstable::JobExt;
 use pilotman_testkit::wait::until_async;
 
 use crate::server::{Server, with_options};

@@ -9,7 +9,7 @@ use libfuzzer_sys::fuzz_target;
 use pilotman_core::blocking::Locks;
 use pilotman_core::clock::ManualClock;
 use pilotman_core::{LockOptions, Name, Primitive, Result};
-use pilotman_store::{Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
+use pilotman_store::{Family, KeyPage, Object, Put, PutOutcome, Settings, Snapshot, Store, StoreBackend, TextFilter};
 
 /// A store with one object, whose text is its version too. Its clock stands still.
 #[derive(Debug, Clone)]
@@ -31,7 +31,10 @@ impl OneObject {
 
 impl Store for OneObject {
     type Version = String;
-    const KIND: &'static str = "fuzz";
+
+    fn settings(&self) -> Settings {
+        Settings::new("fuzz")
+    }
 
     fn key(&self, _: &Name, _: Family) -> Result<String> {
         Ok("a".to_owned())
@@ -51,8 +54,8 @@ impl Store for OneObject {
         Ok(PutOutcome::Written { version: body.clone(), time: None })
     }
 
-    async fn list(&self) -> Result<Vec<(String, Snapshot<String>)>> {
-        Ok(vec![("a".to_owned(), self.get("a").await?)])
+    async fn list(&self, _: Option<String>, _: Option<TextFilter>) -> Result<KeyPage<String>> {
+        Ok(KeyPage::new(vec![("a".to_owned(), self.get("a").await?)], None))
     }
 }
 

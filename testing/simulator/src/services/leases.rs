@@ -8,8 +8,9 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, AttemptId, Backend, BoxFuture, DirectBackend, Environment, Events, Grant, Holding, Inspection, NewRecord,
-    Outcome, Prepared, Record, RecordKey, RecordStore, Released, Renewal, SharedReads, Watch, operation_limit, within,
+    Attempt, AttemptId, Backend, BoxFuture, DirectBackend, Environment, Events, Extensions, Grant, Holding, Inspect,
+    Inspection, NewRecord, Outcome, Prepared, Record, RecordKey, RecordStore, Released, Renewal, SharedReads, Tuning,
+    Watch, operation_limit, within,
 };
 use pilotman_core::{
     Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Name, Result, Target, Waiting,
@@ -280,13 +281,26 @@ impl Backend for LeaseBackend {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
+        let mut capabilities = self.extensions().capabilities();
         (capabilities.mutex, capabilities.rw_lock, capabilities.semaphore) = (true, true, true);
-        (capabilities.loss, capabilities.inspect, capabilities.records) = (true, true, true);
+        capabilities.loss = true;
         (capabilities.fencing, capabilities.waiting) = (self.settings.fencing, self.settings.waiting);
         capabilities.lease = Some(LeaseBounds::new(ms(2000), self.settings.longest_lease, Some(LEASE)));
-        capabilities.bounds_attempts = true;
         capabilities
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = Some(self);
+        extensions.records = Some(self);
+        extensions.shared_reads = Some(self);
+        extensions
+    }
+
+    fn tuning(&self) -> Tuning {
+        let mut tuning = Tuning::default();
+        tuning.bounds_attempts = true;
+        tuning
     }
 
     fn start(&self, environment: Environment) {
@@ -352,21 +366,15 @@ impl Backend for LeaseBackend {
         Box::pin(self.call("check", |_| ()))
     }
 
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        let target = target.clone();
-        Box::pin(self.call("inspect", move |server| server.table.inspect(&target)))
-    }
-
     fn direct(&self) -> Option<&dyn DirectBackend> {
         self.settings.is_direct.then_some(self)
     }
+}
 
-    fn shared_reads(&self) -> Option<&dyn SharedReads> {
-        Some(self)
-    }
-
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
+impl Inspect for LeaseBackend {
+    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
+        let target = target.clone();
+        Box::pin(self.call("inspect", move |server| server.table.inspect(&target)))
     }
 }
 

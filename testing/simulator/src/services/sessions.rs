@@ -1,22 +1,22 @@
 //! A driver and a backend for the simulated database, on the real session pool.
 
+mod backend;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use pilotman_core::backend::{
-    Backend, BoxFuture, Environment, Inspection, NewRecord, OPERATION_LIMIT, Prepared, Record, RecordKey, RecordKind,
-    RecordStore, within,
-};
+use pilotman_core::backend::{Backend, BackendError, BoxFuture, OPERATION_LIMIT, within};
 use pilotman_core::clock::Sleep;
-use pilotman_core::{Capabilities, Error, Fencing, LockOptions, Name, Primitive, Result, Target, Waiting};
+use pilotman_core::{Error, Name, Primitive, Result, Target};
 use pilotman_session::{
-    Attempted, ConnectionLimit, Driver, Granted, Lookups, Minted, Request, Round, RoundResults, Session,
-    SessionOptions, Sessions, Stop, UnlockReply, VisitKind,
+    Attempted, ConnectionLimit, Driver, Granted, Minted, QueueTimer, Request, Round, RoundResults, Session,
+    SessionOptions, Sessions, Stop, UnlockReply,
 };
 
+use self::backend::SessionBackend;
 use super::Service;
 use super::connection::{Connection, Database, KEEPALIVE_HEARTBEATS};
 use super::table::{Claim, Table};
@@ -139,7 +139,7 @@ impl Service for SessionService {
         let driver =
             SimulatedDriver { database: self.database.clone(), link, open: Arc::default(), settings, shortage };
         let sessions = Sessions::new(driver, options).expect("the options are valid");
-        Arc::new(SessionBackend { sessions, inspections: Lookups::default(), election_reads: Lookups::default() })
+        Arc::new(SessionBackend::new(sessions))
     }
 
     fn holders(&self) -> Vec<(String, usize)> {
@@ -215,7 +215,7 @@ impl SimulatedDriver {
         let has_session = self.open.load(Relaxed) > 0;
         self.link.world.record(Some(self.link.process), Event::LoginRefused { has_session });
         let cause = ConnectionLimit("too many connections".to_owned());
-        Err(Error::unavailable("the server refused the login").with_source(cause).no_effect(true))
+        Err(Error::rejected("the server refused the login").with_source(cause))
     }
 }
 
@@ -228,7 +228,7 @@ impl fmt::Debug for SimulatedDriver {
 impl Driver for SimulatedDriver {
     type Session = SimulatedSession;
 
-    fn connect(&self) -> BoxFuture<'_, Result<SimulatedSession>> {
+    fn connect(&self, _: QueueTimer) -> BoxFuture<'_, Result<SimulatedSession>> {
         Box::pin(async {
             self.link.check_accepted().await?;
             self.check_room().await?;
@@ -244,7 +244,7 @@ impl Driver for SimulatedDriver {
             }
             match within(&self.link.clock, CONNECT_TIMEOUT, session.connection.query("login", |_| ())).await {
                 Some(Ok(())) => Ok(session),
-                _ => Err(Error::unavailable("can't connect to the database").no_effect(true)),
+                _ => Err(Error::unsent("can't connect to the database")),
             }
         })
     }
@@ -502,98 +502,5 @@ impl Drop for SimulatedSession {
             let link = &self.connection.link;
             link.world.record(Some(link.process), Event::PoolFull(false));
         }
-    }
-}
-
-#[derive(Debug)]
-struct SessionBackend {
-    sessions: Sessions<SimulatedDriver>,
-    inspections: Lookups<Target, Inspection>,
-    election_reads: Lookups<RecordKey, Option<Record>>,
-}
-
-impl SessionBackend {
-    /// Runs a statement on any session, and passes it the server's time.
-    fn query<T: fmt::Debug + Send + 'static>(
-        &self,
-        statement: &'static str,
-        run: impl FnOnce(&mut Table, Duration) -> T + Send + 'static,
-    ) -> BoxFuture<'_, Result<T>> {
-        Box::pin(self.sessions.visit(move |session| {
-            let world = session.connection.link.world.clone();
-            Box::pin(session.connection.query(statement, move |table| run(table, world.now())))
-        }))
-    }
-}
-
-impl Backend for SessionBackend {
-    pilotman_session::delegate_to_sessions!(LockRequest);
-
-    fn kind(&self) -> &'static str {
-        "sessions"
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::default();
-        (capabilities.mutex, capabilities.rw_lock, capabilities.semaphore) = (true, true, true);
-        (capabilities.loss, capabilities.inspect, capabilities.records) = (true, true, true);
-        (capabilities.fencing, capabilities.waiting) = (Fencing::OnRequest, Waiting::Queue);
-        (capabilities.upgradeable, capabilities.bounds_attempts) = (true, true);
-        capabilities
-    }
-
-    fn start(&self, environment: Environment) {
-        self.sessions.start(environment);
-    }
-
-    fn prepare(&self, target: &Target, options: &LockOptions) -> Result<Prepared> {
-        Ok(Arc::new(LockRequest { target: target.clone(), needs_token: options.token }))
-    }
-
-    fn physical_name(&self, target: &Target) -> Result<String> {
-        Ok(target.name.as_str().to_owned())
-    }
-
-    fn check(&self) -> BoxFuture<'_, Result<()>> {
-        self.query("check", |_, _| ())
-    }
-
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        let limit = self.sessions.driver().settings.batch_size;
-        Box::pin(self.sessions.look_up(
-            VisitKind::Lookup,
-            &self.inspections,
-            target.clone(),
-            limit,
-            |session, targets, _| {
-                let targets = targets.to_vec();
-                let inspect = move |table: &mut Table| targets.iter().map(|target| table.inspect(target)).collect();
-                Box::pin(session.connection.query("inspect", inspect))
-            },
-        ))
-    }
-
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
-    }
-}
-
-impl RecordStore for SessionBackend {
-    fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>> {
-        let key = key.clone();
-        if key.kind != RecordKind::Election {
-            return self.query("read", move |table, now| table.read(&key, now));
-        }
-        let limit = self.sessions.driver().settings.batch_size;
-        Box::pin(self.sessions.look_up(VisitKind::Lookup, &self.election_reads, key, limit, |session, keys, _| {
-            let (keys, world) = (keys.to_vec(), session.connection.link.world.clone());
-            let read = move |table: &mut Table| keys.iter().map(|key| table.read(key, world.now())).collect();
-            Box::pin(session.connection.query("read", read))
-        }))
-    }
-
-    fn write<'a>(&'a self, key: &'a RecordKey, record: &'a NewRecord) -> BoxFuture<'a, Result<bool>> {
-        let (key, record) = (key.clone(), record.clone());
-        self.query("write", move |table, now| table.write(&key, &record, now))
     }
 }

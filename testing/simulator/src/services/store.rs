@@ -19,7 +19,9 @@ use pilotman_core::{Error, Name, Result};
 use serde::Deserialize;
 use serde_json::Value;
 
-use self::protocol::{BatchReads, BatchWrites, Family, Object, Put, PutOutcome, Snapshot, Store, StoreBackend};
+use self::protocol::{
+    Batches, Family, KeyPage, Object, Put, PutOutcome, Settings, Snapshot, Store, StoreBackend, TextFilter,
+};
 use super::{Service, repair_time};
 use crate::Defect;
 use crate::crowd::{LONGEST_ROUND_TRIP, ROUND_TRIPS_PER_PROCESS};
@@ -161,7 +163,7 @@ impl StoreService {
         let watches = world.chance(50);
         let connections = CONNECTIONS[(seed % CONNECTIONS.len() as u64) as usize].filter(|_| !watches);
         world.note(None, format_args!("store: watches = {watches}, connections for batches = {connections:?}"));
-        let resolution = if watches { Client::<true>::CLOCK_RESOLUTION } else { Client::<false>::CLOCK_RESOLUTION };
+        let resolution = clock_resolution(watches);
         let (objects, backup, successors, writes, attempts, watchers, row_locks, down_until) = Default::default();
         let server = Server {
             world: world.clone(),
@@ -272,6 +274,10 @@ impl Service for StoreService {
     fn disconnect(&self, _: usize, _: bool) {}
 }
 
+fn clock_resolution(watches: bool) -> Duration {
+    if watches { ms(1000) } else { Duration::from_micros(1) }
+}
+
 struct Client<const WATCHES: bool> {
     server: Arc<Mutex<Server>>,
     link: Arc<Link>,
@@ -300,15 +306,30 @@ impl<const WATCHES: bool> Client<WATCHES> {
         };
         self.link.call(request, work, answer).await?.ok_or_else(|| Error::unavailable("the store is being restored"))
     }
+
+    fn can_peek(&self) -> bool {
+        !WATCHES && self.link.process % 2 == 1
+    }
+
+    /// Returns the number of connections, if this client sends batches.
+    fn batch_connections(&self) -> Option<u32> {
+        self.connections.filter(|_| !self.can_peek())
+    }
 }
 
 impl<const WATCHES: bool> Store for Client<WATCHES> {
     type Version = Version;
-    const KIND: &'static str = "store";
-    const CLOCK_RESOLUTION: Duration = if WATCHES { ms(1000) } else { Duration::from_micros(1) };
-    const HAS_ONE_CLOCK: bool = !WATCHES;
-    const POLL: Option<(Duration, Duration)> = if WATCHES { None } else { Some((ms(40), LONGEST_POLL)) };
-    const DEFAULT_LEASE: Duration = LEASE;
+
+    fn settings(&self) -> Settings {
+        let mut settings = Settings::new("store");
+        settings.clock_resolution = clock_resolution(WATCHES);
+        settings.has_one_clock = !WATCHES;
+        settings.poll = if WATCHES { None } else { Some((ms(40), LONGEST_POLL)) };
+        settings.default_lease = LEASE;
+        settings.can_peek = self.can_peek();
+        settings.max_requests = self.batch_connections().map_or(64, |connections| connections as usize);
+        settings
+    }
 
     /// The workloads give different kinds of lock different names.
     fn key(&self, name: &Name, _: Family) -> Result<String> {
@@ -325,20 +346,11 @@ impl<const WATCHES: bool> Store for Client<WATCHES> {
         .await
     }
 
-    fn can_peek(&self) -> bool {
-        !WATCHES && self.link.process % 2 == 1
-    }
-
-    fn batch_reads(&self) -> Option<&dyn BatchReads<Version>> {
-        self.batch_writes().is_some().then_some(self)
-    }
-
-    fn batch_writes(&self) -> Option<&dyn BatchWrites<Version>> {
-        (self.connections.is_some() && !self.can_peek()).then_some(self)
-    }
-
-    fn max_requests(&self) -> usize {
-        self.batch_writes().and(self.connections).map_or(64, |connections| connections as usize)
+    fn batches(&self) -> Batches<'_, Version> {
+        match self.batch_connections() {
+            Some(_) => Batches { reads: Some(self), writes: Some(self), deletes: None },
+            None => Batches::default(),
+        }
     }
 
     /// Often shows a held lock as free or missing.
@@ -361,7 +373,7 @@ impl<const WATCHES: bool> Store for Client<WATCHES> {
         .await
     }
 
-    async fn list(&self) -> Result<Vec<(String, Snapshot<Version>)>> {
+    async fn list(&self, _: Option<String>, _: Option<TextFilter>) -> Result<KeyPage<Version>> {
         Err(Error::unsupported("no workload lists locks"))
     }
 

@@ -5,6 +5,7 @@
 use std::rc::Rc;
 
 use pilotman::backend::Severity;
+use pilotman::unstable::LocksExt;
 
 use super::crontab::{self, Crontab};
 use super::prepare::{PreparedJob, check_without_backend, choose_backend, open_chosen};

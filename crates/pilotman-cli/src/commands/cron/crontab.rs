@@ -7,6 +7,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use nix::unistd::User;
+use pilotman::unstable::ScheduleExt;
 
 use crate::args::zone;
 use crate::exit::{Code, Failure};

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use pilotman::Error;
+use pilotman::pilotman_core::backend::BackendError;
 use pilotman::unstable::JobNotice;
 use tokio::sync::watch;
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{Either, FutureExt, select};
 use pilotman::clock::{Sleep, SystemClock, Time};
-use pilotman::unstable::{NoRun, RunEnd, Scheduler, SchedulerStep, WorkEnd};
+use pilotman::unstable::{JobExt, NoRun, RunEnd, Scheduler, SchedulerStep, WorkEnd};
 use pilotman::{Error, Guard, JobRun, LossReason, Release, ScheduledRun};
 
 use super::daemon::Daemon;

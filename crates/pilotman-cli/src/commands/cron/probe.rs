@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use pilotman::backend::{Finding, Severity};
+use pilotman::pilotman_core::backend::BackendError;
 use pilotman::{Error, ErrorKind, Waiver};
 
 use crate::backend::{credentials, describe};

@@ -2,6 +2,7 @@
 
 use pilotman::LastRun;
 use pilotman::blocking::Locks;
+use pilotman::unstable::{JobStatusExt, LastRunExt};
 use serde_json::Value;
 
 use super::ALERT;

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use pilotman::unstable::{JobStatusExt, LastRunExt, ScheduleExt};
 use pilotman::{JobState, JobStatus, LastRun, Schedule};
 
 use crate::args::Jobs;

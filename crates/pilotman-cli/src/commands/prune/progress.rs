@@ -1,11 +1,12 @@
 //! Tells the user how far a prune has come. With a million leftovers it takes long, and prints its list only at the end.
 
 use std::io::{IsTerminal, Write, stderr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
 use pilotman::blocking::Locks;
+use pilotman::unstable::{LocksExt, lock};
 
 use super::count;
 use crate::exit::Failure;
@@ -56,11 +57,11 @@ impl Progress {
     }
 
     pub(super) fn begin(&self, locks: &Locks, is_dry_run: bool) {
-        *locked(&self.pass) = Some(Pass { locks: locks.clone(), is_dry_run, in_finished_pages: 0 });
+        *lock(&self.pass) = Some(Pass { locks: locks.clone(), is_dry_run, in_finished_pages: 0 });
     }
 
     pub(super) fn add_page(&self, leftovers: usize) {
-        if let Some(pass) = &mut *locked(&self.pass) {
+        if let Some(pass) = &mut *lock(&self.pass) {
             pass.in_finished_pages += leftovers;
         }
     }
@@ -78,8 +79,8 @@ impl Progress {
     }
 
     fn draw(&self) {
-        let mut drawn = locked(&self.drawn);
-        let line = locked(&self.pass).as_ref().map(|pass| {
+        let mut drawn = lock(&self.drawn);
+        let line = lock(&self.pass).as_ref().map(|pass| {
             let verb = if pass.is_dry_run { "found" } else { "removed" };
             format!("pilotman: {verb} {} so far", count(pass.leftovers()))
         });
@@ -90,8 +91,8 @@ impl Progress {
 
     /// Removes the count from the terminal, and returns the pass.
     fn end(&self) -> Option<Pass> {
-        let pass = locked(&self.pass).take();
-        let mut drawn = locked(&self.drawn);
+        let pass = lock(&self.pass).take();
+        let mut drawn = lock(&self.drawn);
         if *drawn > 0 {
             overwrite(&mut drawn, "");
         }
@@ -107,8 +108,4 @@ fn overwrite(drawn: &mut usize, line: &str) {
         // There is nowhere else to report a failed write.
         let _ = stderr().write_all(format!("\r{line:width$}\r").as_bytes());
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

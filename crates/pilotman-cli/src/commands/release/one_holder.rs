@@ -5,6 +5,8 @@ use std::slice;
 use pilotman::Primitive;
 use pilotman::backend::Holder;
 use pilotman::blocking::Locks;
+use pilotman::pilotman_core::backend::ForceRelease;
+use pilotman::unstable::LocksExt;
 
 use super::{ENDS_SESSION, confirm_break, say_neighbours, summary};
 use crate::args::Release;
@@ -21,7 +23,10 @@ pub(super) fn break_hold(locks: &Locks, args: &Release, id: &str) -> Result<Endi
     let name = printable(&args.name);
     let holds = find_holds(locks, args, id)?;
     let (primitive, holder) = select(&holds, &name, id).inspect_err(|_| say_neighbours(locks, args))?;
-    if holder.primitive == Some(Primitive::Read.as_str()) && locks.capabilities().breaks_readers_together {
+    let force_release = locks.as_async().backend().extensions().force_release;
+    if holder.primitive == Some(Primitive::Read.as_str())
+        && force_release.is_some_and(ForceRelease::breaks_readers_together)
+    {
         let message = format!(
             "the {} backend can't break one reader of '{name}' without the others; terminate that reader, or use -x \
              without --owner to break all",

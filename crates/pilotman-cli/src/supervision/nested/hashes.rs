@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use pilotman::backend::Identity;
+use pilotman::pilotman_core::backend::Identity;
 use pilotman::{Locks, Primitive, Result};
 use siphasher::sip::SipHasher13;
 

@@ -5,6 +5,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use pilotman::unstable::ScheduleExt;
 use pilotman_testkit::wait::eventually;
 use pilotman_testkit::{Process, unique};
 use serde_json::{Value, json};

@@ -11,6 +11,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use super::{Budget, Call, CallKind, Pace, behind_own_requests, no_answer};
+use crate::backend::{BackendError, Effect};
 use crate::calls::admission::{AttemptSlot, Reply};
 use crate::clock::Time;
 use crate::select::until;
@@ -120,7 +121,7 @@ impl Pace {
         } else {
             behind_own_requests()
         };
-        error.no_effect(true)
+        error.with_effect(Effect::None)
     }
 }
 
@@ -190,7 +191,9 @@ impl Call {
             CallKind::Unlimited => self.timeout_ends(self.waits.entered.get()),
             CallKind::Limited | CallKind::Cleanup => self.deadline(),
         };
-        let turn = until(&self.pace.clock, deadline, turn).await.ok_or_else(|| self.timeout_error().no_effect(true))?;
+        let turn = until(&self.pace.clock, deadline, turn)
+            .await
+            .ok_or_else(|| self.timeout_error().with_effect(Effect::None))?;
         in_line.is_served = turn.is_ok();
         turn
     }
@@ -272,7 +275,6 @@ impl Budget {
     /// # Errors
     ///
     /// `Unavailable` if the server is silent for a timeout, or the call runs out of time.
-    #[doc(hidden)]
     pub async fn wait_in_line<T>(&self, turn: impl Future<Output = T>) -> Result<T> {
         match &self.0 {
             Some(call) => call.wait(false, async { Ok(turn.await) }).await,
@@ -285,7 +287,6 @@ impl Budget {
     /// # Errors
     ///
     /// The pool's error, or `Unavailable` if it hands out none within the call's [patience](Self::patience).
-    #[doc(hidden)]
     pub async fn wait_for_pool<T>(&self, connection: impl Future<Output = Result<T>>) -> Result<T> {
         match &self.0 {
             Some(call) => call.wait(true, connection).await,
@@ -294,13 +295,11 @@ impl Budget {
     }
 
     /// Returns how long the call waits for the program's pool.
-    #[doc(hidden)]
     pub fn patience(&self) -> Duration {
         self.0.as_ref().map_or(Duration::ZERO, |call| call.patience().max(call.timeout))
     }
 
     /// Lets even a single attempt wait this long for the program's pool.
-    #[doc(hidden)]
     pub fn allow_patience(&self, patience: Duration) {
         if let Some(call) = &self.0 {
             call.waits.least_patience.advance(Time::ZERO.after(patience));
@@ -308,13 +307,11 @@ impl Budget {
     }
 
     /// Returns when the caller arrived, if this is its first request.
-    #[doc(hidden)]
     pub fn waiting_since(&self) -> Option<Time> {
         lock(&self.0.as_ref()?.slot).as_ref().map(|slot| slot.since)
     }
 
     /// Returns whether the call is an attempt, and others wait for the engine to admit them.
-    #[doc(hidden)]
     pub fn has_line_behind(&self) -> bool {
         self.0.as_ref().is_some_and(|call| lock(&call.slot).as_ref().is_some_and(AttemptSlot::has_line_behind))
     }
@@ -327,7 +324,6 @@ impl Budget {
     }
 
     /// Returns whether the call continues a hold or a wait, as a renewal does.
-    #[doc(hidden)]
     pub fn is_urgent(&self) -> bool {
         self.0.as_ref().is_some_and(|call| call.is_urgent())
     }
@@ -337,7 +333,7 @@ impl Budget {
         match &self.0 {
             // Only a line that stands still turns calls away.
             Some(call) => call.pace.queue_error(Time::ZERO, Time::ZERO, call.timeout),
-            None => Error::unavailable("the backend gives no answer").no_effect(true),
+            None => Error::unsent("the backend gives no answer"),
         }
     }
 }

@@ -10,7 +10,6 @@ use crate::clock::Time;
 
 impl Budget {
     /// Returns the budget for one request on behalf of all these calls. Its waits and answers count for each of them.
-    #[doc(hidden)]
     pub fn shared_by(members: Vec<Self>) -> Self {
         let members: Vec<_> = members.into_iter().filter_map(|member| member.0).collect();
         let Some(slowest) = members.iter().max_by_key(|member| member.timeout) else { return Self(None) };

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::call_deadline::{CallDeadline, Snapshot, Step, Wakeup, WakeupCause};
 use super::extension::Extension;
-use crate::backend::operation_timeout;
+use crate::backend::{BackendError, Effect, Purpose, operation_timeout};
 use crate::calls::admission::{Admission, AttemptSlot};
 use crate::calls::lateness::{LATE, unpolled_error};
 use crate::calls::slots::Place;
@@ -132,7 +132,7 @@ impl<'a> LockAdmission<'a> {
     }
 
     fn snapshot(self, admission: &Admission, is_brief: bool) -> Snapshot {
-        let is_connecting = is_brief && self.engine.backend.ready().is_some();
+        let is_connecting = is_brief && self.engine.backend.ready(Purpose::Hold).is_some();
         Snapshot { now: self.engine.clock.now(), line: admission.line(), is_connecting }
     }
 
@@ -182,7 +182,7 @@ impl<'a> LockAdmission<'a> {
     }
 
     fn unpolled_error(self) -> Error {
-        self.engine.add_context(self.name, unpolled_error().no_effect(true))
+        self.engine.add_context(self.name, unpolled_error().with_effect(Effect::None))
     }
 
     fn line_error(self, admission: &Admission, since: Time) -> Error {

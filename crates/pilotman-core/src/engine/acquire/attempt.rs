@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backend::{Attempt, AttemptId, Outcome};
+use crate::backend::{Attempt, AttemptId, BackendError, Effect, Outcome, Purpose};
 use crate::calls::admission::AttemptSlot;
 use crate::calls::budget::{Call, CallKind, Queueing};
 use crate::clock::Time;
@@ -134,7 +134,7 @@ impl AttemptGuard {
             let admitted = Box::pin(lock_queue.admission().admit(since, Wait::No, is_brief));
             if let Either::First(admitted) = either(pin!(admitted), pin!(lock_queue.left(caller.as_deref_mut()))).await
             {
-                slot = admitted.map_err(|error| error.no_effect(true))?;
+                slot = admitted.map_err(|error| error.with_effect(Effect::None))?;
             }
         }
         lock_queue.await_ready().await?;
@@ -210,10 +210,10 @@ impl AttemptGuard {
 impl LockQueue {
     /// Waits for the backend's setup before an attempt, such as connecting.
     pub(super) async fn await_ready(&self) -> Result<()> {
-        let Some(ready) = self.engine.backend.ready() else { return Ok(()) };
+        let Some(ready) = self.engine.backend.ready(Purpose::Hold) else { return Ok(()) };
         ready.await.map_err(|error| {
             self.admission().report_silence(&error);
-            self.add_context(error).no_effect(true)
+            self.add_context(error).with_effect(Effect::None)
         })
     }
 }

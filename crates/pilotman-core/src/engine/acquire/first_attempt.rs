@@ -55,7 +55,7 @@ impl Caller<'_> {
         // Reserve room for the hold in the lock queue.
         let is_yielding = wait != Wait::No && lock_queue.yields_until(&*engine.clock).is_some();
         let mut reserved_ticket = if is_yielding { None } else { lock_queue.queue().reserve() };
-        if reserved_ticket.is_none() && wait == Wait::No && engine.backend.is_left_free(&lock_queue.spec) {
+        if reserved_ticket.is_none() && wait == Wait::No && engine.is_left_free(&lock_queue.spec) {
             reserved_ticket = lock_queue.queue().reserve_ahead_of_waiters();
         }
         if reserved_ticket.is_none() {
@@ -138,7 +138,7 @@ impl Caller<'_> {
             }
             Answer::TimedOut if wait == Wait::No => {
                 let is_cut_short = ends != Time::NEVER && lock_queue.admission().is_behind_unpolled(self.started);
-                let error = if is_cut_short { unpolled_error().silent() } else { no_answer(call.timeout) };
+                let error = if is_cut_short { unpolled_error().into_timeout() } else { no_answer(call.timeout) };
                 Ok(FirstAttempt::Failed(lock_queue.add_context(error), None))
             }
             // Join the queue: the acquire task may find a working connection.

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use super::time_limit::GRACE;
 use crate::Result;
+use crate::backend::{BackendError, Cause};
 use crate::calls::lateness::{LATE, PollDelays, is_late, unpolled_error};
 use crate::clock::{Clock, Time};
 use crate::engine::Engine;
-use crate::error::Cause;
 use crate::sync::{lock, wake_all};
 
 /// The waker of a wait, which notes the time of each wakeup.

@@ -140,7 +140,7 @@ impl LockQueue {
         if !is_reserved {
             let arrived_at = caller.as_ref().map_or(Time::NEVER, |caller| caller.since);
             let is_first = self.queue().first_waiter().is_some_and(|waiter| waiter.since > arrived_at);
-            if is_first || self.engine.backend.is_left_free(&self.spec) {
+            if is_first || self.engine.is_left_free(&self.spec) {
                 self.queue().grant_ahead_of_waiters();
             } else {
                 waiter = self.queue().grant_ticketed();

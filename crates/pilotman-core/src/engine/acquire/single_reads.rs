@@ -32,7 +32,7 @@ impl Caller<'_> {
     pub(super) fn meet_other_readers(&self) -> Result<SingleRead> {
         let Self { lock_queue, arrival, .. } = *self;
         let engine = &lock_queue.engine;
-        if !arrival.is_brief || !engine.capabilities.queues_single_attempts || lock_queue.sharer_limit().is_none() {
+        if !arrival.is_brief || !engine.tuning.queues_single_attempts || lock_queue.sharer_limit().is_none() {
             return Ok(SingleRead::Alone(None));
         }
         self.check_timer_and_io()?;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::attempt::AttemptGuard;
 use super::single_attempt::SingleAttempt;
-use crate::backend::{Attempt, Grant, Outcome, SHORT_OUTAGE, Watch, next_pause};
+use crate::backend::{Attempt, BackendError, Cause, Grant, Outcome, SHORT_OUTAGE, Watch, next_pause};
 use crate::calls::admission::AttemptSlot;
 use crate::calls::budget::{Call, CallKind, Queueing};
 use crate::clock::{Sleep, Time};
@@ -18,11 +18,10 @@ use crate::engine::lock_queue::Waiter;
 use crate::engine::queue::{Queue, TaskAction, Ticketed};
 use crate::engine::release::wait_group::Pending;
 use crate::engine::{LockQueue, Wait, closed_during_wait};
-use crate::error::Cause;
 use crate::select::{Either, either, until};
 use crate::{Error, ErrorKind, Result, Waiting};
 
-/// The default of [`Capabilities::min_poll_interval`](crate::Capabilities::min_poll_interval).
+/// The default of [`Tuning::min_poll_interval`](crate::backend::Tuning::min_poll_interval).
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// A wait that fails again this soon after an outage is taken as rejected by the server.
 const REJECTED_WITHIN: Duration = Duration::from_secs(1);
@@ -295,7 +294,7 @@ impl AcquireTask {
         let _wait = lock_queue.begin_wait(attempt.id, &call);
         let sent = engine.clock.now();
         let mut granted = pin!(self.while_needed(call.scope(engine.backend.enqueue(attempt))));
-        let interval = engine.capabilities.wait_probe_interval.unwrap_or(Duration::MAX);
+        let interval = engine.tuning.wait_probe_interval.unwrap_or(Duration::MAX);
         let mut next_probe = sent.after(interval);
         let granted = loop {
             if let Some(granted) = until(&engine.clock, || next_probe.min(slot_lapses), granted.as_mut()).await {
@@ -392,7 +391,7 @@ impl AcquireTask {
     }
 
     fn min_poll_interval(&self) -> Duration {
-        self.lock_queue.engine.capabilities.min_poll_interval.unwrap_or(MIN_POLL_INTERVAL)
+        self.lock_queue.engine.tuning.min_poll_interval.unwrap_or(MIN_POLL_INTERVAL)
     }
 
     fn next_pause(&self, last: Duration) -> Duration {

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use crate::backend::{BackendError, Cause};
 use crate::calls::budget::behind_own_requests;
 use crate::clock::{Sleep, Time};
 use crate::engine::{LockQueue, Wait};
-use crate::error::Cause;
 use crate::{Error, Result};
 
 /// The first probe is sent after a quarter of the timeout or after this delay, whichever is shorter. A probe is a real
@@ -129,9 +129,8 @@ impl TimeLimit {
         if is_server_alive {
             return Ok(());
         }
-        let error = Error::unavailable("the backend has stopped answering during the wait, so the lock may be free")
-            .with_advice("check that it is running and reachable")
-            .silent();
+        let error = Error::unanswered("the backend has stopped answering during the wait, so the lock may be free")
+            .with_advice("check that it is running and reachable");
         Err(lock_queue.add_context(failure.filter(|failure| !failure.is_silent()).unwrap_or(error)))
     }
 
@@ -146,8 +145,8 @@ impl TimeLimit {
         let as_outage = |error: Error| if error.is_read_only() { error.into_outage() } else { error };
         let error = match self.recent_grant(lock_queue) {
             // A failure before that grant is over.
-            Some(granted) => contention.failure_since(granted).or_else(|| Some(behind_own_requests().silent())),
-            None => contention.failure_since(self.since).or_else(|| bottleneck().map(Error::silent)),
+            Some(granted) => contention.failure_since(granted).or_else(|| Some(behind_own_requests().into_timeout())),
+            None => contention.failure_since(self.since).or_else(|| bottleneck().map(Error::into_timeout)),
         };
         lock_queue.add_context(error.map_or_else(|| no_answer_in_wait(self.limit), as_outage))
     }
@@ -232,7 +231,6 @@ impl TimeLimit {
 
 /// Returns the error for a wait of `limit` that has learned nothing from the backend.
 pub(super) fn no_answer_in_wait(limit: Duration) -> Error {
-    Error::unavailable(format!("the backend gave no answer within {limit:?}"))
+    Error::unanswered(format!("the backend gave no answer within {limit:?}"))
         .with_advice("check that it is running and reachable, or use a longer timeout")
-        .silent()
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{LockState, QueuedAttempt, Refusal, WaitState};
 use crate::Error;
-use crate::backend::{AttemptId, Report};
+use crate::backend::{AttemptId, BackendError, Report};
 use crate::calls::budget::Call;
 use crate::clock::Time;
 use crate::engine::LockQueue;

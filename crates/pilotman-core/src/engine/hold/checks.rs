@@ -108,7 +108,7 @@ impl Hold {
             return Err(self.lock_queue.add_context(Error::lost(reason)));
         }
         let engine = self.engine();
-        let request = match engine.backend.shared_reads() {
+        let request = match engine.backend.extensions().shared_reads {
             Some(shared_reads) => shared_reads.confirm(self.holding()),
             None if engine.capabilities.lease.is_some() => {
                 Box::pin(confirm_by_renewal(&*engine.backend, self.holding()))

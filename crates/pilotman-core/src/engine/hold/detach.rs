@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::backend::{Attempt, AttemptId, BoxFuture, Holding, Released};
+use crate::backend::{Attempt, AttemptId, BackendError, BoxFuture, Effect, Holding, Purpose, Released};
 use crate::clock::Sleep;
 use crate::engine::release::releaser::Delay;
 use crate::engine::{LockQueue, Ownership};
@@ -51,7 +51,8 @@ impl Ownership {
         let guard = LeaseGuard { lock_queue: lock_queue.clone(), lease: Some(lock_queue.holding_of(id)), _delay };
 
         let detach = async move {
-            let request = || hold.engine().backend.detach(hold.holding(), id, duration);
+            let backend = hold.engine().backend.extensions().require_detach()?;
+            let request = || backend.detach(hold.holding(), id, duration);
             let error = match lock_queue.repeat_in_outage(request).await {
                 (Ok(true), _) => {
                     self.forget();
@@ -60,7 +61,7 @@ impl Ownership {
                 (Ok(false), _) => Error::lost(LossReason::Gone),
                 (Err(error), false) => error,
                 (Err(error), true) => error
-                    .may_have_taken_effect()
+                    .with_effect(Effect::Unknown)
                     .with_advice("the lock may stay held for the whole time; check its status, and force its release"),
             };
             // Release the old id before the guard releases the new one. In the other order, a late request could move
@@ -80,7 +81,7 @@ impl LockQueue {
         let shortest = capabilities.lease.map_or(Duration::ZERO, |bounds| bounds.min);
         Err(self.add_context(match duration {
             _ if !capabilities.detach => Error::unsupported("this backend can't keep a lock without a process")
-                .with_advice(capabilities.way_out.unwrap_or(WITHOUT_DETACH)),
+                .with_advice(self.engine.tuning.way_out.unwrap_or(WITHOUT_DETACH)),
             _ if self.spec.target.primitive != Primitive::Mutex => Error::unsupported("only a mutex can be detached"),
             Some(duration) if !(shortest..=LONGEST_LEASE).contains(&duration) => {
                 let [lease, min, max] = [duration, shortest, LONGEST_LEASE].map(spell_duration);
@@ -99,11 +100,14 @@ impl LockQueue {
         let lock_queue = self.clone();
         let lease = self.holding_of(id);
         let release = async move {
-            match lock_queue.repeat_in_outage(|| lock_queue.engine.backend.release_detached(&lease)).await {
+            let backend = lock_queue.engine.backend.extensions().require_detach()?;
+            match lock_queue.repeat_in_outage(|| backend.release_detached(&lease)).await {
                 (Ok(Released::Gone(reason)), false) => Ok(Release::AlreadyLost(reason)),
                 // A request whose reply was lost may be the reason why the hold is gone.
                 (Ok(_), _) => Ok(Release::Released),
-                (Err(error), is_uncertain) => Err(lock_queue.add_context(error.no_effect(!is_uncertain))),
+                (Err(error), is_uncertain) => {
+                    Err(lock_queue.add_context(error.with_effect(Effect::none_if(!is_uncertain))))
+                }
             }
         };
         self.engine.call_backend(release).await
@@ -115,11 +119,12 @@ impl LockQueue {
         let lock_queue = self.clone();
         let lease = self.holding_of(id);
         let renew = async move {
-            let request = || lock_queue.engine.backend.renew_detached(&lease, duration);
+            let backend = lock_queue.engine.backend.extensions().require_detach()?;
+            let request = || backend.renew_detached(&lease, duration);
             let error = match lock_queue.repeat_in_outage(request).await {
                 (Ok(true), _) => return Ok(()),
                 (Ok(false), _) => Error::lost(LossReason::Gone),
-                (Err(error), is_uncertain) => error.no_effect(!is_uncertain),
+                (Err(error), is_uncertain) => error.with_effect(Effect::none_if(!is_uncertain)),
             };
             Err(lock_queue.add_context(error))
         };
@@ -139,13 +144,13 @@ impl LockQueue {
         let mut failing_since = None;
         let mut is_uncertain = false;
         loop {
-            let ready = if let Some(ready) = engine.backend.ready() { ready.await } else { Ok(()) };
+            let ready = if let Some(ready) = engine.backend.ready(Purpose::Hold) { ready.await } else { Ok(()) };
             let error = match ready {
                 Ok(()) => match engine.with_timeout(&self.spec, request()).await {
                     Ok(reply) => return (Ok(reply), is_uncertain),
                     Err(error) => error,
                 },
-                Err(error) => error.no_effect(true),
+                Err(error) => error.with_effect(Effect::None),
             };
             is_uncertain |= !error.has_no_effect();
             let since = *failing_since.get_or_insert(engine.clock.now());

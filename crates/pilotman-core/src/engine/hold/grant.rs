@@ -9,7 +9,7 @@ use crate::clock::Time;
 use crate::engine::queue::Queue;
 use crate::engine::{Hold, LockQueue, Ownership};
 use crate::metrics::Stopwatch;
-use crate::{Error, ErrorKind, Fencing, Result};
+use crate::{Error, ErrorKind, Fencing, Result, TokenPolicy};
 
 /// When to renew a lease that the backend granted for less time than was requested. A hold that ends sooner costs no
 /// renewal.
@@ -21,8 +21,12 @@ impl LockQueue {
     pub(crate) fn grant(self: &Arc<Self>, attempt: Attempt, grant: Grant, sent: Time) -> Result<Ownership> {
         let engine = &self.engine;
         let options = &self.spec.options;
-        let is_token_omitted = grant.token.is_none() && options.declines_token();
-        let needs_token = options.token || (engine.capabilities.fencing == Fencing::Always && !is_token_omitted);
+        let always_has_tokens = engine.capabilities.fencing == Fencing::Always;
+        let needs_token = match options.token_policy() {
+            TokenPolicy::Required => true,
+            TokenPolicy::IfFree => always_has_tokens,
+            TokenPolicy::Declined => always_has_tokens && grant.token.is_some(),
+        };
 
         // A grant is useless if its lease ran out on the way.
         let lease_start = grant.valid_from.unwrap_or(sent);

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 use std::task::{Wake, Waker};
 
+use super::Owner;
 use super::checks::FormerOwners;
 use super::lease_state::Status;
 use super::sharing::{self, Departure};
@@ -13,14 +14,14 @@ use crate::engine::queue::{Queue, ReleaseStep, Ticketed};
 use crate::engine::release::ReleaseProgress;
 use crate::engine::{Hold, LockQueue};
 use crate::metrics::Stopwatch;
-use crate::{Error, ErrorKind, LossReason, Release, Result, logs};
+use crate::{Error, ErrorKind, LossReason, Release, Result, TokenPolicy, logs};
 
 /// The right to a hold. Dropping it hands off or releases the hold.
 pub(crate) struct Ownership {
     /// `None` only once the release has started.
     hold: Option<Arc<Hold>>,
     /// Distinguishes this owner from the other owners of the same hold.
-    epoch: u32,
+    owner: Owner,
     token: Option<u64>,
     /// Started at the grant, or at the start of the hand-off.
     since: Stopwatch,
@@ -34,41 +35,41 @@ pub(crate) struct Ownership {
 /// How an owner has come by its hold.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
+    /// From the backend, alone or as one of its [sharers](sharing).
     Grant,
     /// From another holder of this process.
     HandOff,
-    /// The owner is one of the hold's [sharers](sharing).
-    Share,
 }
 
 impl Ownership {
     /// Creates the first ownership of a newly granted hold.
     pub(crate) fn first(hold: Arc<Hold>, token: Option<u64>, since: Stopwatch) -> Self {
-        Self::new(hold, Origin::Grant, 0, token, since)
+        let owner = hold.sole_owner();
+        Self::new(hold, Origin::Grant, owner, token, since)
     }
 
     /// Creates the ownership of the sharer with this index.
-    pub(super) fn share(hold: Arc<Hold>, index: u32, token: Option<u64>) -> Self {
+    pub(super) fn share(hold: Arc<Hold>, index: usize, token: Option<u64>) -> Self {
         let since = Stopwatch::start(&*hold.engine().clock);
-        Self::new(hold, Origin::Share, index, token, since)
+        Self::new(hold, Origin::Grant, Owner::Sharer(index), token, since)
     }
 
-    fn new(hold: Arc<Hold>, origin: Origin, epoch: u32, token: Option<u64>, since: Stopwatch) -> Self {
+    fn new(hold: Arc<Hold>, origin: Origin, owner: Owner, token: Option<u64>, since: Stopwatch) -> Self {
         let had_holder = origin == Origin::HandOff;
-        Self { hold: Some(hold), epoch, token, since, origin, is_received: false, had_holder }
+        Self { hold: Some(hold), owner, token, since, origin, is_received: false, had_holder }
     }
 
     pub(crate) fn hold(&self) -> &Arc<Hold> {
         self.hold.as_ref().expect("the hold is present until the ownership ends")
     }
 
-    pub(crate) fn epoch(&self) -> u32 {
-        self.epoch
+    pub(crate) fn owner(&self) -> Owner {
+        self.owner
     }
 
     pub(crate) fn token(&self) -> Option<u64> {
         // Some backends issue a token even if the caller opted out. Hide it, so that programs don't rely on it.
-        self.token.filter(|_| !self.hold().lock_queue().spec.options.declines_token())
+        self.token.filter(|_| self.hold().lock_queue().spec.options.token_policy() != TokenPolicy::Declined)
     }
 
     pub(crate) fn set_token(&mut self, token: u64) {
@@ -80,7 +81,7 @@ impl Ownership {
         let hold = self.hold();
         let spec = &hold.lock_queue().spec;
         if let Some(limit) = spec.options.hold_at_most {
-            let waker = Waker::from(Arc::new(HoldLimitWaker { hold: Arc::downgrade(hold), epoch: self.epoch }));
+            let waker = Waker::from(Arc::new(HoldLimitWaker { hold: Arc::downgrade(hold), owner: self.owner }));
             let alarm = hold.lock_queue().engine.clock.arm(hold.lock_queue().engine.clock.now().after(limit), waker);
             hold.lease.status().limit_alarm = Some(alarm);
         }
@@ -88,14 +89,15 @@ impl Ownership {
 
     /// Stops the `hold_at_most` timer of a hold that no caller has yet.
     pub(super) fn stop_hold_limit(&mut self) {
-        // An alarm that is already firing then has a stale epoch.
-        self.epoch = self.next_epoch();
         let hold = self.hold();
         let mut status = hold.lease.status();
-        hold.epoch.store(self.epoch, Ordering::Release);
+        // An alarm that is already firing then has a stale epoch.
+        hold.advance_epoch(&mut status);
+        let owner = hold.sole_owner();
         let watchers = Watchers::take(&mut status);
         drop(status);
         watchers.dismiss(hold);
+        self.owner = owner;
     }
 
     /// Records metrics and logs the acquire. Called when the caller has received the hold and its final token.
@@ -141,7 +143,7 @@ impl Ownership {
         }
         self.hold = None;
         status.released = true;
-        hold.epoch.store(self.next_epoch(), Ordering::Release);
+        hold.advance_epoch(&mut status);
         let watchers = Watchers::take(&mut status);
         drop(status);
         watchers.dismiss(&hold);
@@ -165,8 +167,8 @@ impl Ownership {
             hold.remove_from_gauge(1);
         }
         hold.expire_if_due();
-        if self.origin == Origin::Share {
-            return self.leave_sharers(&hold, is_awaited);
+        if let Owner::Sharer(index) = self.owner {
+            return self.leave_sharers(&hold, index, is_awaited);
         }
 
         // Decide under the mutexes. Wakers and tracing subscribers run arbitrary code, so all else must come after that.
@@ -176,9 +178,9 @@ impl Ownership {
         self.carry_out(hold, ending)
     }
 
-    fn leave_sharers(&self, hold: &Arc<Hold>, is_awaited: bool) -> ReleaseProgress {
-        let release = hold.leave(Departure { epoch: self.epoch, is_received: self.is_received, is_awaited });
-        let is_lost = !hold.is_released_by(&hold.lease.status(), self.epoch);
+    fn leave_sharers(&self, hold: &Arc<Hold>, index: usize, is_awaited: bool) -> ReleaseProgress {
+        let release = hold.leave(Departure { index, is_received: self.is_received, is_awaited });
+        let is_lost = !hold.is_released_by(&hold.lease.status(), self.owner);
         self.log_release(hold, is_lost, false);
         release
     }
@@ -186,7 +188,7 @@ impl Ownership {
     /// Ends this ownership, and decides what becomes of the hold.
     fn choose_ending(&self, hold: &Arc<Hold>, is_awaited: bool) -> (Ending, Watchers) {
         let lock_queue = hold.lock_queue();
-        let is_verified = is_awaited && hold.engine().capabilities.verifies_awaited_release;
+        let is_verified = is_awaited && hold.engine().tuning.verifies_awaited_release;
         if is_verified {
             hold.verify();
         }
@@ -211,12 +213,12 @@ impl Ownership {
             if !is_verified {
                 hold.verify();
             }
-            can_hand_off = can_hand_off && !hold.engine().backend.is_left_free(&lock_queue.spec);
+            can_hand_off = can_hand_off && !hold.engine().is_left_free(&lock_queue.spec);
         };
 
         let step = next_step(hold, queue, can_hand_off);
         let watchers = Watchers::take(&mut status);
-        hold.epoch.store(self.next_epoch(), Ordering::Release);
+        hold.advance_epoch(&mut status);
         let is_queue_updated = matches!(step, ReleaseStep::BackendOnly);
         let ending = if let ReleaseStep::Next(waiter) = step {
             // A local backend has just said whether the hold exists.
@@ -231,10 +233,6 @@ impl Ownership {
             Ending::Release { is_queue_updated, had_holder, former_owners }
         };
         (ending, watchers)
-    }
-
-    fn next_epoch(&self) -> u32 {
-        self.epoch.wrapping_add(1)
     }
 
     fn log_release(&self, hold: &Hold, is_lost: bool, is_hand_off: bool) {
@@ -266,8 +264,9 @@ impl Ownership {
                     hold.schedule_check(hold.lease.status());
                 }
                 let since = started.unwrap_or_else(|| Stopwatch::start(&*hold.engine().clock));
+                let owner = hold.sole_owner();
                 // The new owner must not inherit the previous owner's token.
-                let next = Self::new(hold, Origin::HandOff, self.next_epoch(), None, since);
+                let next = Self::new(hold, Origin::HandOff, owner, None, since);
                 next.start_hold_limit();
                 hand_off(next, waiter);
                 result.unwrap_or(ReleaseProgress::Done(Ok(Release::Released)))
@@ -346,13 +345,13 @@ impl Drop for Ownership {
 /// A waker that ends an ownership when `hold_at_most` elapses.
 struct HoldLimitWaker {
     hold: std::sync::Weak<Hold>,
-    epoch: u32,
+    owner: Owner,
 }
 
 impl Wake for HoldLimitWaker {
     fn wake(self: Arc<Self>) {
         if let Some(hold) = self.hold.upgrade() {
-            hold.lose(LossReason::HoldLimit, Some(self.epoch));
+            hold.lose(LossReason::HoldLimit, Some(self.owner));
         }
     }
 }

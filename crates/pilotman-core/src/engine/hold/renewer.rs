@@ -19,7 +19,7 @@ use crate::sync::lock;
 use crate::{Result, logs};
 
 /// The most holds to renew per [`BATCH_INTERVAL`], to avoid flooding a server that has just restarted.
-const MAX_BATCH_SIZE: usize = crate::capabilities::DEFAULT_BATCH_SIZE;
+const MAX_BATCH_SIZE: usize = crate::backend::DEFAULT_BATCH_SIZE;
 const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The longest pause after a failed renewal.

@@ -22,7 +22,7 @@ use crate::engine::lock_queue::Waiter;
 use crate::engine::queue::Ticketed;
 use crate::engine::release::ReleaseProgress;
 use crate::engine::{Hold, LockQueue, Ownership};
-use crate::{Error, ErrorKind, Fencing, HoldState, Primitive, Release, Result, logs};
+use crate::{Error, ErrorKind, Fencing, HoldState, Primitive, Release, Result, TokenPolicy, logs};
 
 /// The longest line of readers that is served one by one.
 pub const SHORT_LINE: usize = 8;
@@ -88,9 +88,13 @@ impl LockQueue {
         if self.spec.target.primitive != Primitive::Read {
             return None;
         }
-        let shared_reads = self.engine.backend.shared_reads()?;
+        let shared_reads = self.engine.backend.extensions().shared_reads?;
         let options = &self.spec.options;
-        let has_tokens = options.token || self.engine.capabilities.fencing == Fencing::Always && !options.without_token;
+        let has_tokens = match options.token_policy() {
+            TokenPolicy::Required => true,
+            TokenPolicy::IfFree => self.engine.capabilities.fencing == Fencing::Always,
+            TokenPolicy::Declined => false,
+        };
         if has_tokens { shared_reads.can_mint_several().then_some(MAX_TOKENS) } else { Some(usize::MAX) }
     }
 }
@@ -142,7 +146,7 @@ impl SharedGrant {
         let hold = ownership.hold().clone();
         let lock_queue = hold.lock_queue();
         // The lease may have run out while the tokens were on their way.
-        if hold.state(ownership.epoch()).0 == HoldState::Lost {
+        if hold.state(ownership.owner()).0 == HoldState::Lost {
             self.tokens.clear();
         }
 
@@ -163,7 +167,7 @@ fn distribute(ownership: Ownership, readers: Vec<Waiter>, tokens: &[Option<u64>]
     // Count all sharers before waking the first. Otherwise that one could leave as the last, and release the hold.
     ownership.start_hold_limit();
     hold.lease.status().sharers = Some(Box::new(Sharers::new(ownership, readers.len())));
-    for (index, (reader, token)) in (0..).zip(readers.into_iter().zip(tokens)) {
+    for (index, (reader, token)) in readers.into_iter().zip(tokens).enumerate() {
         reader.send(Ok(Some(Ownership::share(hold.clone(), index, *token))));
     }
 }
@@ -188,7 +192,7 @@ pub(crate) async fn share_with(readers: &mut Vec<Waiter>, mut ownership: Ownersh
         let _delay = hold.engine().delay(hold.engine().delay_exit());
         minted = mint_several(&hold, count - 1).await.map(|more| tokens.extend(more.into_iter().map(Some)));
     }
-    if hold.state(ownership.epoch()).0 == HoldState::Lost {
+    if hold.state(ownership.owner()).0 == HoldState::Lost {
         return Err(Error::unavailable("the read lock was lost before its readers had their fencing tokens"));
     }
     distribute(ownership, readers.drain(..tokens.len().min(count)).collect(), &tokens);
@@ -204,7 +208,7 @@ impl Drop for SharedGrant {
 /// Returns different tokens in rising order, so that they follow the order of the readers.
 async fn mint_several(hold: &Arc<Hold>, count: usize) -> Result<Vec<u64>> {
     let engine = hold.engine();
-    let shared_reads = engine.backend.shared_reads().ok_or_else(no_longer_shares)?;
+    let shared_reads = engine.backend.extensions().shared_reads.ok_or_else(no_longer_shares)?;
     let request = shared_reads.mint_several(hold.holding(), count);
     let tokens = engine.with_timeout(&hold.lock_queue().spec, request).await;
     let mut tokens =
@@ -218,7 +222,7 @@ fn no_longer_shares() -> Error {
     Error::new(ErrorKind::Internal, "the backend no longer supports a hold that it has shared")
 }
 
-/// The readers that share a hold. A sharer's epoch is its index.
+/// The readers that share a hold.
 pub(crate) struct Sharers {
     /// The right to the hold itself, which the last sharer ends.
     ownership: Option<Ownership>,
@@ -235,14 +239,14 @@ impl Sharers {
         Self { ownership: Some(ownership), has_released: vec![false; count], remaining: count, had_holder: false }
     }
 
-    pub(super) fn has_released(&self, epoch: u32) -> bool {
-        self.has_released[epoch as usize]
+    pub(super) fn has_released(&self, index: usize) -> bool {
+        self.has_released[index]
     }
 }
 
 /// A sharer that ends its share.
 pub(super) struct Departure {
-    pub(super) epoch: u32,
+    pub(super) index: usize,
     pub(super) is_received: bool,
     /// Whether the sharer awaits the result. A dropped guard needs no check.
     pub(super) is_awaited: bool,
@@ -254,7 +258,7 @@ impl Hold {
         let mut status = self.lease.status();
         let loss = status.loss.clone();
         let sharers = status.sharers.as_mut().expect("a hold with shares has sharers");
-        sharers.has_released[departure.epoch as usize] = loss.is_none();
+        sharers.has_released[departure.index] = loss.is_none();
         sharers.had_holder |= departure.is_received;
         sharers.remaining -= 1;
 

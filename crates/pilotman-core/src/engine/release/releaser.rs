@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::wait_group::{Pending, WaitGroup};
-use crate::backend::{Attempt, Holding, Released};
+use crate::backend::{Attempt, BackendError, Effect, Holding, Released};
 use crate::calls::budget::CallKind;
 use crate::clock::{Sleep, Time};
 use crate::engine::contention::Stray;
@@ -140,7 +140,7 @@ impl Cleanup {
 impl Drop for Cleanup {
     fn drop(&mut self) {
         if !self.is_complete && self.operation() == Operation::Release {
-            self.complete(Err(runtime_ended().may_have_taken_effect()));
+            self.complete(Err(runtime_ended().with_effect(Effect::Unknown)));
         }
     }
 }

@@ -31,7 +31,7 @@ impl<'a, Item> Batches<'a, Item> {
     }
 
     pub(crate) fn next_batch(&mut self) -> Option<Vec<Item>> {
-        let size = self.engine.capabilities.batch_limit();
+        let size = self.engine.tuning.batch_limit();
         Some(self.items.by_ref().take(size).collect::<Vec<_>>()).filter(|batch| !batch.is_empty())
     }
 

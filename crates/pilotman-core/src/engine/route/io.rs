@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
+use crate::backend::BackendError;
 use crate::engine::release::exit::{self, ExitDelays};
 use crate::fork::PerProcess;
 use crate::sync::lock;
@@ -64,9 +65,7 @@ impl IoThread {
 
 /// Returns the I/O thread, starting it on first use. The thread runs until the process exits.
 pub(crate) fn thread() -> Result<Arc<IoThread>> {
-    THREAD.get_or_start(|| {
-        start().map_err(|error| Error::unavailable("can't start the I/O thread").with_source(error).no_effect(true))
-    })
+    THREAD.get_or_start(|| start().map_err(|error| Error::unsent("can't start the I/O thread").with_source(error)))
 }
 
 /// Returns the I/O thread if this process has started it.

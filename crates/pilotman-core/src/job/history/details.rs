@@ -5,6 +5,7 @@
 
 use super::{History, SEPARATOR, UNKNOWN_OWNER, millis, parse_millis};
 use crate::job::LastRun;
+use crate::unstable::LastRunExt;
 
 const PREFIX: &str = "r=";
 
@@ -25,19 +26,6 @@ pub(super) fn read(word: &str, run: &mut LastRun) {
     }
 }
 
-impl LastRun {
-    /// Returns the machine of the run, if that is on record.
-    #[doc(hidden)]
-    pub fn host(&self) -> Option<String> {
-        // The owner begins with `pid 4711` or `another process`.
-        let mut words = self.owner.split(' ');
-        match std::array::from_fn(|_| words.next()) {
-            [Some("pid" | "another"), Some(_), Some("on"), Some(host)] => Some(host.to_owned()),
-            _ => None,
-        }
-    }
-}
-
 impl History {
     /// Returns this history without the details in the text that a withdrawn record preserves.
     pub(super) fn without_details(&self) -> Self {
@@ -55,6 +43,7 @@ mod tests {
     use super::super::{FirstDue, MAX_RUN_BYTES, RecordedSchedule};
     use super::*;
     use crate::backend::NewRecord;
+    use crate::unstable::LastRunExt;
     use crate::{JobState, Name};
 
     fn history(text: &str) -> History {

@@ -14,6 +14,7 @@ use crate::clock::Sleep;
 use crate::error::with_causes;
 use crate::job::history::History;
 use crate::job::{JobNotice, MissCause, Ticks};
+use crate::schedule::ScheduleExt;
 use crate::select::{Either, either};
 use crate::{Schedule, logs};
 
@@ -214,6 +215,7 @@ fn ticks_in(schedule: &Schedule, times: Range<SystemTime>) -> Option<(SystemTime
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backend::BackendError;
     use crate::{Error, ErrorKind, Vote, Votes};
 
     #[test]

@@ -5,6 +5,7 @@ use std::future::pending;
 use super::{ScheduledRun, Scheduler};
 use crate::clock::{Sleep, Time};
 use crate::job::JobNotice;
+use crate::schedule::ScheduleExt;
 use crate::{Held, Job, Schedule};
 
 /// The warning for one run. Its owner drops it when the work ends.
@@ -22,7 +23,7 @@ impl Scheduler {
     pub fn overrun_warning(&self, run: &ScheduledRun) -> OverrunWarning {
         // The due times that a slow start has cost are already reported.
         let next = self.schedule.next_after(run.due).map(|next| next.max(self.current.due));
-        let due = next.and_then(|next| self.job.clone().due_at(next).ok()?.due);
+        let due = next.and_then(|next| self.job.clone().with_due_time(next).ok()?.due);
         let next_tick = next.map(Schedule::tick).unwrap_or_default();
         OverrunWarning {
             job: self.job.clone(),

@@ -11,6 +11,7 @@ use std::time::SystemTime;
 
 use super::{Scheduler, SchedulerStep};
 use crate::job::{JobError, NoRun};
+use crate::schedule::ScheduleExt;
 use crate::select::{Either, either};
 use crate::shutdown::Shutdown;
 use crate::{Fence, Held, Job, JobOutcome, JobReturn, Result, Schedule};

@@ -10,7 +10,7 @@ use crate::job::history::{FirstDue, History};
 use crate::job::run::TICK_LIFETIME;
 use crate::job::status::read_history;
 use crate::records::Records;
-use crate::schedule::MAX_LEAD;
+use crate::schedule::{MAX_LEAD, ScheduleExt};
 use crate::{Job, JobState, Name, Result, Schedule, logs};
 
 /// How far back the catch-up goes. It counts in ages, because a step of the clock would falsify a date.

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 use super::{Attempts, Scheduler};
 use crate::clock::{Sleep, Time};
 use crate::job::{JobNotice, MissCause};
+use crate::schedule::ScheduleExt;
 use crate::{Job, Result, Schedule};
 
 /// Nothing reports a step of the wall clock, so a long wait looks at it this often.
@@ -53,7 +54,7 @@ impl Scheduler {
             };
             let lateness = self.clock.wall_time().duration_since(due).unwrap_or_default();
             if catch_up.includes(lateness, self.clock.now()) {
-                let job = self.job.clone().due_at(due)?;
+                let job = self.job.clone().with_due_time(due)?;
                 self.let_others_go_first(&job).await;
                 return Ok(Ok(job));
             }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use pilotman_core::backend::BackendError;
 use pilotman_core::clock::ManualClock;
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::testing::TestLocks;
@@ -128,7 +129,7 @@ async fn shutdown_ends_a_follower_and_a_candidate_in_an_outage() {
         let (test, (stop, shutdown)) = (TestLocks::new(), signal());
         let _leader = test.hold("a");
         if is_outage {
-            test.fail("a", Error::unavailable("the server is down").no_effect(true));
+            test.fail("a", Error::unsent("the server is down"));
         }
         let mut candidate = test.locks().election("a").candidate("me", shutdown);
         let follower = tokio::spawn(async move { candidate.next_term().await });

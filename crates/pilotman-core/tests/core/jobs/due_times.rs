@@ -4,6 +4,7 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
+use pilotman_core::unstable::JobExt;
 use pilotman_core::{ErrorKind, Job, JobOutcome, Locks, Result, ScheduledRun};
 use tokio::time::sleep;
 

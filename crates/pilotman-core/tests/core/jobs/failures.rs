@@ -5,6 +5,7 @@ use std::future::pending;
 use std::time::Duration;
 use std::{fmt, io, iter};
 
+use pilotman_core::backend::BackendError;
 use pilotman_core::testing::TestLocks;
 use pilotman_core::{Error, ErrorKind, Job, JobOutcome, JobStart, JobState, Primitive, Result, blocking};
 use tokio::time::{sleep, timeout};
@@ -65,7 +66,7 @@ fn failed_work_is_an_error_whose_source_can_be_downcast() {
 
 #[test]
 fn outage_inside_the_work_is_not_retryable() {
-    for error in errors_for(|| Error::unavailable("another backend is down").no_effect(true)) {
+    for error in errors_for(|| Error::unsent("another backend is down")) {
         assert_work_has_begun(&error, ErrorKind::Failed);
         assert_eq!(error.source().unwrap().downcast_ref().map(Error::kind), Some(ErrorKind::Unavailable));
     }

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use pilotman_core::unstable::{JobExt, JobStatusExt, ScheduleExt};
 use pilotman_core::{Job, JobStart, JobState, Locks, Schedule, ScheduledRun};
 use tokio::time::sleep;
 

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pilotman_core::backend::{
-    Attempt, Backend, BoxFuture, Environment, Holder, Holding, Inspection, Leftover, NewRecord, Outcome, Prepared,
-    Record, RecordKey, RecordKind, RecordStore, Released, Renewal,
+    Attempt, Backend, BackendError, BoxFuture, Environment, Extensions, Failover, ForceRelease, Holding, Leftover,
+    NewRecord, Outcome, Page, Prepared, Prune, Record, RecordKey, RecordKind, RecordStore, Released, Renewal,
 };
 use pilotman_core::memory::MemoryBackend;
 use pilotman_core::{Capabilities, Error, LockOptions, Locks, LossReason, Name, Primitive, Result, Target, Waiting};
@@ -89,7 +89,7 @@ impl Flaky {
                 sleep(delay).await;
                 return request.await;
             }
-            Some(Fault::Rejected | Fault::Down) => return Err(Error::unavailable("rejected").no_effect(true)),
+            Some(Fault::Rejected | Fault::Down) => return Err(Error::rejected("rejected")),
             Some(Fault::RecordsLost) => {
                 self.has_lost_records.store(true, Ordering::SeqCst);
                 return Err(Error::unavailable("restarting"));
@@ -100,7 +100,7 @@ impl Flaky {
         }
         if let Some(Fault::SessionEnded(taken)) = fault {
             *self.refuses_until.lock().unwrap() = Instant::now() + taken;
-            self.inner.force_release(&Target { name: name.clone(), primitive: Primitive::Mutex }).await?;
+            self.inner.force_release(&Target { name: name.clone(), primitive: Primitive::Mutex }, None).await?;
         }
         if fault == Some(Fault::ReplyLost) { pending().await } else { Err(Error::unavailable("reset")) }
     }
@@ -114,8 +114,17 @@ impl Backend for Flaky {
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.inner.capabilities();
         capabilities.waiting = Waiting::Poll;
-        capabilities.failover = self.members.map(|_| FAILOVER);
         capabilities
+    }
+
+    fn extensions(&self) -> Extensions<'_> {
+        let mut extensions = Extensions::default();
+        extensions.inspect = self.inner.extensions().inspect;
+        extensions.force_release = self.inner.extensions().force_release;
+        extensions.prune = Some(self);
+        extensions.records = Some(self);
+        extensions.failover = self.members.map(|_| self as _);
+        extensions
     }
 
     fn start(&self, environment: Environment) {
@@ -129,10 +138,6 @@ impl Backend for Flaky {
 
     fn physical_name(&self, target: &Target) -> Result<String> {
         self.inner.physical_name(target)
-    }
-
-    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async { self.members == Some(Members::Answer) })
     }
 
     fn check(&self) -> BoxFuture<'_, Result<()>> {
@@ -172,27 +177,27 @@ impl Backend for Flaky {
     fn observe(&self, hold: &Arc<Holding>) {
         self.inner.observe(hold);
     }
+}
 
-    fn inspect<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Inspection>> {
-        self.inner.inspect(target)
-    }
-
-    fn force_release<'a>(&'a self, target: &'a Target) -> BoxFuture<'a, Result<Vec<Holder>>> {
-        self.inner.force_release(target)
-    }
-
+impl Prune for Flaky {
     /// Loses the record of the job `a`, for all clients. A real prune would spare it.
-    fn prune(&self, _: Duration, _: bool) -> BoxFuture<'_, Result<Vec<Leftover>>> {
-        Box::pin(async {
+    fn prune(&self, _: Duration, _: bool, _: Option<String>) -> BoxFuture<'_, Result<Page<Leftover>>> {
+        Box::pin(Page::whole(async {
             let key = RecordKey { name: Name::new("a")?, kind: RecordKind::Job };
             let Record { version, value, age, .. } = self.inner.read(&key).await?.expect("the job has a record");
             self.inner.write(&key, &NewRecord { version, value, keep: Some(Duration::ZERO) }).await?;
             Ok(vec![Leftover::new(None, key.name.to_string(), age)])
-        })
+        }))
+    }
+}
+
+impl Failover for Flaky {
+    fn longest_failover(&self) -> Duration {
+        FAILOVER
     }
 
-    fn records(&self) -> Option<&dyn RecordStore> {
-        Some(self)
+    fn any_member_answers(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { self.members == Some(Members::Answer) })
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use pilotman_core::backend::{ListedJob, NewRecord, RecordKey, RecordKind, RecordStore, RecordVersion};
 use pilotman_core::memory::MemoryBackend;
+use pilotman_core::unstable::JobExt;
 use pilotman_core::{ErrorKind, Job, JobOutcome, JobState, Locks, Name};
 use tokio::time::{Instant, sleep};
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use pilotman_core::blocking::{self, CancelToken};
 use pilotman_core::testing::TestLocks;
+use pilotman_core::unstable::ScheduleExt;
 use pilotman_core::{Error, ErrorKind, Job, JobOutcome, Result, Schedule};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};

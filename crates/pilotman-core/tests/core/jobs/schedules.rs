@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use pilotman_core::blocking::{Job, JobStart, Locks};
 use pilotman_core::testing::TestLocks;
+use pilotman_core::unstable::{JobExt, JobStatusExt, ScheduleExt};
 use pilotman_core::{ErrorKind, JobOutcome, Schedule};
 
 pub(super) fn time(text: &str) -> SystemTime {
@@ -23,6 +24,10 @@ impl Fleet {
 
     fn job(&self) -> Job {
         self.locks.mutex("nightly").job()
+    }
+
+    fn retire(&self) -> pilotman_core::Result<bool> {
+        pollster::block_on(self.test.locks().mutex("nightly").job().retire())
     }
 
     fn at(&self, now: &str, schedule: &str) -> Job {
@@ -263,12 +268,12 @@ fn running_job_is_overdue_only_after_a_failure() {
 #[test]
 fn retired_job_keeps_its_ticks_until_a_run_clears_the_mark() {
     let fleet = Fleet::new();
-    assert!(!fleet.job().retire().unwrap());
+    assert!(!fleet.retire().unwrap());
     fleet.start("2026-03-01T00:00:00Z", "@daily");
     let other = fleet.test.hold("nightly");
-    assert_eq!(fleet.job().retire().unwrap_err().kind(), ErrorKind::TimedOut);
+    assert_eq!(fleet.retire().unwrap_err().kind(), ErrorKind::TimedOut);
     drop(other);
-    assert!(fleet.job().retire().unwrap());
+    assert!(fleet.retire().unwrap());
     assert_eq!(fleet.start("2026-03-01T09:00:00Z", "@daily"), "skipped");
     assert_eq!((fleet.job().status().unwrap().is_retired, fleet.overdue("2026-04-01T09:00:00Z")), (true, None));
     fleet.start("2026-03-02T00:00:00Z", "@daily");

@@ -10,7 +10,9 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use pilotman_core::backend::{Attempt, AttemptId, Backend, Holding, LocalBackend, Outcome, Released, Spec};
+use pilotman_core::backend::{
+    Attempt, AttemptId, Backend, Holding, Inspection, List, ListFilter, LocalBackend, Outcome, Released, Spec,
+};
 use pilotman_core::clock::{Clock, Sleep, SystemClock};
 use pilotman_core::{Error, LockOptions, Name, Primitive, Result, Target};
 use pilotman_file::{FileBackend, FileOptions};
@@ -189,3 +191,8 @@ pub(crate) fn assert_succeeds(mut child: Child) {
 
 /// Whether the kernel lists every holder, recorded or not.
 pub(crate) const HAS_LOCK_LIST: bool = cfg!(all(target_os = "linux", not(pilotman_portable)));
+
+/// Returns all locks of a backend, which has only one page.
+pub(crate) fn listing(backend: &dyn List) -> pilotman_core::Result<Vec<Inspection>> {
+    pollster::block_on(backend.list(ListFilter::All, None)).map(|page| page.items)
+}

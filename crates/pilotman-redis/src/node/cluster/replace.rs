@@ -10,7 +10,7 @@ use std::sync::Arc;
 use futures_util::FutureExt;
 use futures_util::future::join_all;
 use pilotman_core::Result;
-use pilotman_core::unstable::logs;
+use pilotman_core::unstable::{lock, logs};
 use redis::cluster_routing::{RoutingInfo, SingleNodeRoutingInfo};
 use redis::{Cmd, ConnectionAddr, RedisResult, Value};
 use tokio::time::{sleep, timeout};
@@ -22,7 +22,6 @@ use crate::node::survey::parse_ranges;
 use crate::node::watcher::RECONNECT_INTERVAL;
 use crate::node::{CHECK_INTERVAL, Conn, Live, Node};
 use crate::options::RedisNode;
-use crate::sync::lock;
 
 /// New connections that work, and the old ones that they replace.
 pub(in crate::node) struct Replacement {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{FutureExt, StreamExt};
-use pilotman_core::backend::{AttemptId, Outcome, next_pause};
+use pilotman_core::backend::{AttemptId, BackendError, Outcome, next_pause};
 use pilotman_core::clock::{Sleep, Time};
 use pilotman_core::unstable::logs;
 use pilotman_core::{Error, ErrorKind, Result};

@@ -6,6 +6,7 @@
 //! channels, and a subscription ends with its connection. An existing connection must not subscribe, but its run id is
 //! always known.
 
+use pilotman_core::backend::{BackendError, Effect};
 use pilotman_core::{Error, Result};
 
 use super::Quorum;
@@ -22,7 +23,7 @@ impl Quorum {
             return Ok(());
         }
         let found = within(&member.node, member.node.operation_timeout(), self.find_duplicate(index, live)).await;
-        let Some(other) = found.map_err(|error| error.no_effect(true))? else {
+        let Some(other) = found.map_err(|error| error.with_effect(Effect::None))? else {
             member.set_distinct(Some(live));
             return Ok(());
         };

@@ -188,10 +188,10 @@ impl Records {
 
     pub(crate) async fn write(&self, token: u64, value: &str) -> Result<bool> {
         let record = NewRecord { version: RecordVersion { token, revision: 0 }, value: value.to_owned(), keep: None };
-        self.backend.records().unwrap().write(&self.key, &record).await
+        self.backend.extensions().records.unwrap().write(&self.key, &record).await
     }
 
     pub(crate) async fn read(&self) -> String {
-        self.backend.records().unwrap().read(&self.key).await.unwrap().unwrap().value
+        self.backend.extensions().records.unwrap().read(&self.key).await.unwrap().unwrap().value
     }
 }

@@ -50,7 +50,7 @@ async fn sweep_deletes_only_a_record_that_is_itself_overdue() {
     let write = async |name: &str, token, keep| {
         let key = RecordKey { name: Name::new(name).unwrap(), kind: RecordKind::Election };
         let record = NewRecord { version: RecordVersion { token, revision: 0 }, value: "x".to_owned(), keep };
-        assert!(backend.records().unwrap().write(&key, &record).await.unwrap());
+        assert!(backend.extensions().records.unwrap().write(&key, &record).await.unwrap());
     };
     for name in ["overdue", "new leader", "old client's leader", "old client's expiry"] {
         write(name, 5, Some(ms(1))).await;

@@ -1,6 +1,6 @@
 //! Runs a backend's own queries on the pool's sessions.
 
-use pilotman_core::backend::{BoxFuture, Budget, NewRecord};
+use pilotman_core::backend::{BackendError, BoxFuture, Budget, Effect, NewRecord};
 use pilotman_core::unstable::{SlotPermit, Slots};
 use pilotman_core::{Error, ErrorKind, Primitive, Result, Target};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -43,7 +43,6 @@ impl<D: Driver> Sessions<D> {
 
     /// Like [`Self::visit`], but saves the round trip that checks the session. The function must be safe to repeat: if
     /// it fails as `Unavailable`, it runs again after that check. It has the arguments of [`Self::visit_holder`].
-    #[doc(hidden)]
     pub async fn query<T, F>(&self, kind: VisitKind, query: F) -> Result<T>
     where
         T: Send + 'static,
@@ -54,7 +53,6 @@ impl<D: Driver> Sessions<D> {
 
     /// Like [`Self::query`], but one query answers up to `limit` of the open `lookups`. `read` returns an answer for
     /// each question that it gets, and it gets at least one.
-    #[doc(hidden)]
     pub async fn look_up<Q, A>(
         &self,
         kind: VisitKind,
@@ -187,7 +185,7 @@ impl<D: Driver> Sessions<D> {
                     skipped += 1;
                 }
                 Ok(Err((_, error))) => return Err(error),
-                Err(_) => return Err(interrupted_error().no_effect(!sent)),
+                Err(_) => return Err(interrupted_error().with_effect(Effect::none_if(!sent))),
             }
         }
     }
@@ -214,7 +212,6 @@ impl<D: Driver> Sessions<D> {
 
     /// Returns whether a job should read its record, or `write` it, on the session that holds `lock`. Only the start
     /// waits for a session that may be hung, because no work may begin under such a hold.
-    #[doc(hidden)]
     pub fn should_visit_holder(
         &self,
         lock: &<<D::Session as Session>::Request as Request>::Key,
@@ -228,9 +225,8 @@ impl<D: Driver> Sessions<D> {
             })
     }
 
-    /// Implements `Backend::may_be_held`: runs `query` on the session that holds only the other kind of lock with the
+    /// Implements `Inspect::may_be_held`: runs `query` on the session that holds only the other kind of lock with the
     /// name of `target`. Any other session might have to log in first, so without that one the answer is `false`.
-    #[doc(hidden)]
     pub async fn may_be_held<F>(
         &self,
         target: &Target,
@@ -251,7 +247,6 @@ impl<D: Driver> Sessions<D> {
     ///
     /// The function's second argument says whether [`Session::check_idle`] or a ping has just passed. If not, the
     /// function must make those checks in its own request. If the hold is a transaction, the function must keep it.
-    #[doc(hidden)]
     pub async fn visit_holder<T, F>(
         &self,
         lock: Option<<<D::Session as Session>::Request as Request>::Key>,
@@ -268,7 +263,7 @@ impl<D: Driver> Sessions<D> {
             if let Some(holder) = holder {
                 let _caller = holder.callers.join();
                 if holder.send_if(|state| state.holds_only(&lock), command) {
-                    match answer.await.unwrap_or_else(|_| Err(interrupted_error().may_have_taken_effect())) {
+                    match answer.await.unwrap_or_else(|_| Err(interrupted_error().with_effect(Effect::Unknown))) {
                         Err(error) if may_be_outage(&error) => has_no_effect = error.has_no_effect(),
                         visited => return visited,
                     }
@@ -277,7 +272,7 @@ impl<D: Driver> Sessions<D> {
         }
 
         let visited = self.visit(move |session| visit(session, true)).await;
-        visited.map_err(|error| if has_no_effect { error } else { error.may_have_taken_effect() })
+        visited.map_err(|error| if has_no_effect { error } else { error.with_effect(Effect::Unknown) })
     }
 }
 

@@ -11,9 +11,9 @@ use pilotman_core::clock::{Alarm, Time};
 use pilotman_core::unstable::logs;
 use tokio::sync::Notify;
 
-use crate::SilenceTimes;
 use crate::driver::Session;
 use crate::pool::registry::SessionDropGuard;
+use crate::silence::SilenceTimes;
 
 /// An alarm that is later than this shows that the whole process was suspended.
 const SUSPENDED: Duration = Duration::from_secs(1);

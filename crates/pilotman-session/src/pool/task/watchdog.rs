@@ -8,10 +8,10 @@ use pilotman_core::backend::{BoxFuture, within};
 use pilotman_core::clock::{Clock, Sleep, Time};
 
 use super::stall::StallDeadline;
-use crate::SilenceTimes;
 use crate::callers::note_answer;
 use crate::driver::Session;
 use crate::pool::registry::SessionDropGuard;
+use crate::silence::SilenceTimes;
 
 pub(super) enum EndReason {
     Requested,

@@ -8,26 +8,16 @@ use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
+use pilotman_core::backend::BackendError;
 use pilotman_core::{Error, ErrorKind, LossReason, Name, NameRule, Primitive, Result, Waiver};
 
 use crate::client::failure::unexpected_reply;
 use crate::client::{Client, Connection, Database, Failure, Loan, Request};
-use crate::names;
+use crate::{Wait, names};
 
 pub use postgres::{
     ON_PRIMARY, SERVER_KIND, cockroach_error, connection_refusal, read_only_error, repeatable_read_error,
 };
-
-/// How long to wait for a lock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wait {
-    /// Don't wait.
-    No,
-    /// Wait at most this long, rounded down to milliseconds.
-    For(Duration),
-    /// Wait without a limit.
-    Forever,
-}
 
 impl Wait {
     fn limit(self) -> Duration {
@@ -268,11 +258,8 @@ fn read_attempt(outcome: &str) -> Option<Result<bool>> {
                 .with_advice("check that the program takes it only once, and that no pooler shares the session")
                 .retryable(false))
         }
-        "standby" => {
-            Err(Error::unavailable("the server is a standby, whose locks don't exclude clients of the primary")
-                .with_advice("use a connection to the primary")
-                .no_effect(true))
-        }
+        "standby" => Err(Error::rejected("the server is a standby, whose locks don't exclude clients of the primary")
+            .with_advice("use a connection to the primary")),
         "cockroach" => Err(cockroach_error()),
         "read-only" => Err(read_only_error()),
         "repeatable read" => Err(repeatable_read_error("advisory_lock_on")),

@@ -7,7 +7,6 @@ use pilotman_core::Result;
 use super::membership::{UNLESS_MEMBER, attempt_unless_member};
 use super::{last_row, read_attempt};
 use crate::client::{Client, Failure, Request};
-use crate::hex;
 use crate::names::mysql::LockName;
 use crate::table::MYSQL;
 
@@ -28,7 +27,7 @@ pub(super) struct Lock {
 
 impl Lock {
     pub(super) fn new(name: &LockName, allows_cluster: bool) -> Self {
-        let [mariadb, mysql] = [true, false].map(|is_mariadb| hex(name.on_server(is_mariadb).as_bytes()));
+        let [mariadb, mysql] = [true, false].map(|is_mariadb| hex::encode(name.on_server(is_mariadb).as_bytes()));
         Self { name: format!("IF({IS_MARIADB},_utf8mb4 0x{mariadb},_utf8mb4 0x{mysql})"), allows_cluster }
     }
 

@@ -5,6 +5,7 @@
 
 use std::time::{Duration, Instant};
 
+use pilotman_core::backend::{BackendError, Cause, Effect};
 use pilotman_core::{Error, Result};
 
 use super::{last_row, read_attempt};
@@ -33,7 +34,6 @@ pub const ON_PRIMARY: &str = "/*NO LOAD BALANCE*/";
 pub fn cockroach_error() -> Error {
     Error::misconfigured("the server is CockroachDB, which grants an advisory lock to every client at once")
         .with_advice("use another backend; the lock table (scope=lease) doesn't support CockroachDB either")
-        .no_effect(true)
 }
 
 /// Returns an expression that names why the user's connection must get no lock: a [`SERVER_KIND`], `read-only`, or for
@@ -48,19 +48,17 @@ pub fn connection_refusal(ends_with_transaction: bool) -> String {
 
 /// Returns the error for the user's connection to a read-only primary.
 pub fn read_only_error() -> Error {
-    Error::unavailable("the server is read-only, so its locks may not exclude the clients of a new primary")
+    Error::rejected("the server is read-only, so its locks may not exclude the clients of a new primary")
         .with_advice(
             "connect to the new primary; if there is none, set default_transaction_read_only=off for the connection",
         )
-        .read_only()
-        .no_effect(true)
+        .with_cause(Cause::ReadOnly)
 }
 
 /// Returns the error for a *repeatable read* transaction. `function` is the one that locks a connection.
 pub fn repeatable_read_error(function: &str) -> Error {
     Error::misconfigured("a repeatable read transaction would miss the writes of the lock's previous holder")
         .with_advice(format!("use read committed, or call {function} before you begin the transaction"))
-        .no_effect(true)
 }
 
 pub(super) struct Lock {
@@ -93,7 +91,7 @@ impl Lock {
             };
             match client.execute("rollback to savepoint pilotman_lock;release savepoint pilotman_lock").await {
                 Ok(()) if failure.sqlstate() == LATE_TIMEOUT => {}
-                Ok(()) => return Err(failure.into_error().no_effect(true)),
+                Ok(()) => return Err(failure.into_error().with_effect(Effect::None)),
                 Err(_) => return Err(failure.into_error()),
             }
         }
@@ -169,7 +167,7 @@ impl Lock {
 /// requests, so this takes one of its own.
 async fn confirm_wait(client: &mut impl Client) -> Result<bool> {
     match last_row(client, select(&is_read_only(Sight::Connection))).await.map_err(Failure::into_error)? {
-        [is_read_only] if is_read_only == "1" => Err(read_only_error().may_have_taken_effect()),
+        [is_read_only] if is_read_only == "1" => Err(read_only_error().with_effect(Effect::Unknown)),
         _ => Ok(true),
     }
 }

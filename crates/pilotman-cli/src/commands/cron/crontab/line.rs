@@ -2,7 +2,7 @@
 //!
 //! No message quotes a command or a value, because those often contain passwords.
 
-use pilotman::address::stray_character;
+use pilotman::unstable::stray_character;
 
 const BLANKS: [char; 2] = [' ', '\t'];
 const WEEKDAYS: [&str; 7] = ["sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday"];

@@ -5,7 +5,8 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use pilotman::address::Decoded;
+use pilotman::pilotman_core::address::Decoded;
+use pilotman::unstable::ScheduleExt;
 use pilotman::{BACKEND_VARIABLE, Name, Schedule};
 
 use super::line::{self, Line};

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 
+use pilotman_core::backend::BackendError;
 use pilotman_core::{Error, Result};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, Stat};
 use rustix::io::Errno;
@@ -95,12 +96,8 @@ fn set_sticky_bit(file: impl AsFd, stat: &Stat, trust: Trust) {
 fn open_error(directory: &OwnedFd, lock_path: &LockPath, errno: Errno) -> Error {
     let error = failed("can't open", &lock_path.path, errno);
     if errno == Errno::WOULDBLOCK {
-        return Error::unavailable(format!(
-            "can't open {}: another program has a lease on it",
-            lock_path.path.display()
-        ))
-        .with_advice("try again when that program, such as a file server, has given up its lease (F_SETLEASE)")
-        .no_effect(true);
+        return Error::rejected(format!("can't open {}: another program has a lease on it", lock_path.path.display()))
+            .with_advice("try again when that program, such as a file server, has given up its lease (F_SETLEASE)");
     }
     match rustix::fs::statat(directory, &lock_path.name, AtFlags::SYMLINK_NOFOLLOW) {
         // The error for a socket differs between systems. That of macOS would blame the file system.
@@ -112,8 +109,7 @@ fn open_error(directory: &OwnedFd, lock_path: &LockPath, errno: Errno) -> Error 
             mode(&stat) & 0o777
         ))
         .with_source(std::io::Error::from(errno))
-        .with_advice("ask its owner to allow access (chmod a+rw), or remove it while nobody uses it")
-        .no_effect(true),
+        .with_advice("ask its owner to allow access (chmod a+rw), or remove it while nobody uses it"),
         _ => error,
     }
 }

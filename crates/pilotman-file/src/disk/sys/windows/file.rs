@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Instant, SystemTime};
 
+use pilotman_core::unstable::lock;
 use windows_sys::Win32::Foundation::{ERROR_DISK_FULL, ERROR_LOCK_VIOLATION};
 use windows_sys::Win32::Storage::FileSystem::{
     BY_HANDLE_FILE_INFORMATION, FILE_FLAG_BACKUP_SEMANTICS, FILE_SHARE_READ, FILE_SHARE_WRITE,
@@ -18,7 +19,6 @@ use windows_sys::Win32::System::IO::OVERLAPPED;
 use super::failure::{BRIEF_OPEN_TIMEOUT, Errno, RETRY_INTERVAL, check, if_found, retry};
 use crate::disk::file::{FileId, LockMode};
 use crate::disk::sys::{FileInfo, Result};
-use crate::sync::lock;
 
 /// The upper half of the locked byte's offset, 2⁶². Nobody else can read a locked byte, so it lies beyond any content.
 const LOCKED_BYTE_HIGH: u32 = 1 << 30;

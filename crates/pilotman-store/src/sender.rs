@@ -5,22 +5,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pilotman_core::Result;
-use pilotman_core::backend::Budget;
+use pilotman_core::backend::{BackendError, Budget, Effect};
 
 use crate::batch::{Booking, Invitation, MAX_BODY, Seat, missing_answer};
-use crate::line::{Need, Permit, Place, RowWait, Step};
+use crate::line::{Need, RowWait, Slot, Step, Turn};
 use crate::requests::Requests;
 use crate::retries::Retries;
 use crate::{BatchOutcome, BatchPut, BatchWrites, Put, PutOutcome, Snapshot, Store};
 
-/// One of the store's [`max_requests`](Store::max_requests), from its first request on. A change keeps its slot from the
-/// read to the write. If the write waited in line again, the read would go stale meanwhile.
+/// Sends the requests of one change, on one [`Slot`] from the first request on. If the write waited in line again, the
+/// read would go stale meanwhile.
 ///
 /// That doesn't matter on a row that nobody else is using. There, a change may have a seat in a [batch](crate::batch)
 /// instead, which lasts for one request.
-pub(crate) struct Slot<'a, S: Store> {
+pub(crate) struct Sender<'a, S: Store> {
     requests: &'a Arc<Requests<S>>,
-    permit: Option<Permit>,
+    slot: Option<Slot>,
     /// What [`Store::expect_requests`] has returned.
     announcement: Option<Box<dyn Send + Sync>>,
     /// How long the last answer took.
@@ -51,9 +51,9 @@ impl<V: Clone> Route<V> {
     }
 }
 
-impl<'a, S: Store> Slot<'a, S> {
+impl<'a, S: Store> Sender<'a, S> {
     pub(crate) fn new(requests: &'a Arc<Requests<S>>) -> Self {
-        Self { requests, permit: None, announcement: None, took: Duration::ZERO }
+        Self { requests, slot: None, announcement: None, took: Duration::ZERO }
     }
 
     /// Tells the store that requests will follow.
@@ -62,7 +62,7 @@ impl<'a, S: Store> Slot<'a, S> {
     }
 
     pub(crate) fn is_entered(&self) -> bool {
-        self.permit.is_some()
+        self.slot.is_some()
     }
 
     /// Waits until a request can be sent at once, by itself.
@@ -76,8 +76,8 @@ impl<'a, S: Store> Slot<'a, S> {
     /// Waits until a request with this need can be sent at once. Returns a seat if it is to be part of a batch.
     pub(crate) async fn enter_for(&mut self, need: Need) -> Result<Option<Seat<S::Version>>> {
         let requests = self.requests;
-        let place = match self.permit.take().and_then(|permit| self.reuse(permit, need)) {
-            Some(permit) => Place::Own(permit),
+        let place = match self.slot.take().and_then(|slot| self.reuse(slot, need)) {
+            Some(slot) => Turn::Slot(slot),
             None => {
                 requests.ready().await?;
                 self.announce();
@@ -85,28 +85,28 @@ impl<'a, S: Store> Slot<'a, S> {
             }
         };
         let place = match place {
-            Place::Own(permit) if need.may_share => {
-                let open_batch = |permit| Invitation::open(requests.clone(), permit);
-                requests.line.invite(need.step, permit, requests.write_time(), open_batch)
+            Turn::Slot(slot) if need.may_share => {
+                let open_batch = |slot| Invitation::open(requests.clone(), slot);
+                requests.line.invite(need.step, slot, requests.write_time(), open_batch)
             }
             place => place,
         };
         match place {
-            Place::Own(permit) => {
-                self.permit = Some(permit);
+            Turn::Slot(slot) => {
+                self.slot = Some(slot);
                 Ok(None)
             }
-            Place::Shared(invitation) => Ok(Some(invitation.accept())),
+            Turn::Seat(invitation) => Ok(Some(invitation.accept())),
         }
     }
 
     /// Returns the permit if it suits the next request too.
-    fn reuse(&self, Permit { slot, row_wait }: Permit, need: Need) -> Option<Permit> {
+    fn reuse(&self, Slot { permit, row_wait }: Slot, need: Need) -> Option<Slot> {
         let row_wait = match need.step {
             Step::Insert => Some(row_wait.or_else(|| self.requests.line.try_row_wait())?),
             Step::Read | Step::Update => None,
         };
-        Some(Permit { slot, row_wait })
+        Some(Slot { permit, row_wait })
     }
 
     pub(crate) async fn send<T: Send>(&mut self, request: impl Future<Output = Result<T>> + Send) -> Result<T> {
@@ -129,10 +129,10 @@ impl<'a, S: Store> Slot<'a, S> {
             answer = answer.map_err(|error| error.with_advice(advice));
         }
         let now = requests.now();
-        let timeout = requests.environment().operation_timeout();
+        let timeout = requests.environment().operation_timeout;
         self.took = now.since(sent);
-        if let Some(permit) = &mut self.permit {
-            permit.slot.record(answer.is_ok().then_some(now));
+        if let Some(slot) = &mut self.slot {
+            slot.permit.record(answer.is_ok().then_some(now));
         }
         if answer.as_ref().is_err_and(|error| !error.has_no_effect()) && self.took >= timeout / 2 {
             // A store may answer reads while its writes hang, and each of those reads looks like progress.
@@ -145,7 +145,8 @@ impl<'a, S: Store> Slot<'a, S> {
     pub(crate) async fn get(&mut self, key: &str, retries: &mut Retries) -> Result<Snapshot<S::Version>> {
         loop {
             let need = Need { step: Step::Read, may_share: retries.may_share() };
-            let booking = self.enter_for(need).await.map_err(|error| error.no_effect(true))?.map(|seat| seat.get(key));
+            let booking =
+                self.enter_for(need).await.map_err(|error| error.with_effect(Effect::None))?.map(|seat| seat.get(key));
             let snapshot = match booking {
                 Some(booking) => match self.await_answer(booking.answer()).await {
                     Err(error) if retries.repeats_batched_read(&error) => continue,
@@ -163,7 +164,7 @@ impl<'a, S: Store> Slot<'a, S> {
     }
 
     fn after_read(&self, snapshot: Result<Snapshot<S::Version>>) -> Result<Snapshot<S::Version>> {
-        let snapshot = snapshot.map_err(|error| error.no_effect(true))?;
+        let snapshot = snapshot.map_err(|error| error.with_effect(Effect::None))?;
         self.requests.store_clock.note(snapshot.now, self.requests.now());
         Ok(snapshot)
     }
@@ -178,12 +179,12 @@ impl<'a, S: Store> Slot<'a, S> {
         may_wait: bool,
     ) -> Result<BatchOutcome<S::Version>> {
         let requests = self.requests;
-        let outcome = match (route, requests.store.batch_writes()) {
+        let outcome = match (route, requests.store.batches().writes) {
             (Route::TooLong, _) => BatchOutcome::Unsent,
             (Route::Batch(booking), _) => self.await_answer(booking.answer()).await?,
             (Route::Alone, Some(store)) => {
                 self.enter().await?;
-                let granted = self.permit.as_mut().and_then(|permit| permit.row_wait.take());
+                let granted = self.slot.as_mut().and_then(|slot| slot.row_wait.take());
                 let row_wait = granted.or_else(|| may_wait.then(|| requests.line.try_row_wait()).flatten());
                 self.await_answer(put_by_itself(store, key, put, row_wait)).await?
             }

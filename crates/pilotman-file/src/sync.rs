@@ -1,8 +1,0 @@
-//! Locks a mutex without regard to poisoning.
-
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic elsewhere leaves no inconsistent state here.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

@@ -1,8 +1,0 @@
-//! Locks a mutex without regard to poisoning.
-
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Renewals must continue after a panic in another task.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
