@@ -123,6 +123,15 @@ impl EtagStore {
         let page = self.container().list_blobs(Some(options))?.into_pages().try_next().await;
         page.transpose().map(|page| require_service_reply(page)?.into_model()).transpose()
     }
+
+    /// A reader needs an Entra ID token, but no container.
+    async fn set_up_reads(&self) -> Result<()> {
+        if self.store.lacks_token() { setup::prepare(&self.store).await } else { Ok(()) }
+    }
+
+    fn setup_for_writes(&self) -> Option<BoxFuture<'_, Result<()>>> {
+        if self.store.is_ready() { None } else { Some(Box::pin(setup::prepare(&self.store))) }
+    }
 }
 
 /// The protocol would take an empty blob for a free lock, and overwrite it.
@@ -132,17 +141,6 @@ fn may_be_record(size: u64) -> bool {
 
 fn is_conflict(error: &SdkError) -> bool {
     failure::is_changed(error) || failure::has_code(error, &["BlobAlreadyExists", "BlobNotFound"])
-}
-
-impl EtagStore {
-    /// A reader needs an Entra ID token, but no container.
-    async fn set_up_reads(&self) -> Result<()> {
-        if self.store.lacks_token() { setup::prepare(&self.store).await } else { Ok(()) }
-    }
-
-    fn setup_for_writes(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        if self.store.is_ready() { None } else { Some(Box::pin(setup::prepare(&self.store))) }
-    }
 }
 
 impl pilotman_store::Store for EtagStore {

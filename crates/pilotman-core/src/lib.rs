@@ -94,6 +94,6 @@ pub use primitives::{
 pub use provider::LockProvider;
 #[cfg(feature = "schedule")]
 pub use schedule::Schedule;
-pub use target::{LockOptions, Primitive, Target, TokenPolicy};
+pub use target::{LockOptions, Primitive, Target};
 pub use votes::{NodeVote, Verdict, Vote, Votes};
 pub use waiver::Waiver;

@@ -60,17 +60,6 @@ pub struct Target {
     pub primitive: Primitive,
 }
 
-/// Whether the holds of a lock get fencing tokens.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TokenPolicy {
-    /// Each hold gets a token.
-    Required,
-    /// A hold gets a token if the backend [always issues one](crate::Fencing::Always).
-    IfFree,
-    /// The holder wants no token, so a backend can skip creating one.
-    Declined,
-}
-
 /// The options of a lock. Waiters in one process share an entry in the backend's queue only if their options are equal.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
@@ -113,15 +102,6 @@ impl LockOptions {
     #[must_use]
     pub fn operation_timeout(self, timeout: Duration) -> Self {
         Self { operation_timeout: Some(timeout), ..self }
-    }
-
-    /// Returns what [`token`](Self::token) and [`without_token`](Self::without_token) ask for together.
-    pub fn token_policy(&self) -> TokenPolicy {
-        match (self.token, self.without_token) {
-            (true, _) => TokenPolicy::Required,
-            (false, true) => TokenPolicy::Declined,
-            (false, false) => TokenPolicy::IfFree,
-        }
     }
 
     /// Returns whether an acquire goes on while its address leads to the read-only old primary.

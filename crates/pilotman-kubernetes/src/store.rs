@@ -51,9 +51,7 @@ impl Leases {
     fn namespace<'a>(&'a self, default: &'a str) -> &'a str {
         self.options.namespace.as_deref().unwrap_or(default.trim())
     }
-}
 
-impl Leases {
     async fn set_up(&self) -> Result<()> {
         self.api().await.map(drop)
     }

@@ -147,9 +147,7 @@ impl Documents {
         Error::misconfigured(format!("the document '{key}' in {namespace} is not a lock"))
             .with_advice("use another name or collection, or remove it")
     }
-}
 
-impl Documents {
     async fn set_up(&self) -> Result<()> {
         let hello = self.connection.hello().await?;
         let accepted = self.deployment.accept(&self.connection, &hello);

@@ -121,6 +121,22 @@ impl Objects {
         let page = bucket.list_paginated(Some(&format!("{}/", self.root.path())), options).await?;
         Ok(Page::new(page.result.objects, page.page_token.filter(|token| !token.is_empty())))
     }
+
+    /// Gets the credentials and a connection, which can take longer than a request may.
+    async fn set_up_reads(&self) -> Result<()> {
+        let reading = self.set_up(self.probe().await?.read()).await?;
+        self.first_reading.get_or_init(|| reading);
+        Ok(())
+    }
+
+    fn setup_for_writes(&self) -> Option<BoxFuture<'_, Result<()>>> {
+        if self.probed.initialized() {
+            return None;
+        }
+        let check =
+            || async { self.probe().await?.check_conditions(self.first_reading.get().cloned().flatten()).await };
+        Some(Box::pin(async move { self.set_up(self.probed.get_or_try_init(check)).await.copied() }))
+    }
 }
 
 /// Reads an object. Also returns the store's time, if the response shows it.
@@ -156,24 +172,6 @@ fn may_be_lock(object: &ObjectMeta) -> bool {
 pub(crate) fn put_options(expected: Option<UpdateVersion>, reply: &Reply) -> PutOptions {
     let mode = expected.map_or(PutMode::Create, PutMode::Update);
     PutOptions { mode, extensions: reply.extensions(), ..PutOptions::default() }
-}
-
-impl Objects {
-    /// Gets the credentials and a connection, which can take longer than a request may.
-    async fn set_up_reads(&self) -> Result<()> {
-        let reading = self.set_up(self.probe().await?.read()).await?;
-        self.first_reading.get_or_init(|| reading);
-        Ok(())
-    }
-
-    fn setup_for_writes(&self) -> Option<BoxFuture<'_, Result<()>>> {
-        if self.probed.initialized() {
-            return None;
-        }
-        let check =
-            || async { self.probe().await?.check_conditions(self.first_reading.get().cloned().flatten()).await };
-        Some(Box::pin(async move { self.set_up(self.probed.get_or_try_init(check)).await.copied() }))
-    }
 }
 
 impl Store for Objects {

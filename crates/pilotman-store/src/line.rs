@@ -63,7 +63,7 @@ pub(crate) struct Slot {
 }
 
 /// What a caller gets at the end of its wait.
-pub(crate) enum Turn<Seat> {
+pub(crate) enum Admission<Seat> {
     /// A slot of its own.
     Slot(Slot),
     /// A seat in a batch, which has the slot.
@@ -127,14 +127,14 @@ impl<Seat: Clone + Send> Line<Seat> {
         need: Need,
         now: Time,
         connection: impl Future<Output = Result<()>> + Send,
-    ) -> Result<Turn<Seat>> {
+    ) -> Result<Admission<Seat>> {
         let own = pin!(async {
             let row_wait = match need.step {
                 Step::Insert => Some(RowWait { _permit: Arc::new(self.row_waits.acquire_owned(now).await?) }),
                 Step::Read | Step::Update => None,
             };
             let permit = self.slots.acquire_owned(now).await?;
-            connection.await.map(|()| Turn::Slot(Slot { permit, row_wait }))
+            connection.await.map(|()| Admission::Slot(Slot { permit, row_wait }))
         });
         let budget = Budget::current();
         if !need.may_share {
@@ -150,7 +150,7 @@ impl<Seat: Clone + Send> Line<Seat> {
             guest.has_asked = true;
         }
         match budget.wait_in_line(select(&mut ticket.invitation, own)).await? {
-            Either::Left((seat, _)) => Ok(Turn::Seat(seat.expect("only `invite` takes an invitation"))),
+            Either::Left((seat, _)) => Ok(Admission::Seat(seat.expect("only `invite` takes an invitation"))),
             Either::Right((own, _)) => own,
         }
     }
@@ -171,20 +171,20 @@ impl<Seat: Clone + Send> Line<Seat> {
         slot: Slot,
         write_time: Duration,
         open_batch: impl FnOnce(Slot) -> Seat,
-    ) -> Turn<Seat> {
+    ) -> Admission<Seat> {
         if write_time < SLOW_WRITE && self.has_slots_for_company(step) {
-            return Turn::Slot(slot);
+            return Admission::Slot(slot);
         }
         let guests = locked(&self.company).take(step);
         if guests.is_empty() {
-            return Turn::Slot(slot);
+            return Admission::Slot(slot);
         }
         let seat = open_batch(slot);
         for guest in guests {
             // A guest that has just left gives its seat back.
             let _ = guest.send(seat.clone());
         }
-        Turn::Seat(seat)
+        Admission::Seat(seat)
     }
 
     /// Returns whether everybody in the company could send a request of their own at once.
@@ -233,7 +233,7 @@ mod tests {
     use super::*;
 
     type TestLine = Line<&'static str>;
-    type Waiter<'a> = Pin<Box<dyn Future<Output = Result<Turn<&'static str>>> + 'a>>;
+    type Waiter<'a> = Pin<Box<dyn Future<Output = Result<Admission<&'static str>>> + 'a>>;
 
     fn at(seconds: u64) -> Time {
         Time::ZERO.after(Duration::from_secs(seconds))
@@ -243,7 +243,7 @@ mod tests {
         Box::pin(line.enter(Need { step, may_share }, at(0), async { Ok(()) }))
     }
 
-    fn served(waiter: &mut Waiter<'_>) -> Option<Turn<&'static str>> {
+    fn served(waiter: &mut Waiter<'_>) -> Option<Admission<&'static str>> {
         (0..=YIELDS).find_map(|_| match waiter.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(place) => Some(place.unwrap()),
             Poll::Pending => None,
@@ -258,7 +258,7 @@ mod tests {
 
     fn own_slot(waiter: &mut Waiter<'_>) -> Slot {
         match served(waiter) {
-            Some(Turn::Slot(slot)) => slot,
+            Some(Admission::Slot(slot)) => slot,
             _ => panic!("the caller has no slot"),
         }
     }
@@ -267,7 +267,7 @@ mod tests {
     fn a_lone_caller_keeps_its_slot() {
         let line = TestLine::new(1);
         let slot = own_slot(&mut arrive(&line, Step::Update, true));
-        assert!(matches!(line.invite(Step::Update, slot, Duration::ZERO, |_| "batch"), Turn::Slot(_)));
+        assert!(matches!(line.invite(Step::Update, slot, Duration::ZERO, |_| "batch"), Admission::Slot(_)));
     }
 
     #[test]
@@ -281,7 +281,7 @@ mod tests {
             batch = Some(slot);
             "batch"
         });
-        let have_seats = waiters.each_mut().map(|waiter| matches!(served(waiter), Some(Turn::Seat("batch"))));
+        let have_seats = waiters.each_mut().map(|waiter| matches!(served(waiter), Some(Admission::Seat("batch"))));
         assert_eq!(have_seats, [false, false, true, false]);
     }
 
@@ -290,7 +290,7 @@ mod tests {
         let line = TestLine::new(1);
         let slot = own_slot(&mut arrive(&line, Step::Read, true));
         drop(waiting(&line, Step::Read, true));
-        assert!(matches!(line.invite(Step::Read, slot, Duration::ZERO, |_| "batch"), Turn::Slot(_)));
+        assert!(matches!(line.invite(Step::Read, slot, Duration::ZERO, |_| "batch"), Admission::Slot(_)));
     }
 
     #[test]

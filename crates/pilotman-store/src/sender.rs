@@ -8,7 +8,7 @@ use pilotman_core::Result;
 use pilotman_core::backend::{BackendError, Budget, Effect};
 
 use crate::batch::{Booking, Invitation, MAX_BODY, Seat, missing_answer};
-use crate::line::{Need, RowWait, Slot, Step, Turn};
+use crate::line::{Admission, Need, RowWait, Slot, Step};
 use crate::requests::Requests;
 use crate::retries::Retries;
 use crate::{BatchOutcome, BatchPut, BatchWrites, Put, PutOutcome, Snapshot, Store};
@@ -77,7 +77,7 @@ impl<'a, S: Store> Sender<'a, S> {
     pub(crate) async fn enter_for(&mut self, need: Need) -> Result<Option<Seat<S::Version>>> {
         let requests = self.requests;
         let place = match self.slot.take().and_then(|slot| self.reuse(slot, need)) {
-            Some(slot) => Turn::Slot(slot),
+            Some(slot) => Admission::Slot(slot),
             None => {
                 requests.ready().await?;
                 self.announce();
@@ -85,18 +85,18 @@ impl<'a, S: Store> Sender<'a, S> {
             }
         };
         let place = match place {
-            Turn::Slot(slot) if need.may_share => {
+            Admission::Slot(slot) if need.may_share => {
                 let open_batch = |slot| Invitation::open(requests.clone(), slot);
                 requests.line.invite(need.step, slot, requests.write_time(), open_batch)
             }
             place => place,
         };
         match place {
-            Turn::Slot(slot) => {
+            Admission::Slot(slot) => {
                 self.slot = Some(slot);
                 Ok(None)
             }
-            Turn::Seat(invitation) => Ok(Some(invitation.accept())),
+            Admission::Seat(invitation) => Ok(Some(invitation.accept())),
         }
     }
 

@@ -137,8 +137,8 @@ pub use pilotman_core::address::{parse_duration, show_duration};
 pub use pilotman_core::{
     Capabilities, Error, ErrorKind, Fence, FenceGate, Fenced, FencedGuard, FencedHeld, FencedMultiGuard, Fencing,
     Guard, Held, HoldState, Labels, LeaseBounds, LeaseId, Lock, LockOptions, LockProvider, LossReason, Lost,
-    MultiGuard, Mutex, Name, NameRule, NodeVote, Primitive, Release, Result, RwLock, Semaphore, Target, TokenPolicy,
-    UpgradeableGuard, Verdict, Vote, Votes, Waiting, Waiver, clock, memory, random, testing,
+    MultiGuard, Mutex, Name, NameRule, NodeVote, Primitive, Release, Result, RwLock, Semaphore, UpgradeableGuard,
+    Verdict, Vote, Votes, Waiting, Waiver, clock, memory, random, testing,
 };
 
 // `no_inline` leaves their pages in the modules.

@@ -107,8 +107,12 @@ impl Backend for Board {
     }
 
     fn try_acquire<'a>(&'a self, attempt: &'a Attempt) -> BoxFuture<'a, Result<Outcome>> {
+        let process = self.environment.get().expect("the engine has started the backend").process();
         let mut holder = Holder::default();
-        holder.owner = self.environment.get().expect("the engine has started the backend").process();
+        holder.set_process(&process);
+        holder.owner = process;
+        holder.owner_id = Some(attempt.id.public());
+        holder.primitive = Some(attempt.spec.target.primitive.as_str());
         self.ask(move |server| {
             // The same id may ask again after a lost reply, and must not be refused for its own hold.
             if server.live_entry(key(attempt)).is_some_and(|entry| entry.id != attempt.id) {

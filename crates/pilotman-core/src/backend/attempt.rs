@@ -45,6 +45,28 @@ impl fmt::Debug for Spec {
     }
 }
 
+/// Whether the holds of a lock get fencing tokens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenPolicy {
+    /// Each hold gets a token.
+    Required,
+    /// A hold gets a token if the backend [always issues one](crate::Fencing::Always).
+    IfFree,
+    /// The holder wants no token, so a backend can skip creating one.
+    Declined,
+}
+
+impl TokenPolicy {
+    /// Returns what [`token`](LockOptions::token) and [`without_token`](LockOptions::without_token) ask for together.
+    pub fn of(options: &LockOptions) -> Self {
+        match (options.token, options.without_token) {
+            (true, _) => Self::Required,
+            (false, true) => Self::Declined,
+            (false, false) => Self::IfFree,
+        }
+    }
+}
+
 /// One attempt to acquire.
 #[derive(Debug, Clone)]
 pub struct Attempt {
@@ -72,7 +94,7 @@ pub enum Outcome {
 #[derive(Default)]
 pub struct Grant {
     /// The fencing token, required if the options ask for one. A backend that normally issues a token with every hold
-    /// may omit it if the options [decline it](crate::TokenPolicy::Declined). The engine then never calls
+    /// may omit it if the options [decline it](TokenPolicy::Declined). The engine then never calls
     /// [`Backend::mint`] for the hold.
     pub token: Option<u64>,
     /// The start of the lease. `None` means the time of the engine's call, which is right for [`Backend::try_acquire`].

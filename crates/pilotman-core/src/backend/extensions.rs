@@ -15,6 +15,8 @@ use crate::{Capabilities, Error, Result, Votes};
 /// A backend usually implements these traits itself, and sets their fields to `Some(self)`. A wrapper returns the value
 /// of its inner backend, and replaces only the parts that it intercepts. It then also keeps the parts that later
 /// releases add.
+///
+/// The `Debug` output names the parts that are present.
 #[derive(Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Extensions<'a> {
@@ -91,7 +93,6 @@ impl<'a> Extensions<'a> {
     }
 }
 
-/// Shows the names of the parts that are present.
 impl fmt::Debug for Extensions<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = [

@@ -9,7 +9,7 @@ pub struct Holder {
     /// A human-readable description, such as `pid 4711`, a host or an application name. Never contains the secret
     /// attempt id.
     pub owner: String,
-    /// The primitive, if the backend knows it.
+    /// The [name of the primitive](crate::Primitive::as_str), if the backend knows it.
     pub primitive: Option<&'static str>,
     /// When the lock was acquired.
     pub since: Option<SystemTime>,
@@ -28,7 +28,8 @@ pub struct Holder {
     pub pid: Option<u32>,
     /// The [name](super::host_name) of the holder's machine.
     pub host: Option<String>,
-    /// The holder's [owner id](crate::Guard::owner_id), if the backend stores it.
+    /// The holder's [owner id](crate::Guard::owner_id), if the backend stores it. It is the
+    /// [public form](super::AttemptId::public) of the attempt's id.
     pub owner_id: Option<String>,
     /// Whether another holder would get the same description.
     pub is_anonymous: bool,

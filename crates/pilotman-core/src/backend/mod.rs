@@ -57,7 +57,7 @@ pub use crate::calls::budget::Budget;
 pub use crate::error::{BackendError, Cause, Effect};
 pub use crate::select::within;
 pub use admin::{Describe, Diagnose, ForceRelease, Inspect, List, ListFilter, Prune, Stage, Support};
-pub use attempt::{Attempt, Grant, Holding, Outcome, Prepared, Released, Renewal, Spec, Watch};
+pub use attempt::{Attempt, Grant, Holding, Outcome, Prepared, Released, Renewal, Spec, TokenPolicy, Watch};
 pub use diagnosis::{Finding, Severity};
 pub use environment::Environment;
 pub use events::Events;

@@ -90,7 +90,7 @@ pub struct NewRecord {
     pub version: RecordVersion,
     /// Its text: at most [`Self::MAX_BYTES`] bytes, none of them NUL.
     pub value: String,
-    /// How long the record must stay readable. `None` keeps it until it is replaced.
+    /// How long the record must stay readable. The backend may keep it for longer. `None` keeps it until it is replaced.
     pub keep: Option<Duration>,
 }
 
@@ -142,8 +142,8 @@ pub trait RecordStore: Sync {
         Box::pin(std::future::pending())
     }
 
-    /// Returns each job that has a record, once. A listing can be long, so the backend applies its own timeouts. The
-    /// default implementation fails with `Unsupported`.
+    /// Returns each job that has a record, once, for [`Locks::jobs`](crate::Locks::jobs). A listing can be long, so the
+    /// backend applies its own timeouts. The default implementation fails with `Unsupported`.
     fn list_jobs(&self) -> BoxFuture<'_, Result<Vec<ListedJob>>> {
         Box::pin(async { Err(Error::unsupported("this backend can't list its jobs")) })
     }

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use pilotman_core::backend::{
     Attempt, Backend, BoxFuture, DirectBackend, Environment, Extensions, Grant, Holding, Inspect, Inspection, List,
-    ListFilter, LocalBackend, Outcome, Prepared, Released, Renewal, SharedReads, Tuning,
+    ListFilter, LocalBackend, Outcome, Prepared, Released, Renewal, SharedReads, TokenPolicy, Tuning,
 };
 use pilotman_core::memory::MemoryBackend;
-use pilotman_core::{Capabilities, Error, LockOptions, Result, Target, TokenPolicy};
+use pilotman_core::{Capabilities, Error, LockOptions, Result, Target};
 use tokio::time::sleep;
 
 pub(crate) const ROUND_TRIP: Duration = Duration::from_millis(20);
@@ -91,7 +91,7 @@ pub(crate) struct Distant(pub(crate) Arc<Server>);
 
 /// Removes a token that the caller has declined, so that a hand-off needs none.
 fn as_requested(grant: Grant, attempt: &Attempt) -> Grant {
-    Grant { token: grant.token.filter(|_| attempt.spec.options.token_policy() != TokenPolicy::Declined), ..grant }
+    Grant { token: grant.token.filter(|_| TokenPolicy::of(&attempt.spec.options) != TokenPolicy::Declined), ..grant }
 }
 
 impl Backend for Distant {

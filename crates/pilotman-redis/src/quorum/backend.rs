@@ -99,6 +99,11 @@ impl RedlockBackend {
         }
         Ok(lock)
     }
+
+    /// No client scans the keys of a whole Redis Cluster.
+    fn scan_support(&self) -> Support {
+        Support::from(!self.quorum.options.nodes.iter().any(|node| node.is_clustered()))
+    }
 }
 
 impl fmt::Debug for RedlockBackend {
@@ -109,13 +114,6 @@ impl fmt::Debug for RedlockBackend {
 
 fn hold_of(holding: &Holding) -> Option<&Arc<QuorumHold>> {
     holding.state::<Arc<QuorumHold>>()
-}
-
-impl RedlockBackend {
-    /// No client scans the keys of a whole Redis Cluster.
-    fn scan_support(&self) -> Support {
-        Support::from(!self.quorum.options.nodes.iter().any(|node| node.is_clustered()))
-    }
 }
 
 impl Backend for RedlockBackend {

@@ -9,12 +9,10 @@ use futures_util::future::{join_all, try_join_all};
 use pilotman_core::backend::{
     Attempt, AttemptId, Backend, BoxFuture, Budget, Describe, Detach, Diagnose, DirectBackend, Environment, Extensions,
     Failover, Finding, ForceRelease, FreeTurns, Grant, Holder, Holding, Inspect, Inspection, LeaveFree, Leftover, List,
-    ListFilter, Outcome, Page, Prepared, Prune, Purpose, Released, Renewal, SharedReads, Spec, Support, Tuning,
-    confirm_by_renewal,
+    ListFilter, Outcome, Page, Prepared, Prune, Purpose, Released, Renewal, SharedReads, Spec, Support, TokenPolicy,
+    Tuning, confirm_by_renewal,
 };
-use pilotman_core::{
-    Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, TokenPolicy, Waiting,
-};
+use pilotman_core::{Capabilities, Error, Fencing, LeaseBounds, LockOptions, LossReason, Result, Target, Waiting};
 
 use super::lock::{AcquireMode, RedisLock, Reply};
 use super::{hold, inspect, waiting};
@@ -83,7 +81,7 @@ impl RedisBackend {
         }
         // Free turns (the periods in which `leave-free` keeps a mutex free) are scheduled from the time of the last
         // grant, which the token contains. So they need a token.
-        lock.needs_token = options.token_policy() != TokenPolicy::Declined || lock.turns.arguments().next().is_some();
+        lock.needs_token = TokenPolicy::of(options) != TokenPolicy::Declined || lock.turns.arguments().next().is_some();
         Ok(lock)
     }
 

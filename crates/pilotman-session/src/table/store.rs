@@ -119,18 +119,7 @@ impl<C: Connections> Table<C> {
         }
         written.inspect(|_| self.is_locked.store(false, Ordering::Relaxed))
     }
-}
 
-/// Reads a row of a `SELECT`. Returns `None` if something else has written it.
-pub(super) fn parse(row: &[String]) -> Option<(String, Object<u128>)> {
-    let [id, spelling, written, body] = row else { return None };
-    // With another spelling of the version, no update would ever match.
-    let version = u128::from_str_radix(spelling, 16).ok().filter(|version| digits(*version) == *spelling)?;
-    let body = String::from_utf8(hex::decode(body).ok()?).ok().filter(|body| !body.is_empty())?;
-    Some((key::check(id).ok()?.to_owned(), Object::new(body, version, Some(time(written)?))))
-}
-
-impl<C: Connections> Table<C> {
     async fn set_up_reads(&self) -> Result<()> {
         // Each caller decides how long it waits for the program's pool, so that wait can't be shared.
         if C::IS_USERS_POOL { Ok(()) } else { self.connect().await }
@@ -151,6 +140,15 @@ impl<C: Connections> Table<C> {
             Ok(())
         }))
     }
+}
+
+/// Reads a row of a `SELECT`. Returns `None` if something else has written it.
+pub(super) fn parse(row: &[String]) -> Option<(String, Object<u128>)> {
+    let [id, spelling, written, body] = row else { return None };
+    // With another spelling of the version, no update would ever match.
+    let version = u128::from_str_radix(spelling, 16).ok().filter(|version| digits(*version) == *spelling)?;
+    let body = String::from_utf8(hex::decode(body).ok()?).ok().filter(|body| !body.is_empty())?;
+    Some((key::check(id).ok()?.to_owned(), Object::new(body, version, Some(time(written)?))))
 }
 
 impl<C: Connections> Store for Table<C> {

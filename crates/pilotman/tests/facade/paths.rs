@@ -2,7 +2,8 @@
 
 use std::any::TypeId;
 
-use pilotman::{Locks, NodeVote, Primitive, Target, Verdict, Vote, Votes, election, job};
+use pilotman::pilotman_core::Target;
+use pilotman::{Locks, NodeVote, Primitive, Verdict, Vote, Votes, election, job};
 
 /// Asserts that each name means the same type in the module and at the root.
 macro_rules! assert_same_at_root {

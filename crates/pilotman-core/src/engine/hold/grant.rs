@@ -4,12 +4,12 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use crate::backend::{Attempt, Grant, Holding, drift};
+use crate::backend::{Attempt, Grant, Holding, TokenPolicy, drift};
 use crate::clock::Time;
 use crate::engine::queue::Queue;
 use crate::engine::{Hold, LockQueue, Ownership};
 use crate::metrics::Stopwatch;
-use crate::{Error, ErrorKind, Fencing, Result, TokenPolicy};
+use crate::{Error, ErrorKind, Fencing, Result};
 
 /// When to renew a lease that the backend granted for less time than was requested. A hold that ends sooner costs no
 /// renewal.
@@ -22,7 +22,7 @@ impl LockQueue {
         let engine = &self.engine;
         let options = &self.spec.options;
         let always_has_tokens = engine.capabilities.fencing == Fencing::Always;
-        let needs_token = match options.token_policy() {
+        let needs_token = match TokenPolicy::of(options) {
             TokenPolicy::Required => true,
             TokenPolicy::IfFree => always_has_tokens,
             TokenPolicy::Declined => always_has_tokens && grant.token.is_some(),

@@ -8,13 +8,14 @@ use super::Owner;
 use super::checks::FormerOwners;
 use super::lease_state::Status;
 use super::sharing::{self, Departure};
+use crate::backend::TokenPolicy;
 use crate::clock::{Alarm, Time};
 use crate::engine::lock_queue::Waiter;
 use crate::engine::queue::{Queue, ReleaseStep, Ticketed};
 use crate::engine::release::ReleaseProgress;
 use crate::engine::{Hold, LockQueue};
 use crate::metrics::Stopwatch;
-use crate::{Error, ErrorKind, LossReason, Release, Result, TokenPolicy, logs};
+use crate::{Error, ErrorKind, LossReason, Release, Result, logs};
 
 /// The right to a hold. Dropping it hands off or releases the hold.
 pub(crate) struct Ownership {
@@ -69,7 +70,7 @@ impl Ownership {
 
     pub(crate) fn token(&self) -> Option<u64> {
         // Some backends issue a token even if the caller opted out. Hide it, so that programs don't rely on it.
-        self.token.filter(|_| self.hold().lock_queue().spec.options.token_policy() != TokenPolicy::Declined)
+        self.token.filter(|_| TokenPolicy::of(&self.hold().lock_queue().spec.options) != TokenPolicy::Declined)
     }
 
     pub(crate) fn set_token(&mut self, token: u64) {

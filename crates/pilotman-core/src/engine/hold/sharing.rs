@@ -17,12 +17,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use crate::backend::TokenPolicy;
 use crate::clock::Time;
 use crate::engine::lock_queue::Waiter;
 use crate::engine::queue::Ticketed;
 use crate::engine::release::ReleaseProgress;
 use crate::engine::{Hold, LockQueue, Ownership};
-use crate::{Error, ErrorKind, Fencing, HoldState, Primitive, Release, Result, TokenPolicy, logs};
+use crate::{Error, ErrorKind, Fencing, HoldState, Primitive, Release, Result, logs};
 
 /// The longest line of readers that is served one by one.
 pub const SHORT_LINE: usize = 8;
@@ -90,7 +91,7 @@ impl LockQueue {
         }
         let shared_reads = self.engine.backend.extensions().shared_reads?;
         let options = &self.spec.options;
-        let has_tokens = match options.token_policy() {
+        let has_tokens = match TokenPolicy::of(options) {
             TokenPolicy::Required => true,
             TokenPolicy::IfFree => self.engine.capabilities.fencing == Fencing::Always,
             TokenPolicy::Declined => false,

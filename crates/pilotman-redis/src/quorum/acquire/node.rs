@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use pilotman_core::backend::next_pause;
+use pilotman_core::Error;
+use pilotman_core::backend::{TokenPolicy, next_pause};
 use pilotman_core::clock::Time;
-use pilotman_core::{Error, TokenPolicy};
 
 use super::QuorumAcquire;
 use crate::common::pacing::{
@@ -123,7 +123,7 @@ impl QuorumAcquire<'_> {
                 let needs_token = entry.is_some()
                     || self.is_retry
                     || self.quorum.options.leave_free > 0
-                    || self.attempt.spec.options.token_policy() != TokenPolicy::Declined;
+                    || TokenPolicy::of(&self.attempt.spec.options) != TokenPolicy::Declined;
                 self.requests.prepare(now, self.grant_lease, if needs_token { self.quorum.median_time() } else { 0 })
             });
             self.pending.push(request.clone().send(index, node.number, entry, limit));
