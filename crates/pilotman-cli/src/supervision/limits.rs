@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pilotman::Error;
+#[cfg(unix)]
 use pilotman::unstable::{LocksExt, check_lease_bounds};
 
 use super::client::Client;
