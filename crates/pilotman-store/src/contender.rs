@@ -220,15 +220,10 @@ impl<S: Store> Contender<S> {
     /// Returns `true` instead if a new comparison could end a hold sooner.
     fn must_compare_clocks(&self, draft: &mut Draft<'_, S::Version>) -> bool {
         let clock = &self.lock.requests.store_clock;
+        let settings = &self.lock.requests.settings;
         let now = draft.now;
-        for hold in draft
-            .record
-            .holds
-            .iter_mut()
-            .filter(|hold| !self.lock.requests.settings.has_one_clock && hold.expires <= now)
-        {
-            let ends =
-                hold.proven_end(clock.proven(draft.store_time, now), self.lock.requests.settings.clock_resolution, now);
+        for hold in draft.record.holds.iter_mut().filter(|hold| !settings.has_one_clock && hold.expires <= now) {
+            let ends = hold.proven_end(clock.proven(draft.store_time, now), settings.clock_resolution, now);
             let is_compared = clock.is_distrusted(now) || self.has_compared_clocks && clock.comparison(now).is_some();
             if now < ends && !is_compared {
                 return true;

@@ -200,7 +200,7 @@ impl<Seat: Clone + Send> Line<Seat> {
 
     /// Returns the permission to wait for a row, unless that could occupy the last slot.
     pub(crate) fn try_row_wait(&self) -> Option<RowWait> {
-        self.row_waits.try_acquire_owned().map(|slot| RowWait { _permit: Arc::new(slot) })
+        self.row_waits.try_acquire_owned().map(|permit| RowWait { _permit: Arc::new(permit) })
     }
 
     /// Reports a request that got no answer; see [`Slots::turn_away`].

@@ -122,8 +122,8 @@ impl ListedJob {
     }
 }
 
-/// A backend's storage for records; see [`Extensions::records`](super::Extensions::records). The engine applies a timeout to
-/// each call.
+/// A backend's storage for records; see [`Extensions::records`](super::Extensions::records). The engine applies a
+/// timeout to each call.
 pub trait RecordStore: Sync {
     /// Returns the record, if there is one.
     fn read<'a>(&'a self, key: &'a RecordKey) -> BoxFuture<'a, Result<Option<Record>>>;
