@@ -1,7 +1,6 @@
 //! Tests that the registry and the documented options match the backends.
 
 use std::collections::BTreeSet;
-use std::process::Command;
 
 use pilotman::{Locks, backends, plain_url};
 
@@ -38,21 +37,34 @@ fn each_scheme_has_one_backend_whose_example_begins_with_its_first() {
     }
 }
 
-/// Users choose features for what they bring along. The tests have more of them, so this asks cargo.
+/// Returns the optional dependencies that a feature turns on, itself or through other features.
+fn dependencies_of<'a>(features: &'a toml::Value, feature: &str) -> BTreeSet<&'a str> {
+    let entries = features[feature].as_array().unwrap().iter().map(|entry| entry.as_str().unwrap());
+    let dependencies = |entry: &'a str| match (entry.strip_prefix("dep:"), entry.split_once('/')) {
+        (Some(dependency), _) => BTreeSet::from([dependency]),
+        (_, Some((dependency, _))) if dependency.ends_with('?') => BTreeSet::new(),
+        (_, Some((dependency, _))) => BTreeSet::from([dependency]),
+        (None, None) => dependencies_of(features, entry),
+    };
+    entries.flat_map(dependencies).collect()
+}
+
+/// Users choose features for what they bring along. The tests have more of them, so this reads the manifest.
+/// `cargo tree` would have to download the drivers of all backends.
 #[test]
 fn features_bring_only_their_documented_backends() {
-    let backend_crates = |features: &[&str]| {
-        let mut cargo = Command::new(env!("CARGO"));
-        cargo.args(["tree", "--offline", "--package=pilotman", "--edges=normal", "--prefix=none", "--depth=1"]);
-        let output = cargo.args(features).current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
-        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let tree = String::from_utf8(output.stdout).unwrap();
-        let crates = tree.lines().filter_map(|line| line.strip_prefix("pilotman-")?.split(' ').next());
-        Vec::from_iter(crates.filter(|name| *name != "core")).join(" ")
+    let manifest: toml::Table = include_str!("../../Cargo.toml").parse().unwrap();
+    let is_required = |dependency: &toml::Value| dependency.get("optional").is_none();
+    let dependencies = manifest["dependencies"].as_table().unwrap();
+    let backend_crates = |feature: &str| {
+        let mut crates = dependencies_of(&manifest["features"], feature);
+        crates.extend(dependencies.iter().filter(|(_, value)| is_required(value)).map(|(name, _)| name.as_str()));
+        let own = crates.into_iter().filter_map(|name| name.strip_prefix("pilotman-"));
+        Vec::from_iter(own.filter(|name| *name != "core")).join(" ")
     };
-    assert_eq!(backend_crates(&["--no-default-features", "--features=file"]), "file");
-    assert_eq!(backend_crates(&[]), "file os");
-    assert_eq!(backend_crates(&["--features=full"]), "azure etcd file mssql mysql os postgres redis s3 zookeeper");
+    assert_eq!(backend_crates("file"), "file");
+    assert_eq!(backend_crates("default"), "file os");
+    assert_eq!(backend_crates("full"), "azure etcd file mssql mysql os postgres redis s3 zookeeper");
 }
 
 #[test]
