@@ -185,7 +185,7 @@ async fn examine(node: &Arc<Node>, role: Role) -> Result<Examination> {
         let mut findings = check_listed_servers(node).await;
         findings.extend(sentinels::check(node).await);
         findings.extend(cluster::check(node, &primaries).await);
-        findings.extend(takeover::check(node, role, &primaries).await);
+        findings.extend(takeover::check(node, &primaries).await);
         findings
     };
     let primary_checks = join_all(primaries.iter().map(|primary| async move {
@@ -237,7 +237,7 @@ async fn check_primary(setup: Setup<'_>, primary: &Primary) -> Result<(Vec<Findi
     findings.extend(cluster::check_scheme(setup.spec, &server_info));
     findings.extend(cluster::check_shard(setup.spec, connection).await?);
     findings.extend(rights?);
-    findings.extend(memory::check(setup.role, &server_info));
+    findings.extend(memory::check(&server_info));
     findings.extend(keys::check(setup, primary.database, &server_info, due_keys?));
     findings.extend(persistence::check(setup, &server_info));
     findings.extend(replication::check(setup, &server_info));

@@ -92,6 +92,7 @@ pub(crate) const COMMON: &str = include_str!("scripts/common.lua");
 pub(crate) const RELEASE_BATCH: &str = include_str!("scripts/mutex_release_batch.lua");
 /// What the write-backs of all layouts share.
 pub(crate) const WRITE_BACK: &str = include_str!("scripts/write_back.lua");
+pub(crate) const MUTEX_NOTES: &str = include_str!("scripts/mutex_notes.lua");
 pub(crate) const SHARED_NOTES: &str = include_str!("scripts/shared_notes.lua");
 
 macro_rules! lua {
@@ -103,7 +104,7 @@ macro_rules! lua {
 /// Returns a script for mutexes. `fast` runs first, and may return before the costly function definitions.
 fn mutex(name: &'static str, fast: &str, body: &[&str]) -> Script {
     let keys = "local LOCK, QUEUE, WAITERS, COUNTER, TURN, NOTES, DONE = unpack(KEYS)\n";
-    Script::new(name, &[fast, keys, SHOWN, COMMON, lua!("mutex_notes"), lua!("mutex_hand_off"), &body.concat()])
+    Script::new(name, &[fast, keys, SHOWN, COMMON, MUTEX_NOTES, lua!("mutex_hand_off"), &body.concat()])
 }
 
 /// Returns a script for locks that can have several holders: reader-writer locks and semaphores.

@@ -19,6 +19,14 @@ fn both_versions_share_locks_and_records() {
 }
 
 #[test]
+fn both_versions_share_the_locks_and_records_of_a_quorum() {
+    let [Some(first), Some(second), Some(third)] = [(); 3].map(|()| start_cache()) else { return };
+    let nodes = [&first, &second, &third].map(|node| format!("127.0.0.1:{}", node.port()));
+    let url = format!("redlock://{}?longest-lease=5m&lease=5m", nodes.join(","));
+    check_without_lease_ids("redlock", &url, InspectionSupport::All);
+}
+
+#[test]
 fn lease_id_of_the_release_frees_its_lock() {
     let Some(node) = start_cache() else { return };
     let [released, current] = both_versions();

@@ -3,6 +3,9 @@
 use pilotman_core::Primitive;
 use redis::Value;
 
+use crate::keys::Keys;
+use crate::options::RedisNode;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// A string key, as in other libraries.
@@ -18,6 +21,14 @@ impl Kind {
             Primitive::Read => Self::Shared { mode: 'r', permits: 0 },
             Primitive::Write | Primitive::UpgradeableRead => Self::Shared { mode: 'w', permits: 0 },
             Primitive::Permit(permits) => Self::Shared { mode: 'p', permits: permits.get() },
+        }
+    }
+
+    /// Returns the keys that the scripts need for a lock's notes: NOTES, and DUE unless this is a mutex.
+    pub(crate) fn note_keys(self, spec: &RedisNode, keys: &Keys) -> Vec<String> {
+        match self {
+            Self::Mutex => vec![spec.shared_key("notes", keys.slot)],
+            Self::Shared { .. } => vec![keys.shared_notes(&spec.key_format), spec.shared_key("due", keys.slot)],
         }
     }
 }

@@ -32,12 +32,13 @@ pub(crate) async fn held_locks(node: &Arc<Node>, id_prefix: &str) -> Result<Vec<
         found.extend(try_join_all(targets).await?.into_iter().flatten());
         cursor = next;
     }
+    found.extend(noted_mutexes(node).await?);
     // `SCAN` may return a key twice.
     Ok(distinct(found))
 }
 
 /// Returns the mutexes that have a note. One whose key was evicted is still held.
-pub(crate) async fn noted_mutexes(node: &Arc<Node>) -> Result<Vec<Target>> {
+async fn noted_mutexes(node: &Arc<Node>) -> Result<Vec<Target>> {
     if !node.takes_notes() {
         return Ok(Vec::new());
     }

@@ -2,18 +2,17 @@
 
 use pilotman_core::backend::Finding;
 
-use super::Role;
 use super::server_info::ServerInfo;
 use crate::node::Policy;
 
 /// The percentage of used memory that causes a warning.
 const NEARLY_FULL_PERCENT: u64 = 90;
 
-pub(super) fn check(role: Role, server_info: &ServerInfo) -> Vec<Finding> {
+pub(super) fn check(server_info: &ServerInfo) -> Vec<Finding> {
     let (Some(limit), Some(policy)) = (server_info.number("maxmemory"), server_info.info("maxmemory_policy")) else {
         return Vec::new();
     };
-    let mut findings = vec![eviction(role, limit, policy)];
+    let mut findings = vec![eviction(limit, policy)];
     let uncounted = server_info.number("mem_not_counted_for_evict").unwrap_or(0);
     if limit > 0
         && let Some(used) = server_info.number("used_memory")
@@ -23,20 +22,20 @@ pub(super) fn check(role: Role, server_info: &ServerInfo) -> Vec<Finding> {
     findings
 }
 
-fn eviction(role: Role, limit: u64, policy: &str) -> Finding {
+fn eviction(limit: u64, policy: &str) -> Finding {
     // What the policy would do with a limit.
-    let harm = match (Policy::new("1", policy), role) {
-        (Policy::Nothing, _) => return Finding::fine("eviction", "no lock is evicted: maxmemory-policy is noeviction"),
-        (Policy::AnyKey, _) => "any lock can be evicted, so locks and jobs are refused",
-        (Policy::Volatile, Role::Single) => "a holder can be stopped, but nobody else gets its lock before then",
-        (Policy::Volatile | Policy::Unknown, _) => "locks are evicted, and others can acquire them",
-        (Policy::IdleKeys, _) => "idle keys are evicted, so jobs with a record and detached locks are refused",
+    let harm = match Policy::new("1", policy) {
+        Policy::Nothing => return Finding::fine("eviction", "no lock is evicted: maxmemory-policy is noeviction"),
+        Policy::AnyKey => "any lock can be evicted, so locks and jobs are refused",
+        Policy::Volatile => "a holder can be stopped, but nobody else gets its lock before then",
+        Policy::Unknown => "locks are evicted, and others can acquire them",
+        Policy::IdleKeys => "idle keys are evicted, so jobs with a record and detached locks are refused",
     };
     let message = match limit {
         0 => format!("maxmemory-policy is {policy}: once a maxmemory is set and used, {harm}"),
         _ => format!("maxmemory-policy is {policy}: when {} are used, {harm}", size(limit)),
     };
-    let is_safe = limit == 0 || role == Role::Single && Policy::new("1", policy) == Policy::Volatile;
+    let is_safe = limit == 0 || Policy::new("1", policy) == Policy::Volatile;
     let finding = if is_safe { Finding::note("eviction", message) } else { Finding::problem("eviction", message) };
     finding.advice(
         "set maxmemory-policy noeviction (CONFIG SET, or the parameters of a managed service), or give locks a server \
@@ -79,26 +78,16 @@ mod tests {
     use super::*;
 
     fn severities(info: &str) -> Vec<(&'static str, Severity)> {
-        severities_as(Role::QuorumMember, info)
-    }
-
-    fn severities_as(role: Role, info: &str) -> Vec<(&'static str, Severity)> {
-        check(role, &ServerInfo::from_parts(info, &[])).iter().map(|found| (found.about, found.severity)).collect()
+        check(&ServerInfo::from_parts(info, &[])).iter().map(|found| (found.about, found.severity)).collect()
     }
 
     #[test]
-    fn one_server_is_safe_under_the_volatile_policies() {
-        for (policy, severity) in [("volatile-lru", Note), ("allkeys-lru", Problem), ("allkeys-random", Problem)] {
-            let info = format!("maxmemory:1000 maxmemory_policy:{policy}");
-            assert_eq!(severities_as(Role::Single, &info), [("eviction", severity)], "{policy}");
-        }
-    }
-
-    #[test]
-    fn only_noeviction_keeps_the_locks_of_a_quorum() {
-        for policy in ["allkeys-lru", "volatile-lru", "volatile-ttl", "allkeys-random"] {
+    fn only_the_policies_that_evict_any_key_are_a_problem() {
+        let policies =
+            [("volatile-lru", Note), ("volatile-ttl", Note), ("allkeys-lru", Problem), ("allkeys-random", Problem)];
+        for (policy, severity) in policies {
             let info = format!("maxmemory:1000 used_memory:1 maxmemory_policy:{policy}");
-            assert_eq!(severities(&info), [("eviction", Problem), ("memory", Fine)], "{policy}");
+            assert_eq!(severities(&info), [("eviction", severity), ("memory", Fine)], "{policy}");
             let unlimited = format!("maxmemory:0 used_memory:1 maxmemory_policy:{policy}");
             assert_eq!(severities(&unlimited), [("eviction", Note)], "{policy}");
         }

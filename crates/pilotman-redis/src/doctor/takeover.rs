@@ -8,18 +8,18 @@ use pilotman_core::backend::{Finding, Severity};
 
 use super::clock::{self, LARGE_OFFSET, NOTABLE_OFFSET, Offset};
 use super::server_info::{self, ServerInfo, lines, text, unless_refused};
-use super::{Role, memory, replication};
+use super::{memory, replication};
 use crate::common::timeout::with_admin_timeout;
 use crate::failure::is_login_rejected;
 use crate::node::{Node, Primary, ServerConnection};
 use crate::options::Topology;
 
 /// Checks all replicas that can be reached.
-pub(super) async fn check(node: &Arc<Node>, role: Role, primaries: &[Primary]) -> Vec<Finding> {
-    join_all(primaries.iter().map(|primary| check_replicas(node, role, &primary.connection))).await.concat()
+pub(super) async fn check(node: &Arc<Node>, primaries: &[Primary]) -> Vec<Finding> {
+    join_all(primaries.iter().map(|primary| check_replicas(node, &primary.connection))).await.concat()
 }
 
-async fn check_replicas(node: &Arc<Node>, role: Role, primary: &ServerConnection) -> Vec<Finding> {
+async fn check_replicas(node: &Arc<Node>, primary: &ServerConnection) -> Vec<Finding> {
     let mut info = redis::cmd("INFO");
     info.arg("replication");
     let query = async {
@@ -52,7 +52,7 @@ async fn check_replicas(node: &Arc<Node>, role: Role, primary: &ServerConnection
                     None => unreadable_clock("can't be read by this user"),
                 };
                 let lacks_aof = info.info("aof_enabled") == Some("0") || info.setting("appendfsync") == Some("no");
-                ([clock].into_iter().chain(eviction(role, &info)).collect(), lacks_aof)
+                ([clock].into_iter().chain(eviction(&info)).collect(), lacks_aof)
             }
             Err(error) if sends_login && is_login_rejected(&error) => {
                 let found =
@@ -77,8 +77,8 @@ async fn check_replicas(node: &Arc<Node>, role: Role, primary: &ServerConnection
 }
 
 /// Warns of a replica that would evict locks as a primary. Settings are not replicated.
-fn eviction(role: Role, replica: &ServerInfo) -> Option<Finding> {
-    let mut found = memory::check(role, replica)
+fn eviction(replica: &ServerInfo) -> Option<Finding> {
+    let mut found = memory::check(replica)
         .into_iter()
         .find(|found| (found.about, found.severity) == ("eviction", Severity::Problem))?;
     found.severity = Severity::Warning;

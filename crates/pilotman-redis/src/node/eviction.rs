@@ -105,9 +105,7 @@ impl Use {
                 "this Redis can evict a job's record, so that the job runs twice, because its policy is one of allkeys-*"
             }
         };
-        // A quorum takes no notes, so only `noeviction` is safe there.
-        let advice = "set its maxmemory-policy to noeviction, or to volatile-lru unless it is a node of a quorum; or accept \
-                      the risk with allow=eviction";
+        let advice = "set its maxmemory-policy to volatile-lru or noeviction, or accept the risk with allow=eviction";
         Error::misconfigured(message).with_advice(advice)
     }
 }

@@ -71,7 +71,7 @@ async fn fill(quorum: &Arc<Quorum>, hold: &QuorumHold, index: usize, request_num
                 &token,
                 &request_number,
             ];
-            let keys = lock.script_keys(index);
+            let keys = lock.keys_for(&quorum.members, index, node.takes_notes());
             let call = ScriptCall::new(&lock.scripts().fill, lock.keys[index].slot, &keys, &arguments);
             let answer = node.call(&call, Some(attempt)).await?;
             let lacks_membership =

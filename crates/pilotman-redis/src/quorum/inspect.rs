@@ -57,7 +57,9 @@ async fn run_on_all_nodes<T>(
             let node = &quorum.members[index].node;
             let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
             let work = async {
-                let answer = node.run(script, lock.keys[index].slot, &lock.script_keys(index), &arguments).await?;
+                // The holder may take notes even if this client doesn't.
+                let keys = lock.keys_for(&quorum.members, index, true);
+                let answer = node.run(script, lock.keys[index].slot, &keys, &arguments).await?;
                 if needs_confirmation {
                     node.confirm(&answer.live).await?;
                 }

@@ -1,6 +1,6 @@
 //! One lock on all nodes: its keys, its quorum size, and the replies to its acquires.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use pilotman_core::backend::{Attempt, AttemptId, before_timeout};
@@ -17,7 +17,7 @@ use crate::dotnet;
 use crate::keys::Keys;
 use crate::lease::DEFAULT_LEASE;
 use crate::push::{HoldId, format_quorum_id, with_mode};
-use crate::scripts::ScriptWords;
+use crate::scripts::{Script, ScriptWords};
 use crate::values::number;
 
 /// A set of nodes, with one bit for each.
@@ -36,6 +36,8 @@ pub(super) struct QuorumLock {
     pub(super) keys: Vec<Arc<Keys>>,
     /// The writer key on each node. Empty unless the lock uses the .NET layout.
     writers: Vec<String>,
+    /// The [keys of the notes](Kind::note_keys) on each node, once a call has needed them.
+    note_keys: OnceLock<Vec<Vec<String>>>,
     /// The number of permits, as a script argument.
     pub(super) permits: String,
     /// The number of nodes that must grant the lock.
@@ -45,6 +47,9 @@ pub(super) struct QuorumLock {
     /// The periods in which the `leave-free` option suspends hand-offs.
     pub(super) turns: LockTurns,
 }
+
+/// The keys of one call. A release in the .NET layout has the most.
+pub(super) type ScriptKeys<'a> = ScriptWords<'a, 10>;
 
 /// The acquire requests in flight.
 pub(super) type PendingReplies = InFlight<NodeReply>;
@@ -137,6 +142,7 @@ impl QuorumLock {
             layout,
             keys,
             writers,
+            note_keys: OnceLock::new(),
             permits,
             needed,
             refusal: Mutex::new(None),
@@ -148,8 +154,8 @@ impl QuorumLock {
         self.layout.scripts()
     }
 
-    /// Returns the keys that the scripts take on a node. The list has room for one more, which a release may add.
-    pub(super) fn script_keys(&self, index: usize) -> ScriptWords<'_, 8> {
+    /// Returns the keys that the scripts take on a node, without those of the notes.
+    pub(super) fn script_keys(&self, index: usize) -> ScriptKeys<'_> {
         let Keys { lock, queue, waiters, counter, membership, details, .. } = &*self.keys[index];
         let mut keys = ScriptWords::new();
         for key in [lock, queue, waiters, counter, membership, details] {
@@ -161,7 +167,36 @@ impl QuorumLock {
         keys
     }
 
-    /// Returns the keys that the renewal script takes on a node.
+    /// Like [`Self::script_keys`], followed by the keys of the notes if `with_notes`.
+    pub(super) fn keys_for(&self, members: &[Arc<Member>], index: usize, with_notes: bool) -> ScriptKeys<'_> {
+        let mut keys = self.script_keys(index);
+        if with_notes {
+            keys.extend(self.note_keys(members, index));
+        }
+        keys
+    }
+
+    pub(super) fn note_keys(&self, members: &[Arc<Member>], index: usize) -> impl Iterator<Item = &str> + use<'_> {
+        let on_node = |(member, keys): (&Arc<Member>, &Arc<Keys>)| self.kind.note_keys(&member.node.spec, keys);
+        let on_nodes = self.note_keys.get_or_init(|| members.iter().zip(&self.keys).map(on_node).collect());
+        on_nodes[index].iter().map(String::as_str)
+    }
+
+    /// Returns the script and the keys of a release on a node. A cluster needs the `marker` of `released.lua`.
+    pub(super) fn release_on<'a>(
+        &'a self,
+        members: &[Arc<Member>],
+        index: usize,
+        marker: Option<&'a str>,
+    ) -> (&'static Script, ScriptKeys<'a>) {
+        // The marker's place is after the keys of the notes.
+        let with_notes = members[index].node.takes_notes() || marker.is_some();
+        let mut keys = self.keys_for(members, index, with_notes);
+        keys.extend(marker);
+        (&self.layout.scripts_for(with_notes).release, keys)
+    }
+
+    /// Returns the keys that the renewal script takes on a node, without those of the notes.
     pub(super) fn renewal_keys(&self, index: usize) -> impl Iterator<Item = &str> {
         let details = (self.layout != Layout::Mutex).then_some(&self.keys[index].details);
         [Some(&self.keys[index].lock), self.writers.get(index), details].into_iter().flatten().map(String::as_str)

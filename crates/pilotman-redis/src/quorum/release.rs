@@ -79,9 +79,8 @@ impl QuorumRelease {
             arguments.extend(lock.turns.arguments());
         }
         let release_marker = node.spec.is_clustered().then(|| lock.keys[index].released(id));
-        let mut keys = lock.script_keys(index);
-        keys.extend(release_marker.as_deref());
-        let call = ScriptCall::new(&lock.scripts().release, lock.keys[index].slot, &keys, &arguments);
+        let (script, keys) = lock.release_on(&self.quorum.members, index, release_marker.as_deref());
+        let call = ScriptCall::new(script, lock.keys[index].slot, &keys, &arguments);
         let answer = node.release(id, &call).await?;
         match answer.value {
             Value::Int(1) => Ok(true),

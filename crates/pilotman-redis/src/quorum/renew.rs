@@ -101,7 +101,9 @@ fn conclude(
     match result {
         RoundResult::Kept => Ok(Renewal::Renewed { valid_from: Some(sent) }),
         RoundResult::Lost => {
-            if !hold.is_ended() {
+            // After an eviction, the hold's notes must keep others out until its holder has stopped and releases it.
+            let may_have_notes = quorum.members.iter().any(|member| member.node.takes_notes());
+            if !may_have_notes && !hold.is_ended() {
                 // The remaining grants would block other clients.
                 // `end` returns the nodes that might have a queue entry.
                 release::in_background(quorum, &hold.attempt, NodeSet::MAX, hold.end() != 0);
@@ -156,11 +158,16 @@ async fn renew_batch(
     let lease = millis(lease(first)).to_string();
     let mut hold_ids = Vec::with_capacity(batch.len());
     let mut keys = Vec::with_capacity(2 * batch.len());
-    for nth in batch {
+    let takes_notes = node.takes_notes();
+    for (position, nth) in batch.iter().enumerate() {
         let attempt = &renewals.holds[*nth].attempt;
         let lock: &QuorumLock = attempt.spec.prepared();
         hold_ids.push(lock.hold_id(attempt.id));
         keys.extend(lock.renewal_keys(index));
+        // The mutexes of a batch share the key of their notes, which comes last.
+        if takes_notes && (lock.layout != Layout::Mutex || position + 1 == batch.len()) {
+            keys.extend(lock.note_keys(&quorum.members, index));
+        }
     }
     let arguments: Vec<&str> = std::iter::once(lease.as_str()).chain(hold_ids.iter().map(HoldId::as_str)).collect();
     let slot = first.spec.prepared::<QuorumLock>().keys[index].slot;

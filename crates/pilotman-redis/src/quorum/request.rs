@@ -158,8 +158,9 @@ impl Broadcast {
         }
         reached.fetch_or(bit(index), Ordering::AcqRel);
         let sent = quorum.now();
-        let script_keys = lock.script_keys(index);
-        let call = ScriptCall::new(&lock.scripts().acquire, keys.slot, &script_keys, &arguments);
+        let takes_notes = node.takes_notes();
+        let script_keys = lock.keys_for(&quorum.members, index, takes_notes);
+        let call = ScriptCall::new(&lock.layout.scripts_for(takes_notes).acquire, keys.slot, &script_keys, &arguments);
         let answer = node.call(&call, Some(attempt)).await?;
         let (reply, micros) =
             parse_reply(&answer.value, self.proposal).ok_or_else(|| unexpected_reply("an acquire", &answer.value))?;

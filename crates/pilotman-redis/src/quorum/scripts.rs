@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use crate::common::records;
 use crate::dotnet;
-use crate::scripts::{MUTEX_RENEW, RELEASE_BATCH, RELEASED, SHARED_RENEW, SHOWN, Script};
+use crate::scripts::{MUTEX_NOTES, MUTEX_RENEW, RELEASE_BATCH, RELEASED, SHARED_NOTES, SHARED_RENEW, SHOWN, Script};
 
 macro_rules! lua {
     ($name:literal) => {
@@ -41,25 +41,20 @@ pub(super) struct Scripts {
     pub(super) force_release: Script,
 }
 
-const KEYS: &str = "local LOCK, QUEUE, WAITERS, COUNTER, RECORD, DETAILS, DONE = unpack(KEYS)\n";
-const DOTNET_KEYS: &str =
-    "local LOCK, QUEUE, WAITERS, COUNTER, RECORD, DETAILS, WRITER, DONE = unpack(KEYS)\nlocal READERS = LOCK\n";
+const MUTEX_KEYS: &str = "local LOCK, QUEUE, WAITERS, COUNTER, RECORD, DETAILS, NOTES, DONE = unpack(KEYS)\n";
+const SHARED_KEYS: &str = "local LOCK, QUEUE, WAITERS, COUNTER, RECORD, DETAILS, NOTES, DUE, DONE = unpack(KEYS)\n";
+const DOTNET_KEYS: &str = "local LOCK, QUEUE, WAITERS, COUNTER, RECORD, DETAILS, WRITER, NOTES, DUE, DONE = unpack(KEYS)\n\
+                           local READERS = LOCK\n";
 
-static MUTEX: LazyLock<Scripts> = LazyLock::new(|| {
-    let scripts =
-        Scripts::new(KEYS, &[SHOWN, lua!("mutex")], [lua!("acquire_fast"), lua!("release_fast")], &MUTEX_RENEW);
-    Scripts {
-        // The first string has one character per key, and the second string has one per argument. `n` means that each
-        // request has its own value, and `1` that the whole batch shares one value.
-        acquire: scripts.acquire.with_batch("nnnn1n", "1nn1111nnnn", &[lua!("acquire_batch")]),
-        release: scripts.release.with_batch("nnnn1n", "nn", &["local IDS_OFFSET, NOTES = N, nil\n", RELEASE_BATCH]),
-        ..scripts
-    }
+static MUTEX: LazyLock<Scripts> = LazyLock::new(|| Scripts::for_mutexes("nnnn1n"));
+/// Calls with notes have one more key, so they need batches of their own.
+static NOTED_MUTEX: LazyLock<Scripts> = LazyLock::new(|| Scripts::for_mutexes("nnnn1n1"));
+static SHARED: LazyLock<Scripts> = LazyLock::new(|| {
+    Scripts::new(SHARED_KEYS, &[SHARED_NOTES, lua!("details"), lua!("shared")], [""; 2], &SHARED_RENEW)
 });
-static SHARED: LazyLock<Scripts> =
-    LazyLock::new(|| Scripts::new(KEYS, &[lua!("details"), lua!("shared")], [""; 2], &SHARED_RENEW));
 static DOTNET_RW: LazyLock<Scripts> = LazyLock::new(|| {
-    Scripts::new(DOTNET_KEYS, &[lua!("details"), dotnet::RW, lua!("dotnet_rw")], [""; 2], &dotnet::RENEW)
+    let layout = [SHARED_NOTES, lua!("details"), dotnet::RW, lua!("dotnet_rw")];
+    Scripts::new(DOTNET_KEYS, &layout, [""; 2], &dotnet::RENEW)
 });
 /// Reads and updates the membership record.
 pub(super) static MEMBERSHIP: LazyLock<Script> =
@@ -73,9 +68,26 @@ impl Layout {
             Self::DotnetRw => &DOTNET_RW,
         }
     }
+
+    /// Returns the scripts for calls that have the keys of the notes, or lack them. Only their batches differ.
+    pub(super) fn scripts_for(self, with_notes: bool) -> &'static Scripts {
+        if with_notes && self == Self::Mutex { &NOTED_MUTEX } else { self.scripts() }
+    }
 }
 
 impl Scripts {
+    /// `key_columns` are the `keys` of [`Script::with_batch`].
+    fn for_mutexes(key_columns: &str) -> Self {
+        let fast_paths = [lua!("acquire_fast"), lua!("release_fast")];
+        let scripts = Self::new(MUTEX_KEYS, &[SHOWN, MUTEX_NOTES, lua!("mutex")], fast_paths, &MUTEX_RENEW);
+        let release_batch = ["local IDS_OFFSET, NOTES = N, KEYS[5 * N + 2]\n", RELEASE_BATCH];
+        Self {
+            acquire: scripts.acquire.with_batch(key_columns, "1nn1111nnnn", &[lua!("acquire_batch")]),
+            release: scripts.release.with_batch(key_columns, "nn", &release_batch),
+            ..scripts
+        }
+    }
+
     fn new(keys: &str, layout: &[&str], [fast_acquire, fast_release]: [&str; 2], renew: &'static Script) -> Self {
         let library = [keys, lua!("prelude"), &layout.concat(), lua!("common")].concat();
         let non_granting =

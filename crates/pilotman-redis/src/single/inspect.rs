@@ -11,7 +11,7 @@ use super::lock::RedisLock;
 use crate::common::foreign::{refuse_data, refuse_deletion};
 use crate::common::holders::{mutex_holder, shared_holder};
 use crate::common::kind::{HolderKind, Kind};
-use crate::common::listing::{distinct, held_locks, noted_mutexes};
+use crate::common::listing::held_locks;
 use crate::common::prune::BATCH_SIZE;
 use crate::common::timeout::with_admin_timeout;
 use crate::failure::unexpected_reply;
@@ -118,7 +118,7 @@ pub(crate) async fn list(node: &Arc<Node>) -> Result<Vec<Inspection>> {
         return Err(Error::unsupported("the locks of a Redis Cluster can't be listed"));
     }
     let mut found = Vec::new();
-    let targets = distinct([held_locks(node, ID_PREFIX).await?, noted_mutexes(node).await?].concat());
+    let targets = held_locks(node, ID_PREFIX).await?;
     for targets in targets.chunks(BATCH_SIZE) {
         let inspections = targets.iter().map(|target| async move {
             let lock = RedisLock::new(&node.spec, target)?;

@@ -88,14 +88,9 @@ impl RedisLock {
         })
     }
 
-    /// Returns the keys that the scripts need for notes: NOTES, and DUE unless this is a mutex.
+    /// Returns [`Kind::note_keys`].
     pub(crate) fn note_keys(&self, spec: &RedisNode) -> &[String] {
-        self.note_keys.get_or_init(|| match self.kind {
-            Kind::Mutex => vec![spec.shared_key("notes", self.keys.slot)],
-            Kind::Shared { .. } => {
-                vec![self.keys.shared_notes(&spec.key_format), spec.shared_key("due", self.keys.slot)]
-            }
-        })
+        self.note_keys.get_or_init(|| self.kind.note_keys(spec, &self.keys))
     }
 
     /// Returns the keys in the order that the scripts expect.

@@ -145,10 +145,9 @@ impl QuorumAcquire<'_> {
             let node = &quorum.members[index].node;
             // A cluster ignores a release whose marker exists. So the attempt's own marker is for its last release.
             let marker = node.spec.is_clustered().then(|| lock.keys[index].released(AttemptId(quorum.random().into())));
-            let mut keys = lock.script_keys(index);
-            keys.extend(marker.as_deref());
+            let (script, keys) = lock.release_on(&quorum.members, index, marker.as_deref());
             let arguments = [proposal.as_str(), hold_id.as_str(), node.publish_command()];
-            let work = node.run(&lock.scripts().release, lock.keys[index].slot, &keys, &arguments);
+            let work = node.run(script, lock.keys[index].slot, &keys, &arguments);
             let answer = within(node, end.since(quorum.now()), work).await;
             // The first copy of a repeated request might still be on its way.
             answer

@@ -24,6 +24,8 @@ end
 
 prune()
 local token = token_of(member)
+-- If the caller's grant was evicted, its note keeps the waiters ahead of it out, so it must not wait for them.
+local was_evicted = not token and is_noted(member)
 local place = '0'
 if entry and not token then place = enqueue(entry, ticket, ARGV[10], ms) end
 local first_waiter, first_ticket
@@ -33,6 +35,7 @@ if redis.call('EXISTS', QUEUE) == 1 then
     -- Pass our grant to the earlier waiter. Either both clients lack a quorum, or that waiter has one and is copying
     -- its hold to this node (fill.lua).
     release(member)
+    remove_note(member)
     place = enqueue(entry, ticket, ARGV[10], ms)
     hand_off(publish_command)
   end
@@ -41,6 +44,7 @@ end
 if token then
   -- The caller already has the grant. The earlier reply or notification was lost or is still in flight.
   extend(member, ms)
+  if NOTES then note_hold(member, ms) end
   if entry then leave(entry) end
   return {1, time[1], time[2], quarantined, token, free}
 end
@@ -52,10 +56,12 @@ if free > 0 and not is_single and admits(member, permits) then
   return refusal(free, 3, '')
 end
 -- Grant the lock if no subscribed waiter is ahead.
-if (not first_waiter or entry and not is_ahead_of_us(first_waiter, first_ticket)) and admits(member, permits) then
+local is_next = was_evicted or not first_waiter or entry and not is_ahead_of_us(first_waiter, first_ticket)
+if is_next and admits(member, permits) then
   if entry then leave(entry) end
   token = PROPOSAL == '0' and '0' or next_token()
   grant(member, owner, ms, token)
+  if NOTES then note_hold(member, ms) end
   return {1, time[1], time[2], quarantined, token, free}
 end
 local tag, kind, hold = holder()

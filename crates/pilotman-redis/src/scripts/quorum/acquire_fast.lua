@@ -2,7 +2,8 @@
 -- functions. If it grants the lock with the proposed token, it returns the node's time in microseconds. Otherwise
 -- it falls through to acquire.lua.
 local call, record_prefix, token = redis.call, ARGV[1], ARGV[2]
-if record_prefix ~= '' and call('EXISTS', KEYS[1], KEYS[2], KEYS[6]) == 0 then
+if record_prefix ~= '' and call('EXISTS', KEYS[1], KEYS[2], KEYS[6]) == 0
+  and not (KEYS[7] and call('HGET', KEYS[7], KEYS[1])) then
   -- A user without the right to MGET takes the general path.
   local found = redis.pcall('MGET', KEYS[5], KEYS[4])
   local record, last = found[1], found[2]
@@ -14,7 +15,11 @@ if record_prefix ~= '' and call('EXISTS', KEYS[1], KEYS[2], KEYS[6]) == 0 then
     local fits = token == '0' or #token == 16 and token - now <= 6e7 and (not last or #last == 16 and last < token)
     if fits and now >= 1e15 then
       if token ~= '0' then call('SET', KEYS[4], token, 'PX', '86400000') end
-      call('SET', KEYS[1], ARGV[3] .. ':' .. token .. ':' .. ARGV[4], 'PX', ARGV[5])
+      local value = ARGV[3] .. ':' .. token .. ':' .. ARGV[4]
+      call('SET', KEYS[1], value, 'PX', ARGV[5])
+      if KEYS[7] then
+        call('HSET', KEYS[7], KEYS[1], value .. ' ' .. time[1] .. string.sub('00000' .. time[2], -6) .. ' ' .. ARGV[5])
+      end
       return now
     end
   end

@@ -53,7 +53,8 @@ local function enqueue(entry, ticket, place, ms)
     redis.call('PEXPIRE', QUEUE, math.max(redis.call('PTTL', QUEUE), 2 * ms))
   end
   redis.call('ZADD', QUEUE, ticket, entry)
-  redis.call('HSET', WAITERS, entry, string.format('%.0f|%s|%.0f', NOW + ms, place, ms))
+  -- A waiter that takes notes begins its time with a 0, which other clients read as the same number.
+  redis.call('HSET', WAITERS, entry, string.format('%s%.0f|%s|%.0f', NOTES and '0' or '', NOW + ms, place, ms))
   extend_expiry(QUEUE, 2 * ms)
   extend_expiry(WAITERS, 2 * ms)
   on_wait(string.match(entry, '^[^|]*'), ms)
@@ -83,14 +84,16 @@ local function listens(publish_command, channel)
   return redis.call('PUBSUB', publish_command == 'SPUBLISH' and 'SHARDNUMSUB' or 'NUMSUB', channel)[2] > 0
 end
 
--- Returns entry, ticket, place and initial lease of the first live waiter at or after position `at`. Removes dead
--- waiters.
+-- Returns entry, ticket, place and initial lease of the first live waiter at or after position `at`, and whether a
+-- hand-off must write a note for it. Only a waiter that takes notes would remove one. Removes dead waiters.
 local function first_alive(at)
   while true do
     local first = redis.call('ZRANGE', QUEUE, at, at, 'WITHSCORES')
     if not first[1] then return nil end
     local expires, place, ms = string.match(redis.call('HGET', WAITERS, first[1]) or '', '^(%d+)|(%d+)|(%d+)$')
-    if expires and expires + 0 > NOW then return first[1], first[2] + 0, place, ms end
+    if expires and expires + 0 > NOW then
+      return first[1], first[2] + 0, place, ms, NOTES and string.sub(expires, 1, 1) == '0'
+    end
     leave(first[1])
   end
 end
@@ -105,7 +108,7 @@ local function hand_off(publish_command)
   if left_free() > 0 then return nil end
   local at = 0
   while true do
-    local entry, ticket, place, ms = first_alive(at)
+    local entry, ticket, place, ms, wants_note = first_alive(at)
     if not entry then return nil end
     local member, channel, owner, permits = parts(entry)
     local is_listening = listens(publish_command, channel)
@@ -121,6 +124,7 @@ local function hand_off(publish_command)
     if message and notify(publish_command, channel, message) then
       leave(entry)
       grant(member, owner, tonumber(ms), token)
+      if wants_note then note_hold(member, tonumber(ms)) end
     else
       -- The waiter may be reconnecting, so let its entry expire instead of removing it.
       at = at + 1

@@ -22,7 +22,8 @@ function on_leave(entry)
 end
 
 local function admits(member)
-  return not blocking_writer() and (is_reader(member) or redis.call('SCARD', READERS) == 0)
+  local is_free = not blocking_writer() and (is_reader(member) or redis.call('SCARD', READERS) == 0)
+  return is_free and notes_admit(member, 0, NOW, 0)
 end
 
 local function extend(member, ms)
@@ -52,14 +53,23 @@ end
 
 local function time_left()
   local ms = redis.call('PTTL', blocking_writer() and WRITER or READERS)
-  return ms == -2 and 0 or ms
+  if ms ~= -2 then return ms end
+  local first_note = NOTES and redis.call('ZRANGE', NOTES, 0, 0, 'WITHSCORES')[2]
+  return first_note and math.max(first_note - NOW, 1) or 0
 end
 
 local function holder()
   local writer = blocking_writer()
   local ids, kind = writer and {writer} or redis.call('SMEMBERS', READERS), 0
+  if NOTES and #ids == 0 then ids = redis.call('ZRANGE', NOTES, 0, -1) end
   for _, id in ipairs(ids) do
     if not is_ours(id) then kind = 1 end
   end
   return #ids == 1 and string.sub(redis.sha1hex(ids[1]), 1, 12) or '', kind, ids[1] and details(ids[1])
+end
+
+local holds_in_keys = holds
+
+local function holds()
+  return with_noted_holds(holds_in_keys(), NOW)
 end

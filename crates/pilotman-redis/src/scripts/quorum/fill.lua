@@ -6,7 +6,8 @@ local member, lease, entry = ARGV[3], tonumber(ARGV[5]), ARGV[8]
 prune()
 if not token_of(member) then
   local blocked
-  if redis.call('EXISTS', QUEUE) == 1 then blocked = hand_off(ARGV[6]) end
+  -- If the caller's grant was evicted, its note has kept its place.
+  if redis.call('EXISTS', QUEUE) == 1 and not is_noted(member) then blocked = hand_off(ARGV[6]) end
   if not token_of(member) then
     if blocked or not admits(member, ARGV[7]) then
       enqueue(entry, 0, ARGV[10], math.floor(lease / 2))
@@ -15,6 +16,7 @@ if not token_of(member) then
     leave(entry)
     if ARGV[9] ~= '0' then raise(ARGV[9]) end
     grant(member, ARGV[4], lease, ARGV[9])
+    if NOTES then note_hold(member, lease) end
   end
 end
 return {1}

@@ -19,8 +19,16 @@ function leave_free_if_due(token, period, shift, length)
   if period and periods(PROPOSAL) > periods(token) then redis.call('SET', TURN, '', 'PX', length, 'NX') end
 end
 
-local function admits()
-  return redis.call('EXISTS', LOCK) == 0
+local function note_hold()
+  note(redis.call('GET', LOCK), redis.call('PTTL', LOCK))
+end
+
+local function is_noted(member)
+  return string.sub(live_note() or '', 1, #member) == member
+end
+
+local function admits(member)
+  return redis.call('EXISTS', LOCK) == 0 and (not live_note() or is_noted(member))
 end
 
 local function grant(member, owner, ms, token)
@@ -48,21 +56,21 @@ local function release(member)
 end
 
 local function time_left()
-  local ms = redis.call('PTTL', LOCK)
-  return ms == -2 and 0 or ms
+  local _, ms = current()
+  return ms or 0
 end
 
 local function holder()
-  local value = redis.call('GET', LOCK)
+  local value, ms = current()
   if not value then return '', 0 end
   local ours, hold = string.match(value, '^(pq:%x+):?(.*)$')
-  local kind = string.match(shown(value, redis.call('PTTL', LOCK)), '^%a+')
+  local kind = string.match(shown(value, ms), '^%a+')
   local code = kind == 'pq' and 0 or kind == 'data' and 2 or kind == 'cache' and 5 or 1
   return string.sub(redis.sha1hex(ours or value), 1, 12), code, hold
 end
 
 local function holds()
-  local value, ms = redis.call('GET', LOCK), redis.call('PTTL', LOCK)
+  local value, ms = current()
   if not value then return {} end
   local member, details = string.match(value, '^(pq:%x+):(%d+:.*)$')
   return {{member or shown(value, ms), ms, details or ''}}

@@ -9,9 +9,10 @@ local has_waiters = redis.call('EXISTS', QUEUE) == 1
 local left_queue = has_waiters and (ARGV[5] or '') ~= '' and leave(ARGV[5])
 local token = ARGV[6] and token_of(ARGV[2])
 local held = release(ARGV[2])
+local was_noted = remove_note(ARGV[2])
 if held then note_release() end
 if has_waiters and held and token then leave_free_if_due(token, ARGV[6], ARGV[7], ARGV[8]) end
-if has_waiters and (held or left_queue) then
+if has_waiters and (held or was_noted or left_queue) then
   if ARGV[4] == '1' then wake(ARGV[3]) else hand_off(ARGV[3]) end
 end
 return held and 1 or 0

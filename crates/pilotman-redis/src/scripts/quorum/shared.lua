@@ -11,11 +11,8 @@ end
 
 local function admits(member, permits)
   local count = redis.call('ZCARD', LOCK)
-  if count == 0 then return true end
-  local mode = string.sub(member, 1, 1)
-  if mode == 'p' then return count < tonumber(permits) end
-  if mode == 'r' then return string.sub(redis.call('ZRANGE', LOCK, 0, 0)[1], 1, 1) ~= 'w' end
-  return false
+  permits = tonumber(permits)
+  return has_room(LOCK, count, member, permits) and notes_admit(member, permits, NOW, count)
 end
 
 local function grant(member, owner, ms, token)
@@ -44,13 +41,18 @@ local function release(member)
   return redis.call('ZREM', LOCK, member) == 1
 end
 
+-- Returns the key of the holders, or that of their notes if the holders were evicted.
+local function known_holders()
+  return NOTES and redis.call('EXISTS', LOCK) == 0 and NOTES or LOCK
+end
+
 local function time_left()
-  local next = redis.call('ZRANGE', LOCK, 0, 0, 'WITHSCORES')[2]
+  local next = redis.call('ZRANGE', known_holders(), 0, 0, 'WITHSCORES')[2]
   return next and math.max(next - NOW, 1) or 0
 end
 
 local function holder()
-  local first = redis.call('ZRANGE', LOCK, 0, 1)
+  local first = redis.call('ZRANGE', known_holders(), 0, 1)
   if not first[1] then return '', 0 end
   return first[2] and '' or string.sub(redis.sha1hex(first[1]), 1, 12), 0, details(first[1])
 end
@@ -61,7 +63,7 @@ local function holds()
   for i = 1, #all, 2 do
     found[#found + 1] = {all[i], all[i + 1] - NOW, details(all[i])}
   end
-  return found
+  return with_noted_holds(found, NOW)
 end
 
 local function end_hold(member)

@@ -109,7 +109,19 @@ impl Layout {
 
 /// Runs a test with each layout of one Redis at the same time, each on its own server with these arguments.
 pub(crate) fn on_one_server(arguments: &[&str], test: impl AsyncFn(Layout, &mut Node) + Sync) {
-    let layouts = Layout::all().filter(|layout| !layout.is_quorum);
+    on_own_servers(Layout::all().filter(|layout| !layout.is_quorum), arguments, test);
+}
+
+/// Like [`on_one_server`], but also with the layouts of a quorum.
+pub(crate) fn on_all_layouts(arguments: &[&str], test: impl AsyncFn(Layout, &mut Node) + Sync) {
+    on_own_servers(Layout::all(), arguments, test);
+}
+
+fn on_own_servers(
+    layouts: impl Iterator<Item = Layout>,
+    arguments: &[&str],
+    test: impl AsyncFn(Layout, &mut Node) + Sync,
+) {
     super::setups::on_each(layouts, async |layout| test(layout, &mut Node::start(arguments).unwrap()).await);
 }
 

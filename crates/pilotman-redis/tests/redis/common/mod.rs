@@ -132,7 +132,10 @@ pub(crate) async fn listening(node: &Node, count: usize) {
 /// Returns the keys that belong to locks.
 pub(crate) fn keys(node: &Node) -> Vec<String> {
     let all = node.cli(&["KEYS", "*"]).unwrap();
-    let is_permanent = |key: &str| ["pilotman:token", "pilotman:mark", "pilotman:confirm"].contains(&key);
+    let is_permanent = |key: &str| {
+        ["pilotman:token", "pilotman:mark", "pilotman:confirm", "pilotman:quorum"].contains(&key)
+            || key.starts_with("pilotman:quorum:token:")
+    };
     all.items().iter().filter_map(Reply::text).filter(|key| !is_permanent(key)).map(str::to_owned).collect()
 }
 

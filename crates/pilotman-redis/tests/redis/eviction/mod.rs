@@ -1,6 +1,7 @@
 //! A server that evicts keys when its memory is full.
 
 mod notes;
+mod quorum;
 mod records;
 mod refusals;
 

@@ -5,7 +5,7 @@ use pilotman_core::{LockOptions, Locks, LossReason, Primitive, Release};
 use pilotman_testkit::servers::redis::{Cluster, Node};
 
 use super::evict_all;
-use crate::common::layouts::on_one_server;
+use crate::common::layouts::{on_all_layouts, on_one_server};
 use crate::common::setups::{cache, on_each_version, user_without_info, without_info};
 use crate::common::*;
 
@@ -19,7 +19,7 @@ async fn is_free(locks: &Locks, name: &str) -> bool {
 
 #[test]
 fn each_kind_of_lock_stays_held_until_its_holder_has_stopped() {
-    on_one_server(&cache("volatile-lru"), async |layout, node| {
+    on_all_layouts(&cache("volatile-lru"), async |layout, node| {
         let guard = layout.lock(node.port()).lease(SAFE_LEASE).try_acquire().await.unwrap().unwrap();
         evict_all(node);
         let rival = layout.rival(node.port());
@@ -35,7 +35,7 @@ fn each_kind_of_lock_stays_held_until_its_holder_has_stopped() {
 
 #[test]
 fn renewal_moves_the_note_in_real_time() {
-    on_one_server(&cache("volatile-lru"), async |layout, node| {
+    on_all_layouts(&cache("volatile-lru"), async |layout, node| {
         let guard = layout.lock(node.port()).lease(ms(3000)).acquire().await.unwrap();
         eventually("the first lease is over", LONG, || guard.renewals() >= 4).await;
         layout.evict(node);
@@ -46,7 +46,7 @@ fn renewal_moves_the_note_in_real_time() {
 /// With a lease of 3 s, a hand-off grants the whole lease, so no renewal follows at once.
 #[test]
 fn hand_off_writes_the_note_of_the_next_holder_in_real_time() {
-    on_one_server(&cache("volatile-lru"), async |layout, node| {
+    on_all_layouts(&cache("volatile-lru"), async |layout, node| {
         if !layout.has_queue() {
             return;
         }
@@ -136,7 +136,7 @@ async fn late_release_leaves_the_note_of_the_next_holder() {
 
 #[test]
 fn operator_sees_and_removes_a_note_without_a_key() {
-    on_one_server(&cache("volatile-lru"), async |layout, node| {
+    on_all_layouts(&cache("volatile-lru"), async |layout, node| {
         let guard = layout.hold(node).await;
         evict_all(node);
         let operator = layout.client(at(node.port()));

@@ -1,6 +1,6 @@
 //! Tests the quorum backend with faulty nodes, networks, clocks and clients. Each test has its own nodes.
 
-mod history;
+pub(crate) mod history;
 mod minority;
 pub(crate) mod quorum;
 
