@@ -17,7 +17,12 @@ pub(super) fn check(server_info: &ServerInfo) -> Vec<Finding> {
     if limit > 0
         && let Some(used) = server_info.number("used_memory")
     {
-        findings.extend(memory_usage(limit, used.saturating_sub(uncounted), policy == "noeviction"));
+        let refuses_when_full = match Policy::new("1", policy) {
+            Policy::Nothing => true,
+            Policy::Volatile => !server_info.has_expiring_keys(),
+            _ => false,
+        };
+        findings.extend(memory_usage(limit, used.saturating_sub(uncounted), refuses_when_full));
     }
     findings
 }

@@ -91,6 +91,13 @@ pub(super) async fn ask(connection: &ServerConnection) -> Result<ServerInfo> {
 }
 
 impl ServerInfo {
+    /// Returns whether any database has a key with an expiry. Only such keys can go under the policies `volatile-*`.
+    pub(super) fn has_expiring_keys(&self) -> bool {
+        let databases = self.info.iter().filter(|(name, _)| name.starts_with("db"));
+        let mut fields = databases.flat_map(|(_, fields)| fields.split(','));
+        fields.any(|field| field.strip_prefix("expires=").is_some_and(|count| count != "0"))
+    }
+
     pub(super) fn info(&self, field: &str) -> Option<&str> {
         self.info.get(field).map(String::as_str)
     }

@@ -1,5 +1,6 @@
 //! A server that evicts keys when its memory is full.
 
+mod full;
 mod notes;
 mod quorum;
 mod records;
