@@ -79,8 +79,7 @@ fn read_kubeconfig(mut options: Kubernetes) -> Result<Settings, KubeconfigError>
 fn bypasses_proxy(server: &Uri) -> bool {
     let exceptions = env::var("NO_PROXY").or_else(|_| env::var("no_proxy")).unwrap_or_default();
     // The matcher needs some proxy, but only its exceptions matter here.
-    #[allow(deprecated, reason = "its replacement needs hyper-util 0.1.23")]
-    let matcher = Matcher::builder().all("http://proxy.invalid").no(exceptions).build();
+    let matcher = Matcher::builder().all("http://proxy.invalid").no(exceptions).build_lossy();
     matches!(server.host(), Some("localhost" | "127.0.0.1" | "[::1]")) || matcher.intercept(server).is_none()
 }
 

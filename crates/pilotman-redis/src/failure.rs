@@ -1,6 +1,6 @@
 //! Maps server and network failures to errors for the caller.
 //!
-//! The workarounds here are for `redis` 1.8.6.
+//! The workarounds here are for `redis` 1.8.7.
 
 use std::io;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Opens the connections to a cluster, and sends requests through them.
 //!
-//! The workarounds here are for `redis` 1.8.6. The deadlock that `MAX_IN_FLIGHT` avoids involves an async lock, which
+//! The workarounds here are for `redis` 1.8.7. The deadlock that `MAX_IN_FLIGHT` avoids involves an async lock, which
 //! `redis` 1.8.4 replaced with a synchronous one.
 
 use std::collections::{BTreeMap, HashMap};

@@ -1,6 +1,6 @@
 //! Opens one connection to one server: the socket, TLS and the login.
 //!
-//! The workarounds here are for `redis` 1.8.6.
+//! The workarounds here are for `redis` 1.8.7.
 
 use std::io;
 use std::sync::Arc;

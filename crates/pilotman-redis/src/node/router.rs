@@ -3,7 +3,7 @@
 //! The driver opens connections through a function without a `self`, which must find the right [`Dialer`]. So each
 //! dialer registers an id, which the driver passes to that function as the user name. The id never reaches a server.
 //!
-//! The workarounds here are for `redis` 1.8.6.
+//! The workarounds here are for `redis` 1.8.7.
 
 use std::collections::BTreeMap;
 use std::pin::pin;

@@ -1,6 +1,6 @@
 //! Chooses among the addresses of a host, some of which might drop all packets or serve no clients.
 //!
-//! The workarounds here are for `zookeeper-client` 0.11.2.
+//! The workarounds here are for `zookeeper-client` 0.11.3.
 
 use std::io;
 use std::net::SocketAddr;

@@ -1,6 +1,6 @@
 //! Configures SASL `DIGEST-MD5` authentication.
 //!
-//! The workarounds here are for `zookeeper-client` 0.11.2.
+//! The workarounds here are for `zookeeper-client` 0.11.3.
 
 use pilotman_connect::Source;
 use pilotman_core::{Error, Result};

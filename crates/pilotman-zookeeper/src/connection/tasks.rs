@@ -1,7 +1,7 @@
 //! Gives the driver a runtime for its tasks. By default the driver looks one up in a link-time registry. In some
 //! programs the linker omits the entry, and the driver panics when it connects.
 //!
-//! The workarounds here are for `zookeeper-client` 0.11.2 and `spawns-core` 1.1.2.
+//! The workarounds here are for `zookeeper-client` 0.11.3 and `spawns-core` 1.1.2.
 
 use std::future::{Future, poll_fn};
 use std::io::pipe;

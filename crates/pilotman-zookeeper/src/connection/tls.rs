@@ -1,6 +1,6 @@
 //! Configures TLS, and explains failed handshakes.
 //!
-//! The workarounds here are for `zookeeper-client` 0.11.2.
+//! The workarounds here are for `zookeeper-client` 0.11.3.
 
 use std::io;
 use std::sync::Arc;

@@ -7,7 +7,7 @@
 //! Other local users can reach these ports, and must not get a connection that uses this client's certificate. So the
 //! driver and the tunnel authenticate each other with a key that exists only in memory.
 //!
-//! The workarounds here are for `zookeeper-client` 0.11.2.
+//! The workarounds here are for `zookeeper-client` 0.11.3.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;

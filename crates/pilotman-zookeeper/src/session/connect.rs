@@ -1,6 +1,6 @@
 //! Connects to the ensemble and opens a session.
 //!
-//! The workarounds here are for `zookeeper-client` 0.11.2.
+//! The workarounds here are for `zookeeper-client` 0.11.3.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 //! The driver restores its watches before its SASL login is complete. Since ZooKeeper 3.8.4 and 3.9.2, a server drops
 //! an event if the client may not read the node. So a change during the login uses up the watch without an event.
 //!
-//! The workarounds here are for `zookeeper-client` 0.11.2.
+//! The workarounds here are for `zookeeper-client` 0.11.3.
 
 use zookeeper_client::{Client, OneshotWatcher, SessionState, StateWatcher, WatchedEvent};
 

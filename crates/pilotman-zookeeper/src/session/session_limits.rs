@@ -1,7 +1,7 @@
 //! Queries the session timeout limits of each member (server) of the ensemble. If a session moves to a member with a
 //! lower limit, the session's timeout is shortened permanently, and the driver doesn't report the change.
 //!
-//! The workarounds here are for `zookeeper-client` 0.11.2.
+//! The workarounds here are for `zookeeper-client` 0.11.3.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -5,7 +5,7 @@
 //! - The driver sends the watches before its SASL login is complete, and the server requires that login.
 //! - The watches need several requests. The driver gives them all the same id, and then rejects the second reply.
 //!
-//! The workarounds here are for `zookeeper-client` 0.11.2.
+//! The workarounds here are for `zookeeper-client` 0.11.3.
 
 use std::sync::Arc;
 
