@@ -99,8 +99,8 @@ fn directories(home: Option<&Path>, uid: u32, outer_uid: u32) -> (PathBuf, Optio
     let in_tmp = |uid| PathBuf::from(format!("/var/tmp/pilotman-{uid}"));
     match home.filter(is_usable_home) {
         Some(home) => (home.join(DIRECTORY_IN_HOME), Some(in_tmp(outer_uid))),
-        // Older versions name the directory after the uid inside the user namespace. Use that directory as the
-        // fallback, so that their jobs are excluded too.
+        // A job that can't read `/proc` names the directory after the uid inside the user namespace. Use that
+        // directory as the fallback, so that such a job is excluded too.
         None => (in_tmp(outer_uid), (uid != outer_uid).then(|| in_tmp(uid))),
     }
 }

@@ -63,7 +63,7 @@ fn nested_call_detects_outer_lock_when_home_is_hidden() {
 }
 
 #[test]
-fn nested_call_gets_no_option_that_older_versions_reject() {
+fn job_does_not_get_the_url_of_the_default_backend() {
     let script = "$PILOTMAN run x sh -c 'echo ${PILOTMAN_BACKEND-none}; $PILOTMAN run y true'";
     if let Some(stdout) = run_in_namespace(script) {
         assert_eq!(stdout, "none\n");

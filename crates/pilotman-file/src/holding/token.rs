@@ -123,16 +123,11 @@ impl Counter {
         Err(Error::rejected(format!("{} keeps being removed", self.lock_path.path.display())))
     }
 
-    /// Creates the counter at zero. The file is written before it is renamed into place, because releases up to 0.1.11
-    /// refuse an empty one.
+    /// Creates an empty counter, which counts as zero.
     fn create(&self, shared: &Shared) -> Result<()> {
         let directory = directory::open_or_create(&self.lock_path.directory, shared.trust)?;
-        let durable = shared.options.durable_tokens;
-        sys::create(&directory, &self.lock_path, shared.trust, |file| {
-            sys::write_at(file, format!("{:020}\n", 0).as_bytes(), 0)?;
-            if durable { sys::flush(file) } else { Ok(()) }
-        })?;
-        if durable {
+        sys::create(&directory, &self.lock_path, shared.trust, |_| Ok(()))?;
+        if shared.options.durable_tokens {
             let synced = sys::flush_name(&self.lock_path.path);
             let synced = synced.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO));
             synced.map_err(|errno| failed("can't create the token counter", &self.lock_path.path, errno))?;
@@ -169,7 +164,7 @@ fn flush(file: &LockFile, lock_path: &LockPath, shared: &Shared) -> Result<()> {
 }
 
 fn parse(content: &[u8]) -> Option<u64> {
-    // A power failure can leave a new file without its content: empty, or filled with zeros.
+    // A new file is empty, and a power failure can leave it filled with zeros.
     if content.len() <= COUNTER_BYTES && content.iter().all(|byte| *byte == 0) {
         return Some(0);
     }

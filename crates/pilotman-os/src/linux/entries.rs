@@ -11,9 +11,7 @@ use pilotman_core::unstable::{lock, logs};
 use pilotman_core::{Error, Result};
 
 use super::latch::{ATTEMPT_TIMEOUT, Latched, RELEASE_TIMEOUT, RETRY_TIMEOUT};
-use super::layout::{
-    ENTRIES, HELD, NAME_BYTES, NOTIFIED, PERMIT, READ, SINCE_IS_LAST_ATTEMPT, TableEntry, WAITING, WRITE,
-};
+use super::layout::{ENTRIES, HELD, NAME_BYTES, NOTIFIED, PERMIT, READ, TableEntry, WAITING, WRITE};
 use super::lock_id::LockId;
 use super::process::{Liveness, Process, free_member, has_stopped, is_dead, now};
 use super::wait::TableWait;
@@ -106,7 +104,6 @@ impl Process {
             match survey.own_entry {
                 Some((index, _)) => {
                     if let Some(entry) = self.entry(index) {
-                        entry.limit.store(lock_id.limit, Ordering::Relaxed);
                         entry.token.store(token, Ordering::Relaxed);
                         entry.since.store(now(), Ordering::Relaxed);
                         entry.state.store(HELD, Ordering::SeqCst);
@@ -295,7 +292,6 @@ impl Process {
         })?;
         if let Some(entry) = self.entry(own_entry) {
             entry.since.store(now(), Ordering::Relaxed);
-            entry.limit.store(SINCE_IS_LAST_ATTEMPT, Ordering::Relaxed);
             entry.state.store(WAITING, Ordering::SeqCst);
         }
         if wait.set_blockers(blockers) {
@@ -380,7 +376,6 @@ impl Latched<'_> {
         entry.key[0].store(lock_id.key[0], Ordering::Relaxed);
         entry.key[1].store(lock_id.key[1], Ordering::Relaxed);
         entry.kind.store(lock_id.kind, Ordering::Relaxed);
-        entry.limit.store(if state == HELD { lock_id.limit } else { SINCE_IS_LAST_ATTEMPT }, Ordering::Relaxed);
         entry.state.store(state, Ordering::Relaxed);
         entry.token.store(token, Ordering::Relaxed);
         entry.since.store(now(), Ordering::Relaxed);

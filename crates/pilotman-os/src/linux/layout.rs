@@ -29,9 +29,6 @@ pub(crate) const WAITING: u32 = 2;
 /// The waiter was notified that it can try again.
 pub(crate) const NOTIFIED: u32 = 3;
 
-/// Stored in a waiter's [`TableEntry::limit`]. Without it, 0.1.11 would never take that waiter for stopped.
-pub(crate) const SINCE_IS_LAST_ATTEMPT: u32 = u32::MAX;
-
 /// Kinds of an entry.
 pub(crate) const MUTEX: u32 = 1;
 pub(crate) const READ: u32 = 2;
@@ -151,8 +148,8 @@ pub(crate) struct TableEntry {
     pub(crate) attempt: [AtomicU64; 2],
     /// The length of `name`, in bytes.
     pub(crate) length: AtomicU32,
-    /// A semaphore's number of permits. For a wait, [`SINCE_IS_LAST_ATTEMPT`].
-    pub(crate) limit: AtomicU32,
+    /// Holds any value. Releases up to 0.2.0 write it.
+    _unused: AtomicU32,
     pub(crate) name: [AtomicU64; NAME_BYTES / 8],
 }
 

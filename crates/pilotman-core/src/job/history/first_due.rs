@@ -1,7 +1,7 @@
 //! The word by which a scheduler says when a new job is first due.
 //!
 //! It takes the place of the owner in a withdrawn record, and a backfill carries it among its fields. It shares nothing
-//! with `schedule=`, which tells older releases that they may catch up on any due time.
+//! with `schedule=`, which tells a scheduler that it may catch up on any due time.
 
 use std::time::Duration;
 
