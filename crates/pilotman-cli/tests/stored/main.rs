@@ -27,7 +27,7 @@ use self::places::Place;
 use self::scenarios::{Client, SCENARIOS};
 
 /// The releases whose data is frozen: each that has changed a format, and 0.1.11, the last that wrote `next` in a store.
-const RELEASES: [&str; 8] = ["0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5", "0.1.6", "0.1.11"];
+const RELEASES: [&str; 9] = ["0.1.0", "0.1.1", "0.1.2", "0.1.3", "0.1.4", "0.1.5", "0.1.6", "0.1.11", "0.2.0"];
 
 fn data_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/stored/data")
@@ -61,19 +61,6 @@ fn open_all(backend: &str, first_release: &str, place: &mut dyn Place) {
     }
 }
 
-/// The text of a record is the same on every backend, so one dump pins the word `r=` until its release is frozen.
-#[test]
-fn details_of_earlier_runs() {
-    if is_skipped("redis") {
-        return;
-    }
-    let lines = read(&data_directory().join("details/redis.jsonl"));
-    let (stored, entries) = lines.split_first().unwrap();
-    let mut place = places::Redis::with_nodes(1);
-    place.restore(entries);
-    scenarios::details::check(&Client { version: &Version::current(), url: place.url() }, stored);
-}
-
 /// A line has the backend, the server that it needs, the first release that has it, and its place.
 macro_rules! backends {
     ($($backend:ident $(on $server:literal)? since $release:literal: $place:expr;)*) => {$(
@@ -103,7 +90,9 @@ backends! {
     postgres on "postgres" since "0.1.0": places::Postgres::sessions();
     postgres_table on "postgres" since "0.1.2": places::Postgres::table();
     redis on "redis" since "0.1.0": places::Redis::with_nodes(1);
+    redis_cache on "redis" since "0.2.0": places::Redis::with_caches(1);
     redlock on "redlock" since "0.1.0": places::Redis::with_nodes(3);
+    redlock_cache on "redlock" since "0.2.0": places::Redis::with_caches(3);
     s3 on "minio" since "0.1.2": places::S3::default();
     zookeeper on "zookeeper" since "0.1.0": places::ZooKeeper::default();
 }

@@ -3,6 +3,7 @@
 mod files;
 mod keys;
 mod objects;
+mod redis;
 mod sql;
 mod stand_ins;
 
@@ -13,8 +14,9 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 
 pub(crate) use self::files::Directory;
-pub(crate) use self::keys::{Etcd, Redis, ZooKeeper};
+pub(crate) use self::keys::{Etcd, ZooKeeper};
 pub(crate) use self::objects::{Azure, Kubernetes, MongoDb, S3};
+pub(crate) use self::redis::Redis;
 pub(crate) use self::sql::{MySql, Postgres};
 pub(crate) use self::stand_ins::{MsSql, Oracle};
 

@@ -1,13 +1,17 @@
 //! What a release is made to store, and what the current command must make of it.
 
+mod redis;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde_json::{Value, json};
 
+use self::redis::{due, lost_start, notes};
 use crate::command::{Ended, Version};
 use crate::is_at_least;
+use crate::places::with_options;
 
 /// The exit status of a run that is refused.
 const NOT_ACQUIRED: i32 = 75;
@@ -55,6 +59,13 @@ impl Client<'_> {
     fn runs(&self, options: &str, name: &str) -> bool {
         self.call(&format!("run {options}"), &[name, "echo", "ran"]).expect(0) == "ran\n"
     }
+
+    /// Removes all that `prune` doesn't spare, if the backend has that.
+    #[track_caller]
+    fn prune(&self) {
+        let pruned = self.call("prune --older-than 0s --yes", &[]);
+        assert!(matches!(pruned.status, Some(0 | UNSUPPORTED)), "{pruned:?}");
+    }
 }
 
 pub(crate) struct Scenario {
@@ -85,7 +96,7 @@ scenarios! {
     dead_waiter: |backend| is_store(backend).then_some("0.1.2"),
     ticks: |backend| with_records(backend, "0.1.3"),
     withdrawn_start: |backend| with_records(backend, "0.1.3"),
-    lease_id: |backend| (is_store(backend) || backend == "redis").then_some("0.1.3"),
+    lease_id: |backend| (is_store(backend) || backend.starts_with("redis")).then_some("0.1.3"),
     schedule: |backend| with_records(backend, "0.1.4"),
     attempts: |backend| with_records(backend, "0.1.5"),
     placeholder: |backend| with_records(backend, "0.1.5"),
@@ -93,7 +104,12 @@ scenarios! {
     lost_start: |backend| (backend == "redis").then_some("0.1.6"),
     details: |backend| with_records(backend, "0.2.0"),
     pages: |backend| with_records(backend, "0.2.0"),
-    // The last, because its check prunes the records.
+    origins: |backend| (backend == "file").then_some("0.2.0"),
+    schemas: |backend| (backend == "postgres").then_some("0.2.0"),
+    notes: |backend| backend.ends_with("_cache").then_some("0.2.0"),
+    due: |backend| backend.ends_with("_cache").then_some("0.2.0"),
+    // The last two, because their checks prune the records.
+    spared_interval: |backend| with_records(backend, "0.2.0"),
     tokens: |_| Some("0.1.0"),
 }
 
@@ -129,6 +145,12 @@ fn now_in_millis() -> f64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64() * 1000.0
 }
 
+/// Returns whether a page may have forgotten a tick that ran at this time.
+fn may_have_expired(began: &Value) -> bool {
+    const LIFETIME_MS: f64 = 100.0 * 86_400_000.0;
+    now_in_millis() - began.as_f64().unwrap() >= LIFETIME_MS
+}
+
 mod tokens {
     use super::*;
 
@@ -138,8 +160,7 @@ mod tokens {
 
     pub(super) fn check(client: &Client<'_>, stored: &Value) {
         // No counter may go, because the clock is far behind them.
-        let pruned = client.call("prune --older-than 0s --yes", &[]);
-        assert!(matches!(pruned.status, Some(0 | UNSUPPORTED)), "{pruned:?}");
+        client.prune();
 
         for (lock, token) in stored.as_object().unwrap() {
             let next = take_token(client, lock);
@@ -354,7 +375,7 @@ mod crash {
 }
 
 /// Earlier ticks keep their exit status, duration and host.
-pub(crate) mod details {
+mod details {
     use super::*;
 
     pub(super) fn store(client: &Client<'_>) -> Value {
@@ -371,7 +392,7 @@ pub(crate) mod details {
         client.json("jobs --json --history detailed").as_array().unwrap().iter().map(details).collect()
     }
 
-    pub(crate) fn check(client: &Client<'_>, stored: &Value) {
+    pub(super) fn check(client: &Client<'_>, stored: &Value) {
         assert_eq!(json!(history(client)), *stored);
 
         // They must also be in the record that the current command writes.
@@ -384,8 +405,6 @@ pub(crate) mod details {
 mod pages {
     use super::*;
 
-    const LIFETIME_MS: f64 = 100.0 * 86_400_000.0;
-
     pub(super) fn store(client: &Client<'_>) -> Value {
         let began = now_in_millis();
         for tick in 0..18 {
@@ -397,37 +416,71 @@ mod pages {
     pub(super) fn check(client: &Client<'_>, began: &Value) {
         assert!(!client.expect(0, "jobs").contains("pilotman"), "a page is listed");
         assert!(!client.runs("--tick 2", "paged"));
-        let may_have_expired = now_in_millis() - began.as_f64().unwrap() >= LIFETIME_MS;
-        assert!(!client.runs("--tick 0", "paged") || may_have_expired);
+        assert!(!client.runs("--tick 0", "paged") || may_have_expired(began));
     }
 }
 
-/// A run whose record is lost in an outage writes a new one, which says how much earlier the run began.
-mod lost_start {
-    use pilotman_testkit::servers::redis;
-
+/// The record says whether the user has named a tick, if its form would mislead. Only named ticks go into pages.
+mod origins {
     use super::*;
 
-    /// A run corrects the age of its record only this precisely.
-    const AGE_TOLERANCE_MS: f64 = 2000.0;
+    const LIKE_DUE_TIMES: [&str; 2] = ["2001-01-01T00:00:00Z", "2002-01-01T00:00:00Z"];
+    const TICKS_IN_A_RECORD: usize = 16;
 
     pub(super) fn store(client: &Client<'_>) -> Value {
-        let holder = client.version.hold(&client.url, &["--at-least", "1h", "--tick", "a", "restarted"]);
-        let running_at = now_in_millis();
-        std::thread::sleep(Duration::from_secs(5));
-
-        let port = client.url.rsplit_once(':').unwrap().1.parse().unwrap();
-        let mut server = redis::Client::connect(port).unwrap();
-        server.call(&["DEL", "pilotman:record:job:{restarted}"]).unwrap();
-        server.call(&["CLIENT", "PAUSE", "5000"]).unwrap();
-        holder.wait().expect(0);
-        running_at.into()
+        let began = now_in_millis();
+        assert!(client.runs(&format!("--tick {}", LIKE_DUE_TIMES[0]), "origins"));
+        let month = client.expect(0, "run --once-per month origins -- printenv PILOTMAN_TICK");
+        assert!(client.runs(&format!("--tick {}", LIKE_DUE_TIMES[1]), "origins"));
+        json!({ "began": began, "month": month.trim() })
     }
 
-    pub(super) fn check(client: &Client<'_>, running_at: &Value) {
-        let least_age = now_in_millis() - running_at.as_f64().unwrap() - AGE_TOLERANCE_MS;
-        let run = client.json("jobs --json restarted")[0]["last_run"].take();
-        assert!(run["ago_ms"].as_f64().unwrap() >= least_age, "{run} began over {least_age} ms ago");
-        assert!(!client.runs("--tick a", "restarted"));
+    pub(super) fn check(client: &Client<'_>, stored: &Value) {
+        for tick in 0..TICKS_IN_A_RECORD {
+            assert!(client.runs(&format!("--tick {tick}"), "origins"));
+        }
+        for tick in LIKE_DUE_TIMES {
+            assert!(!client.runs(&format!("--tick {tick}"), "origins") || may_have_expired(&stored["began"]), "{tick}");
+        }
+        assert!(client.runs(&format!("--tick {}", stored["month"].as_str().unwrap()), "origins"));
+    }
+}
+
+/// The last tick and an earlier one store the schema of their runs in different forms.
+mod schemas {
+    use super::*;
+
+    fn tenant<'a>(client: &Client<'a>, schema: &str) -> Client<'a> {
+        Client { version: client.version, url: with_options(&client.url, &format!("options[search_path]={schema}")) }
+    }
+
+    pub(super) fn store(client: &Client<'_>) -> Value {
+        for tick in ["a", "b"] {
+            assert!(tenant(client, "acme").runs(&format!("--tick {tick}"), "invoices"));
+        }
+        Value::Null
+    }
+
+    pub(super) fn check(client: &Client<'_>, _: &Value) {
+        for tick in ["a", "b"] {
+            assert!(!tenant(client, "acme").runs(&format!("--tick {tick}"), "invoices"));
+            let refused = tenant(client, "other").call(&format!("run --tick {tick} invoices true"), &[]);
+            assert!(refused.status != Some(0) && refused.stderr.contains("acme"), "{refused:?}");
+        }
+    }
+}
+
+/// The record has the job's interval, for which `prune` spares it.
+mod spared_interval {
+    use super::*;
+
+    pub(super) fn store(client: &Client<'_>) -> Value {
+        assert!(client.runs(&format!("--at-least {CENTURY}"), "spared"));
+        Value::Null
+    }
+
+    pub(super) fn check(client: &Client<'_>, _: &Value) {
+        client.prune();
+        client.expect(NOT_ACQUIRED, &format!("run --at-least {CENTURY} spared true"));
     }
 }

@@ -1,61 +1,11 @@
-//! The servers that have keys or nodes.
+//! etcd and ZooKeeper, whose tokens are the numbers of their writes.
 
 use pilotman::zookeeper::zookeeper_client::{Acls, Client, CreateMode};
-use pilotman_testkit::servers::redis::Node;
 use pilotman_testkit::servers::{etcd, shared};
 use pilotman_testkit::unique;
 use serde_json::{Value, json};
 
 use super::{Place, block_on, output_of, text};
-
-/// One server, or the nodes of a quorum.
-pub(crate) struct Redis(Vec<Node>);
-
-impl Redis {
-    pub(crate) fn with_nodes(count: usize) -> Self {
-        Self((0..count).map(|_| Node::start(&[]).unwrap()).collect())
-    }
-}
-
-impl Place for Redis {
-    fn url(&self) -> String {
-        let hosts = Vec::from_iter(self.0.iter().map(|node| format!("127.0.0.1:{}", node.port()))).join(",");
-        // Nodes that get the ports of the frozen ones seem to have restarted, and are in quarantine for this long.
-        if self.0.len() > 1 {
-            format!("redlock://{hosts}?longest-lease=12s&lease=12s")
-        } else {
-            format!("redis://{hosts}")
-        }
-    }
-
-    fn dump(&self) -> Vec<Value> {
-        let mut entries = Vec::new();
-        for (index, node) in self.0.iter().enumerate() {
-            let mut keys = Vec::from_iter(node.cli(&["KEYS", "*"]).unwrap().items().iter().map(ToString::to_string));
-            keys.sort();
-            for key in keys {
-                // Only strings outlast their holds. Any other type fails here.
-                let value = node.cli(&["GET", &key]).unwrap().to_string();
-                let expiry = node.cli(&["PTTL", &key]).unwrap().integer().filter(|millis| *millis > 0);
-                entries.push(json!({ "node": index, "key": key, "value": value, "expires_in_ms": expiry }));
-            }
-        }
-        entries
-    }
-
-    fn restore(&mut self, entries: &[Value]) {
-        for (index, node) in self.0.iter().enumerate() {
-            node.cli(&["FLUSHALL"]).unwrap();
-            for entry in entries.iter().filter(|entry| entry["node"] == index) {
-                let key = text(&entry["key"]);
-                node.cli(&["SET", key, text(&entry["value"])]).unwrap();
-                if let Some(millis) = entry["expires_in_ms"].as_u64() {
-                    node.cli(&["PEXPIRE", key, &millis.to_string()]).unwrap();
-                }
-            }
-        }
-    }
-}
 
 /// Its tokens are the server's revisions. So a dump ends with the revision, which a restore must reach, as a backup would.
 #[derive(Default)]
