@@ -1,8 +1,12 @@
-//! Runs the last release's examples on the current crates, as a user would who has followed *Upgrading*.
+//! Runs the last release's examples on the current crates, as a user would who has taken the changelog's steps.
 //!
 //! The examples come with their own tests, which also compile and run the code in that release's guide.
 
 use std::fs;
+#[cfg(unix)]
+use std::os::unix::fs::symlink;
+#[cfg(windows)]
+use std::os::windows::fs::symlink_dir as symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -13,7 +17,7 @@ use super::{Features, release};
 use crate::test::selection;
 use crate::{clients, guide, shell, workspace};
 
-/// The edits that *Upgrading* asks for, as a patch to the release's files.
+/// The edits that the changelog asks for, as a patch to the release's files.
 const UPGRADE_STEPS: &str = "testing/compat/upgrading.patch";
 
 pub(super) fn run(target: &Path, features: Features, install: bool) -> Result<()> {
@@ -21,17 +25,51 @@ pub(super) fn run(target: &Path, features: Features, install: bool) -> Result<()
     // The guide's shell blocks call it.
     shell::run(&mut selection::complete_command_build()?)?;
 
-    let source = upgraded_release(target)?;
-    if features == Features::Shared {
-        edit_manifest(&source.join("examples/Cargo.toml"), add_shared_features)?;
-    }
     let mut tests = shell::cargo();
-    tests.current_dir(&source).env("CARGO_TARGET_DIR", target);
-    shell::run(tests.args(["test", "--quiet", "--package=examples", "--test=programs", "--test=guide"]))
+    tests.args(["test", "--quiet", "--package=examples", "--test=programs", "--test=guide"]);
+    if features == Features::Shared {
+        tests.arg(selection::SHARED_FEATURES);
+    }
+    tests.arg("--manifest-path").arg(workspace_with_old_examples(target)?).args(selection::FOUR_THREADS);
+    shell::run(tests.env("CARGO_TARGET_DIR", target))
+}
+
+/// Makes a twin of the workspace that has the release's examples in place of its own, and returns its manifest.
+///
+/// Cargo knows a member by its path below the root. So the twin, which links to the crates, reuses their builds.
+fn workspace_with_old_examples(target: &Path) -> Result<PathBuf> {
+    let twin = release::directory(target).join("workspace");
+    let context = || format!("cannot set up {}", twin.display());
+    release::remove(&twin)?;
+    fs::create_dir_all(&twin).with_context(context)?;
+    for directory in ["benches", "crates", "testing", "xtask"] {
+        symlink(workspace::root().join(directory), twin.join(directory)).with_context(context)?;
+    }
+    for file in ["Cargo.toml", "Cargo.lock"] {
+        fs::copy(workspace::root().join(file), twin.join(file)).with_context(context)?;
+    }
+
+    // Under the path `examples`, cargo would take the build of the current examples for theirs.
+    fs::rename(upgraded_release(target)?, twin.join("release")).with_context(context)?;
+    // Otherwise the examples would belong to the release's workspace.
+    fs::remove_file(twin.join("release/Cargo.toml")).with_context(context)?;
+    let manifest = twin.join("Cargo.toml");
+    edit_manifest(&manifest, |manifest| {
+        let members = manifest.get_mut("workspace")?.get_mut("members")?.as_array_mut()?;
+        *members.iter_mut().find(|member| member.as_str() == Some("examples"))? = "release/examples".into();
+        Some(())
+    })?;
+    Ok(manifest)
 }
 
 pub(super) fn run_clients(target: &Path, install: bool) -> Result<()> {
-    let projects = upgraded_release(target)?.join("examples/clients");
+    let source = upgraded_release(target)?;
+    // The projects use the release's test kit, which inherits from this manifest.
+    edit_manifest(&source.join("Cargo.toml"), |manifest| {
+        use_current_crates(manifest.get_mut("workspace")?.get_mut("dependencies")?.as_table_mut()?);
+        Some(())
+    })?;
+    let projects = source.join("examples/clients");
     for project in clients::projects_in(&projects)? {
         edit_manifest(&project.join("Cargo.toml"), |manifest| {
             for kind in ["dependencies", "dev-dependencies"] {
@@ -53,18 +91,6 @@ fn upgraded_release(target: &Path) -> Result<PathBuf> {
     patch.current_dir(&source).args(["apply", "--allow-empty"]).arg(workspace::root().join(UPGRADE_STEPS));
     // Inside a repository, git would take the paths from that repository's root, and skip them all.
     shell::run(patch.env("GIT_CEILING_DIRECTORIES", release::directory(target)))?;
-
-    edit_manifest(&source.join("Cargo.toml"), |manifest| {
-        // The profiles name packages that are no longer members.
-        manifest.remove("profile");
-        let workspace = manifest.get_mut("workspace")?.as_table_mut()?;
-        workspace.remove("default-members");
-        workspace.insert("members".to_owned(), vec!["examples"].into());
-        use_current_crates(workspace.get_mut("dependencies")?.as_table_mut()?);
-        Some(())
-    })?;
-    // With the current versions of other crates, their builds are reused.
-    fs::copy(workspace::root().join("Cargo.lock"), source.join("Cargo.lock")).context("cannot copy Cargo.lock")?;
     Ok(source)
 }
 
@@ -78,12 +104,6 @@ fn use_current_crates(dependencies: &mut Table) {
             dependency.remove("version");
         }
     }
-}
-
-fn add_shared_features(manifest: &mut Table) -> Option<()> {
-    let dependency = Table::from_iter([("path".to_owned(), current_path("testing/features"))]);
-    manifest.get_mut("dev-dependencies")?.as_table_mut()?.insert("pilotman-features".to_owned(), dependency.into());
-    Some(())
 }
 
 fn current_path(path: &str) -> Value {
@@ -105,7 +125,7 @@ mod tests {
     #[test]
     fn only_published_crates_are_replaced() {
         let mut dependencies = toml::toml! {
-            pilotman = { path = "crates/pilotman", version = "=0.1.11", default-features = false }
+            pilotman = { path = "crates/pilotman", version = "=0.2.0", default-features = false }
             pilotman-sqlx = { path = "../../../crates/pilotman-sqlx" }
             pilotman-testkit = { path = "testing/testkit" }
             tokio = { version = "1" }

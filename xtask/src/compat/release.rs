@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 
 use crate::history;
 
-pub(super) const VERSION: &str = "0.1.11";
-const COMMIT: &str = "a4893c52";
+pub(super) const VERSION: &str = "0.2.0";
+const COMMIT: &str = "7175ba7d";
 
 /// Returns the directory for everything that is built from a release.
 pub(super) fn directory(target: &Path) -> PathBuf {

@@ -41,26 +41,12 @@ pub(crate) enum InspectionSupport {
     OneLock,
 }
 
-/// Runs all checks on a backend, with each version in turn as the holder.
-pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
-    check_without_lease_ids(kind, url, inspection);
-    let [released, current] = both_versions();
-    let can_detach = Capabilities::for_backend(kind, &released).has("detach");
-    jobs::check_long_lease(url, &name("lease"), can_detach);
-    if can_detach {
-        for (first, second) in [(&released, &current), (&current, &released)] {
-            jobs::check_lease_id(first, second, url, &name("lease-id"));
-            jobs::check_renewal(first, second, url, &name("renewal"));
-        }
-    }
-}
-
 fn name(what: &str) -> String {
     format!("released-{}-{what}", std::process::id())
 }
 
-/// Runs the checks in which each hold belongs to one process.
-pub(crate) fn check_without_lease_ids(kind: &str, url: &str, inspection: InspectionSupport) {
+/// Runs all checks on a backend, with each version in turn as the holder.
+pub(crate) fn check(kind: &str, url: &str, inspection: InspectionSupport) {
     let [released, current] = both_versions();
     let capabilities = Capabilities::for_backend(kind, &released);
     for (first, second) in [(&released, &current), (&current, &released)] {
@@ -92,7 +78,12 @@ pub(crate) fn check_without_lease_ids(kind: &str, url: &str, inspection: Inspect
         if capabilities.has("force_release") {
             forced_release_breaks_the_hold(first, second, url, &name("forced"), capabilities.short_lease());
         }
+        if capabilities.has("detach") {
+            jobs::check_lease_id(first, second, url, &name("lease-id"));
+            jobs::check_renewal(first, second, url, &name("renewal"));
+        }
     }
+    jobs::check_long_lease(url, &name("lease"), capabilities.has("detach"));
     if capabilities.has("records") {
         jobs::check_records(url, &name("ticks"), inspection != InspectionSupport::OneLock);
         schedules::check(url, &name("schedule"));

@@ -66,7 +66,7 @@ fn release_runs_a_job_that_awaits_its_first_due_time(url: &str, name: &str) {
     // The job is retired, and comes back.
     run(&released, url, "jobs --forget NAME", name).expect(0);
     start_scheduler(&current);
-    assert_eq!([&released, &current].map(state), ["retired", "succeeded"]);
+    assert_eq!([&released, &current].map(state), ["succeeded"; 2]);
     run(&released, url, "run --tick a NAME false", name).expect(0);
 }
 

@@ -110,11 +110,11 @@ pub(crate) fn check_details(url: &str, name: &str) {
     run(&released, url, "run --tick a NAME false", name).expect(0);
     run(&released, url, "run --tick b --max-attempts 2 NAME true", name).expect(75);
 
-    // The release drops the details, and moves the tick that it repeats to the front.
+    // The release moves the tick that it repeats to the front.
     fail(&released, "b", 5);
     fail(&current, "d", 6);
-    assert_eq!(history(&current, "exit_status"), json!([["d", 6], ["b", 5], ["c", null], ["a", null]]));
     for version in [&released, &current] {
+        assert_eq!(history(version, "exit_status"), json!([["d", 6], ["b", 5], ["c", 4], ["a", 0]]));
         run(version, url, "run --tick a NAME false", name).expect(0);
         run(version, url, "run --tick c NAME true", name).expect(75);
     }
@@ -127,7 +127,7 @@ pub(crate) fn check_pages(url: &str, name: &str) {
         |version, tick: u32| !run(version, url, &format!("run --tick {tick} NAME echo ran"), name).expect(0).is_empty();
     assert!((0..18).all(|tick| runs(&current, tick)));
 
-    assert!(!runs(&released, 2) && !runs(&released, 17));
+    assert!(!runs(&released, 0) && !runs(&released, 2) && !runs(&released, 17));
     assert_eq!(released.json(url, &["jobs", "--json", name])[0]["last_run"]["tick"], "17");
     let listed = released.run(url, &["jobs", "--json"]);
     // A Redis cluster can't list its jobs.
@@ -137,5 +137,5 @@ pub(crate) fn check_pages(url: &str, name: &str) {
     }
 
     assert!(runs(&released, 18));
-    assert!(!runs(&current, 0) && !runs(&current, 1) && !runs(&current, 18));
+    assert!(!runs(&current, 0) && !runs(&current, 2) && !runs(&current, 18));
 }

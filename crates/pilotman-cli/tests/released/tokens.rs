@@ -40,6 +40,9 @@ fn token_check_detects_deleted_counter() {
     let [released, current] = both_versions();
     let lock_file = released.run(&url, &["name", "x"]).expect(0);
     let counter = format!("{}.token", lock_file.trim_end());
+    // Tokens also follow the clock, so only a counter that is ahead of it matters.
+    assert!(released.acquires(&url, &["--token", "x"]));
+    fs::write(&counter, "00007000000000000000\n").unwrap();
     let with_counter = collect_alternating([&released, &current], &url, &["x"], || ());
     assert!(is_rising(&with_counter), "{with_counter:?}");
     let without_counter =

@@ -92,6 +92,16 @@ fn every_documented_address_is_accepted() {
 }
 
 #[test]
+fn variable_accepts_the_names_of_unsafe_setups() {
+    let scratch = Scratch::new();
+    for (names, status) in [("eviction,cluster,read-only,other-database,mount", 0), ("unknown", 78)] {
+        let mut command = scratch.command(&["run", "x", "--", "true"]);
+        command.env("PILOTMAN_ALLOW", names);
+        scratch.finish(command).expect(status);
+    }
+}
+
+#[test]
 fn placeholders_become_their_values() {
     let expanded = |address: &str| {
         let mut all = Vec::new();

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::backends;
 use crate::command::{Scratch, Started, signal, until, variables};
 use crate::schema::{assert_type, document, events};
 use crate::schedules::{distant_hour, run};
@@ -68,6 +69,17 @@ fn check_accepts_the_options_of_a_job_and_runs_nothing() {
     let printed = run(&scratch, "cron --check crontab").expect(0);
     assert!(printed.contains("backup") && printed.contains("report"), "{printed}");
     assert!(!scratch.path("ran").exists());
+}
+
+#[test]
+fn offline_check_contacts_no_server() {
+    let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let backend = format!("PILOTMAN_BACKEND=redis://{}", server.local_addr().unwrap());
+    let backend = if backends::tested().contains(&"redis") { &backend } else { "" };
+    let scratch = with_crontab(&[backend, "# pilotman: x", "@daily true"]);
+    run(&scratch, "cron --check --offline crontab").expect(0);
+    server.set_nonblocking(true).unwrap();
+    assert!(server.accept().is_err());
 }
 
 #[test]
@@ -145,7 +157,7 @@ fn second_signal_is_passed_on() {
 
     signal("TERM", daemon.id());
     assert_eq!(cron_event(&daemon, "ended")["code"], 143);
-    // Since 0.2.0, a stop by HUP is no success.
+    // A stop by HUP is no success.
     daemon.wait().expect(129);
 }
 

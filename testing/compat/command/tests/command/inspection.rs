@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 
 use crate::command::Scratch;
-use crate::schema::document;
+use crate::schema::{assert_type, document};
 
 fn status(scratch: &Scratch, arguments: &[&str]) -> Value {
     let status = document("lock", &scratch.run(&[&["status", "--json"], arguments].concat()).expect(0));
@@ -63,6 +63,19 @@ fn a_forced_release_breaks_the_lock() {
         holder.wait().expect(76);
     }
     scratch.run(&["release", "--force", "x"]).expect(0);
+}
+
+#[test]
+fn a_forced_release_with_an_owner_breaks_only_that_hold() {
+    let scratch = Scratch::new();
+    let holder = scratch.hold(&["x"]);
+    let holders = status(&scratch, &["x"])["holders"].take();
+    assert_type("array of id of a holder", &holders);
+    let release = |id: &str| scratch.run(&["release", "--force", "--yes", "--owner", id, "x"]);
+    release("0123456789ab").expect(75);
+    scratch.run(&["run", "-n", "x", "--", "true"]).expect(75);
+    release(holders[0]["id"].as_str().unwrap()).expect(0);
+    holder.wait().expect(76);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The command, used as its documentation tells scripts to use it.
 //!
 //! `PILOTMAN_COMMAND` names the program under test. A new flag, field or event passes, and a missing or different one
-//! fails. Adapt a test only to a change that has its step in `docs/upgrading.md`.
+//! fails. Adapt a test only to a change that has its step in the changelog.
 //!
 //! A build with few backends is tested with `PILOTMAN_COMMAND_BACKENDS=file,memory,os`, which lists what it must have.
 

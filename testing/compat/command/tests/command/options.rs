@@ -16,6 +16,7 @@ const WAIT: &[&str] = &[
     "-w 2m",
     "--wait 1h",
     "--wait=10",
+    "--timeout 10",
     "-E 3",
     "-E3",
     "--conflict-exit-code 3",

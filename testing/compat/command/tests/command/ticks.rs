@@ -91,6 +91,26 @@ fn jobs_shows_each_job_and_alerts() {
     assert_eq!(json!([lock["last_run"]["exit_status"], lock["last_success_ago_ms"]]), json!([1, null]));
 }
 
+#[test]
+fn history_has_the_details_of_earlier_ticks() {
+    let scratch = Scratch::new();
+    run(&scratch, "run --tick a x false").expect(1);
+    run(&scratch, "run --tick b x true").expect(0);
+    let runs = document("array of host of a run", &run(&scratch, "jobs --json --history x").expect(0));
+    assert_eq!(json!([runs[1]["tick"], runs[1]["exit_status"]]), json!(["a", 1]));
+    assert!(runs[1]["host"].is_string() && runs[1]["duration_ms"].is_number(), "{runs}");
+}
+
+#[test]
+fn jobs_finds_a_job_by_its_physical_name() {
+    let scratch = Scratch::new();
+    let path = scratch.path("lock");
+    let path = path.to_str().unwrap();
+    scratch.run(&["run", "--tick", "a", "--physical", path, "true"]).expect(0);
+    let jobs = document("array of job", &scratch.run(&["jobs", "--json", "--physical", path]).expect(0));
+    assert_eq!(jobs[0]["state"], "succeeded");
+}
+
 /// Files have no leases, so a valid call exits with 78. An unknown option would be 64.
 #[test]
 fn acquire_and_release_take_their_options() {
