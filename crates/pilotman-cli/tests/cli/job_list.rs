@@ -2,7 +2,7 @@
 
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use pilotman::blocking::Locks;
@@ -15,6 +15,8 @@ use crate::common::*;
 
 const JOBS: usize = 240;
 const MAX_ROUND_TRIPS: usize = 35;
+/// A round trip ends when the command is idle, and the server has been silent for this long.
+const PAUSE: Duration = Duration::from_millis(80);
 
 /// Runs many jobs at `url`, and keeps one more running. Half of the names are ones that backends clean or hash.
 fn run_jobs(url: &str) -> (Vec<String>, Running) {
@@ -41,23 +43,24 @@ fn check((names, running): (Vec<String>, Running), ports: &[u16], reader: impl F
     let state = |name: &String| if name == "running" { "running" } else { "succeeded" };
     let expected: Vec<_> = names.iter().map(|name| (name.as_str(), state(name))).collect();
     for named in [&[][..], &names] {
-        let count = |pause| {
-            let counter = RoundTrips::new(Duration::from_millis(pause));
-            for proxy in proxies.iter() {
-                proxy.count_round_trips(&counter);
-            }
-            let mut command = pilotman_command(&["jobs", "--check", "--json"]);
-            let output = command.args(named).env("PILOTMAN_BACKEND", &url).output().unwrap();
-            assert_eq!((code(&output), err(&output).as_str()), (0, ""));
-            let jobs: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap();
-            let shown = jobs.iter().map(|job| (job["name"].as_str().unwrap(), job["state"].as_str().unwrap()));
-            assert_eq!(Vec::from_iter(shown), expected);
-            assert!(jobs.iter().all(|job| job["last_run"]["ago_ms"].as_f64().unwrap() < 3_600_000.0), "{jobs:?}");
-            counter.count()
-        };
-        // A stall can only add to a count.
-        let is_fast = [15, 80, 400].into_iter().any(|pause| count(pause) <= MAX_ROUND_TRIPS);
-        assert!(is_fast, "too many round trips with {} names", named.len());
+        let counter = RoundTrips::new(PAUSE);
+        for proxy in &proxies {
+            proxy.count_round_trips(&counter);
+        }
+        let mut command = pilotman_command(&["jobs", "--check", "--json"]);
+        command.args(named).env("PILOTMAN_BACKEND", &url);
+        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        counter.wait_for_process(child.id());
+        let output = child.wait_with_output().unwrap();
+        assert_eq!((code(&output), err(&output).as_str()), (0, ""));
+
+        let jobs: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap();
+        let shown = jobs.iter().map(|job| (job["name"].as_str().unwrap(), job["state"].as_str().unwrap()));
+        assert_eq!(Vec::from_iter(shown), expected);
+        assert!(jobs.iter().all(|job| job["last_run"]["ago_ms"].as_f64().unwrap() < 3_600_000.0), "{jobs:?}");
+        let count = counter.count();
+        println!("{count} round trips with {} names", named.len());
+        assert!(count <= MAX_ROUND_TRIPS);
     }
     signal(running.wrapper_pid(), nix::sys::signal::Signal::SIGTERM);
     running.finish();

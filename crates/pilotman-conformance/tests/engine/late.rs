@@ -133,7 +133,10 @@ fn waits_in_a_slow_loop_name_their_late_polls() {
             let clock = world.clock.clone();
             let answers = stream::iter(attempts(&world, 200, limit)).buffer_unordered(100);
             let answers = answers.then(move |answer| Sleep::new(clock.clone(), 30 * MILLI).map(|()| answer));
-            assert_granted_or_late(&result_within(&world, 7 * SECOND, world.spawn(answers.collect::<Vec<_>>())));
+            let answers = result_within(&world, 7 * SECOND, world.spawn(answers.collect::<Vec<_>>()));
+            assert_granted_or_late(&answers);
+            // The longer limit may be enough for all.
+            assert!(limit == TIMEOUT || answers.iter().any(Result::is_err), "no wait has run out of time");
         }
     }
 }

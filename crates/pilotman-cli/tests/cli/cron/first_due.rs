@@ -40,9 +40,11 @@ fn new_job_is_no_alert_before_its_first_due_time() {
         start_and_stop(&scratch);
     }
     assert!(!scratch.path("ran").exists());
-    for arguments in [&["jobs", "--check"][..], &["jobs", "--max-age", "1h"]] {
-        let output = scratch.run(arguments);
+    for alert in ["--check", "--max-age=1h"] {
+        let output = scratch.run(&["jobs", "--json", alert]);
         assert_eq!(code(&output), 0, "{output:?}");
+        let jobs: serde_json::Value = out(&output).parse().unwrap();
+        assert!(jobs[0]["name"] == "job" && jobs[0]["state"] == "never-ran", "{alert} has not seen the job: {jobs}");
     }
 }
 

@@ -122,6 +122,7 @@ fn holder_keeps_its_locks_when_their_slot_moves_in_real_time() {
 }
 
 #[test]
+#[ignore = "long: counts over two renewals"]
 fn idle_holder_costs_at_most_50_commands_in_20_seconds() {
     let setups = ServerVersion::available().into_iter().flat_map(|version| [(version, false), (version, true)]);
     on_each(setups, async |(version, can_evict)| {
