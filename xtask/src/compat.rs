@@ -12,7 +12,7 @@ use clap::{Args, ValueEnum};
 use pilotman_testkit::needs::BACKENDS;
 use pilotman_testkit::servers::SKIP_VARIABLE;
 
-use crate::test::selection;
+use crate::test::selection::{self, FOUR_THREADS};
 use crate::{shell, test, workspace};
 
 #[derive(Args)]
@@ -60,8 +60,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         match step {
             Step::Stored => {
                 let servers = test::Options::requiring_servers(options.install);
-                // These tests mostly wait.
-                shell::run(test_on_every_backend("stored", &servers)?.args(["--", "--test-threads=4"]))?;
+                shell::run(test_on_every_backend("stored", &servers)?.args(FOUR_THREADS))?;
             }
             Step::Scripts => run_scripts(&target, features)?,
             Step::Examples => examples::run(&target, features, options.install)?,
@@ -91,7 +90,7 @@ fn run_scripts(target: &Path, features: Features) -> Result<()> {
     }
     let mut tests = shell::cargo();
     tests.args(["test", "--quiet", "--target-dir"]).arg(target);
-    tests.args(["--manifest-path", "testing/compat/command/Cargo.toml"]);
+    tests.args(["--manifest-path", "testing/compat/command/Cargo.toml"]).args(FOUR_THREADS);
     shell::run(tests.env("PILOTMAN_COMMAND", target.join("debug/pilotman")))
 }
 

@@ -34,7 +34,7 @@ pub(crate) fn run(options: &Options) -> Result<()> {
 fn run_examples(options: &Options) -> Result<()> {
     prepare_servers(options.install)?;
     shell::run(&mut selection::default_command_build()?)?;
-    shell::run(&mut example_tests())?;
+    shell::run(example_tests().args(selection::FOUR_THREADS))?;
     shell::run(&mut doctests()?)
 }
 

@@ -41,8 +41,8 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) require_servers: bool,
     /// Run the tests before a merge: all but the long tests of the default backends, the simulator, and on Linux the
-    /// conformance suite, the library, the command and the mutants' tests on the other backends. Their crowds are left
-    /// out.
+    /// conformance suite, the library, the command and the mutants' tests on the other backends. Their tests that run
+    /// alone are left out.
     #[arg(long, conflicts_with_all = ["backend", "full"])]
     pub(crate) all_backends: bool,
     /// Run the tests before a release: every program with its long tests, on every version of the servers.
@@ -127,13 +127,13 @@ fn run_tests(
     let settings = Settings {
         // With more, two processors are so busy that leases run out.
         concurrency: 2,
-        real_time_concurrency: 4,
+        real_time_concurrency: 8,
         tests_per_call: if options.full { 1000 } else { usize::MAX },
         arguments: if options.full { &["--include-ignored"] } else { &[] },
         runs_marked_tests: !options.is_default(),
         runs_each_case_once: options.backend.is_empty(),
         partial_programs: &selection::partial_programs(options)?,
-        is_left_out: &|program, test| selection::is_left_out(options, program, test),
+        is_left_out: &|test| selection::is_left_out(options, test),
         may_lack: &|name| options.may_lack(&backends, name),
         environment: &environment,
         shared_servers: &servers.variables(),
@@ -187,7 +187,7 @@ fn print_omissions(options: &Options, summary: &Summary, missing: &Missing) {
         println!("Left out: unit tests, the backends' own suites, other backends, the simulator, real time and load.");
         println!("  Before a merge, run `cargo xtask test --all-backends --install`.");
     } else if options.all_backends {
-        println!("Left out: long tests, other server versions, the other backends' crowds and most of their suites.");
+        println!("Left out: long tests, other server versions, and most of the other backends' own tests.");
         println!("  If you have changed a backend, run `cargo xtask test --backend NAME --install`.");
     } else if !options.full {
         println!("Left out: long tests and other server versions. On Linux, add `--full`.");

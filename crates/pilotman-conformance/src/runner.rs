@@ -55,13 +55,18 @@ enum Tiers {
     QuickAndFull,
 }
 
+/// Returns how many cases run at once without `--test-threads`. Like Rust's own harness, it reads a variable.
+fn default_threads() -> usize {
+    // Cases mostly wait, so more can run at once than there are processors.
+    std::env::var("RUST_TEST_THREADS").ok().and_then(|count| count.parse().ok()).unwrap_or(4)
+}
+
 fn run(backends: Vec<UnderTest>, tiers: Tiers) -> ExitCode {
     if let Some(code) = child_process::run_if_child(&backends) {
         return code;
     }
     let mut arguments = Arguments::from_args();
-    // Cases mostly wait, so more can run at once than there are processors.
-    arguments.test_threads.get_or_insert(4);
+    arguments.test_threads.get_or_insert_with(default_threads);
     let is_full = tiers == Tiers::FullOnly || arguments.include_ignored || arguments.ignored;
     let mut shared = Vec::new();
     let mut trials = Vec::new();

@@ -54,7 +54,7 @@ pub(super) struct Batch {
 pub(super) fn divide(program: &Program, all: &BTreeSet<String>, settings: &Settings<'_>) -> Vec<Batch> {
     let (mut marked, ordinary): (Vec<_>, Vec<_>) =
         all.iter().cloned().partition(|test| test.contains(REAL_TIME_SUFFIX) || test.contains(LOAD_MARK));
-    marked.retain(|test| !(settings.is_left_out)(&program.name, test));
+    marked.retain(|test| !(settings.is_left_out)(test));
     let (login_bursts, ordinary): (Vec<_>, Vec<_>) =
         ordinary.into_iter().partition(|test| settings.runs_marked_tests && LOGIN_BURSTS.contains(&test.as_str()));
 

@@ -58,8 +58,8 @@ pub(super) struct Settings<'a> {
     pub(super) runs_each_case_once: bool,
     /// The programs that run only some of their tests.
     pub(super) partial_programs: &'a TestsByProgram,
-    /// Returns whether the run leaves out a marked test, by the names of the program and the test.
-    pub(super) is_left_out: &'a (dyn Fn(&str, &str) -> bool + Sync),
+    /// Returns whether the run leaves out the marked test of this name.
+    pub(super) is_left_out: &'a (dyn Fn(&str) -> bool + Sync),
     /// Returns whether a test that fails for lack of this server or program counts as skipped.
     pub(super) may_lack: &'a (dyn Fn(&str) -> bool + Sync),
     pub(super) environment: &'a [(String, OsString)],
@@ -137,8 +137,16 @@ fn in_parallel<T>(
 
 /// Returns how many of a program's tests run at once.
 fn threads(program: &Program, settings: &Settings<'_>) -> usize {
-    // Redis's quick tests wait for leases on servers of their own, and would end long after all others.
-    if !settings.runs_long_tests() && program.name == "pilotman-redis::redis" { 6 } else { 4 }
+    if settings.runs_long_tests() {
+        return 4;
+    }
+    match program.name.split_once("::") {
+        // These wait for leases on servers of their own, and would end long after all others.
+        Some(("pilotman-redis", "redis")) => 6,
+        // These have no server, and wait for leases nearly all the time.
+        Some(("pilotman-conformance" | "pilotman-store", _) | ("pilotman-session", "outside_driver")) => 8,
+        _ => 4,
+    }
 }
 
 /// Returns the command that starts a program, without the shared servers.
@@ -308,7 +316,7 @@ mod tests {
             runs_each_case_once: true,
             partial_programs: &[("db::db".to_owned(), ["b", "c_in_real_time"].map(str::to_owned).into())].into(),
             shared_servers: &[("SERVER".to_owned(), "shared".into())],
-            is_left_out: &|program, test| program == "busy" && test.starts_with("crowd"),
+            is_left_out: &|test| test.starts_with("crowd"),
             may_lack: &|name| name == "optional",
             environment: &[],
             interrupt: &interrupt,

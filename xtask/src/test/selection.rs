@@ -1,9 +1,10 @@
 //! Decides what each command builds: its backends, its features and its test programs.
 //!
 //! Nothing here names a single test. Within a program, a test's own marks decide: `#[ignore = "long: …"]`, and the
-//! [end of its name](super::batch). In the [`partial_programs`], the list of mutants decides too. The only
-//! exception are [the crowds](is_left_out). So before a merge, the other backends' own suites run only the tests that a
-//! mutant names. `--full` ends by listing every test of the workspace, and fails if no command or step runs one.
+//! [end of its name](super::batch). In the [`partial_programs`], the list of mutants decides too. So before a
+//! merge, the other backends' own suites run only the tests that a mutant names. A test that runs alone is
+//! [left out](is_left_out) then if its name has such a backend. `--full` ends by listing every test of the workspace,
+//! and fails if no command or step runs one.
 //!
 //! To save time, most runs use one variant of each conformance case, and choose a different one for each backend. The
 //! cases of loss and renewal run with each kind of lock, because backends often have separate code for each. Setups
@@ -16,6 +17,7 @@ use std::process::Command;
 use anyhow::{Context, Result};
 use pilotman_testkit::BackendNeeds;
 use pilotman_testkit::needs::{self, BACKENDS};
+use pilotman_testkit::timing::{LOAD_MARK, REAL_TIME_SUFFIX};
 
 use super::Options;
 use crate::{mutants, shell, simulate, workspace};
@@ -29,8 +31,8 @@ const DEFAULT_FEATURES: [&str; 5] = ["file", "memory", "os", "postgres", "redis"
 /// The test programs of the default run, in whichever of its packages has one.
 const DEFAULT_PROGRAMS: [&str; 8] = ["cli", "conformance", "core", "engine", "facade", "fencing", "memory", "metrics"];
 
-/// The modules of the program `pilotman::busy` that test the [`DEFAULT_BACKENDS`].
-const DEFAULT_CROWDS: [&str; 4] = ["postgres", "postgres_table", "quorum", "redis"];
+/// What the names of tests call the other backends, besides their own names.
+const OTHER_SERVERS: [&str; 1] = ["mariadb"];
 
 /// The library and the command.
 const FRONT_PACKAGES: [&str; 2] = ["pilotman", "pilotman-cli"];
@@ -50,6 +52,9 @@ const HAS_ALL_BACKENDS: bool = cfg!(target_os = "linux");
 
 /// The argument with which builds share their dependencies. The package explains how.
 pub(crate) const SHARED_FEATURES: &str = "--package=pilotman-features";
+
+/// The last arguments of `cargo test` for tests that mostly wait. By default, one runs for each processor.
+pub(crate) const FOUR_THREADS: [&str; 2] = ["--", "--test-threads=4"];
 
 /// The library's features that the command doesn't turn on.
 const LIBRARY_FEATURES: &str = "--features=pilotman/metrics,pilotman/serde";
@@ -127,10 +132,11 @@ pub(super) fn partial_programs(options: &Options) -> Result<TestsByProgram> {
 
 /// Returns whether the run leaves out this test, which must be one that runs in a process of its own.
 ///
-/// A crowd has the machine to itself for several timeouts, so only those of the default backends run before a merge.
-pub(super) fn is_left_out(options: &Options, program: &str, test: &str) -> bool {
-    let is_other_crowd = test.split_once("::crowd_").is_some_and(|(module, _)| !DEFAULT_CROWDS.contains(&module));
-    options.all_backends && program == "pilotman::busy" && is_other_crowd
+/// A test that runs alone keeps all others waiting, so only those of the default backends run before a merge.
+pub(super) fn is_left_out(options: &Options, test: &str) -> bool {
+    let runs_alone = test.contains(LOAD_MARK) && test.contains(REAL_TIME_SUFFIX);
+    let is_other_backend = |word: &str| other_backends().contains(&word) || OTHER_SERVERS.contains(&word);
+    options.all_backends && runs_alone && test.split([':', '_']).any(is_other_backend)
 }
 
 /// The own suites of the other backends take too long for a merge, but a test that catches a mutant must run then.
@@ -306,24 +312,26 @@ mod tests {
         for mutant in mutants::list::read().unwrap() {
             assert!(merge.contains(&mutant.program), "{}", mutant.name);
             assert!(partial.get(&mutant.program).is_none_or(|tests| tests.contains(&mutant.test)), "{}", mutant.name);
-            assert!(!is_left_out(&all_backends(), &mutant.program, &mutant.test), "{}", mutant.name);
+            assert!(!is_left_out(&all_backends(), &mutant.test), "{}", mutant.name);
         }
         assert!(partial_programs(&only(&other_backends())).unwrap().is_empty());
     }
 
     #[test]
-    fn only_a_merge_leaves_out_crowds_and_only_those_of_the_other_backends() {
+    fn only_a_merge_leaves_out_tests_that_run_alone_and_only_those_of_the_other_backends() {
         let source = std::fs::read_to_string(workspace::root().join("crates/pilotman/tests/busy/main.rs")).unwrap();
         let (_, table) = source.split_once("\nbackends! {\n").unwrap();
-        assert!(source.contains("fn crowd_is_served"));
+        let crowd = "crowd_is_served_beside_a_leader_under_load_in_real_time";
+        assert!(source.contains(crowd));
         for row in table.lines().take_while(|row| *row != "}") {
             let (feature, module) = row.split_once(':').unwrap().0.trim().split_once(' ').unwrap();
             let is_default = DEFAULT_FEATURES.contains(&feature.trim_matches('"'));
-            let leaves_out = |options, test| is_left_out(&options, "pilotman::busy", &format!("{module}::{test}"));
-            assert_eq!(leaves_out(all_backends(), "crowd_is_served"), !is_default, "{row}");
-            assert!(!leaves_out(all_backends(), "contended_names"), "{row}");
-            assert!(!leaves_out(only(&other_backends()), "crowd_is_served"), "{row}");
-            assert!(!leaves_out(Options { full: true, ..Options::default() }, "crowd_is_served"), "{row}");
+            let leaves_out = |options, test| is_left_out(&options, &format!("{module}::{test}"));
+            assert_eq!(leaves_out(all_backends(), crowd), !is_default, "{row}");
+            assert!(!leaves_out(all_backends(), "waits_in_real_time"), "{row}");
+            assert!(!leaves_out(all_backends(), "many_tasks_under_load"), "{row}");
+            assert!(!leaves_out(only(&other_backends()), crowd), "{row}");
+            assert!(!leaves_out(Options { full: true, ..Options::default() }, crowd), "{row}");
         }
     }
 

@@ -2,7 +2,7 @@
 //!
 //! A new backend needs one line in `backends!`, and one in `ordered_backends!` if it promises an order.
 //!
-//! Before a merge, `cargo xtask test` runs the tests whose names start with `crowd_` only on the default backends.
+//! Before a merge, `cargo xtask test` runs the tests that need the machine to themselves only on the default backends.
 #![cfg(all(target_os = "linux", feature = "redis"))]
 // Each case runs on its test's thread.
 #![allow(clippy::future_not_send)]
