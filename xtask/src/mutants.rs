@@ -27,15 +27,20 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 #[derive(Args)]
 pub(crate) struct Options {
-    /// Try only the mutants that have this text in their name, or in the path of the file that they edit.
-    name: Option<String>,
+    /// Try only the mutants that have one of these texts in their name, or in the path of the file that they edit.
+    filters: Vec<String>,
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {
-    let filter = options.name.as_deref().unwrap_or_default();
     let mut mutants = list::read()?;
-    mutants.retain(|mutant| mutant.name.contains(filter) || mutant.file.contains(filter));
-    ensure!(!mutants.is_empty(), "no mutant in {} matches {filter:?}", list::DIRECTORY);
+    let matches = |mutant: &Mutant, filter: &str| mutant.name.contains(filter) || mutant.file.contains(filter);
+    for filter in &options.filters {
+        let is_known = mutants.iter().any(|mutant| matches(mutant, filter));
+        ensure!(is_known, "no mutant in {} matches {filter:?}", list::DIRECTORY);
+    }
+    if !options.filters.is_empty() {
+        mutants.retain(|mutant| options.filters.iter().any(|filter| matches(mutant, filter)));
+    }
 
     let copy = TreeCopy::update(workspace::root(), &workspace::metadata()?.target_directory.join("mutants"))?;
     let runner = Runner { copy, interrupt: Interrupt::catch()? };
